@@ -116,13 +116,14 @@ func violations(all []pkg) (out []string) {
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
+		"tiering/override",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
 	// never reads the clock.
 	excused := map[string]string{
 		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
-		"storage/replication/catchup": "time", "storage/condition": "sync",
+		"storage/replication/catchup": "time", "storage/condition": "sync", "tiering/override": "time",
 	}
 	// To the Terraform provider.
 	known := []string{

@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // ControlPlane reads and changes the metadata.
@@ -113,10 +114,14 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err := validName(req.GetName()); err != nil {
 		return nil, err
 	}
+	overrides, err := s.changeOverrides(ctx, req.GetPolicy(), override.Set{}, req.GetOverrides())
+	if err != nil {
+		return nil, err
+	}
 	t, err := s.deps.ControlPlane.CreateTopic(ctx, controlplane.NewTopic{
 		Name: req.GetName(), InitialRanges: int(req.GetInitialRanges()), Labels: req.GetLabels(),
 		DeletionProtection: req.GetDeletionProtection(), Policy: req.GetPolicy(), Nonce: nonceOf(req.GetNonce()),
-		Partitions: int(req.GetKafkaPartitions()),
+		Partitions: int(req.GetKafkaPartitions()), Overrides: overrides,
 	})
 	existed := req.GetIfNotExists() && errors.Is(err, storage.ErrTopicExists)
 	if existed {
@@ -151,6 +156,7 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		InitialRanges:      int32(t.InitialRanges),
 		ActiveRanges:       int32(len(t.Owners())),
 		KafkaPartitions:    int32(t.Partitions.Count),
+		Overrides:          t.Overrides.Texts(),
 	}
 }
 
@@ -275,7 +281,12 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 		u.Labels = &labels
 	}
 	u.Policy = req.Policy
-	of := u.Labels != nil || u.DeletionProtection != nil || u.Policy != nil
+	if req.Policy != nil || len(req.GetOverrides()) > 0 {
+		u.Overrides = func(t *metadata.Topic) (override.Set, error) {
+			return s.changeOverrides(ctx, *cmp.Or(req.Policy, &t.Policy), t.Overrides, req.GetOverrides())
+		}
+	}
+	of := u.Labels != nil || u.DeletionProtection != nil || u.Overrides != nil
 	if !of && req.Ranges == nil && req.KafkaPartitions == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())
@@ -361,7 +372,7 @@ func (s *Service) segmentOf(
 		CreateTime: rpc.Timestamp(seg.CreateTime), Compacted: seg.Compacted() != nil,
 	}
 	wanted := int(seg.ReplicationFactor)
-	if p, resolved := s.deps.ControlPlane.CachedState().PolicyOf(t.Policy); resolved {
+	if p, resolved := s.deps.ControlPlane.CachedState().PolicyOf(t); resolved {
 		wanted = p.ReplicationFactor
 	}
 	out.Replicas, out.Incoming, out.CopiesWanted = formatBrokerIDs(seg.Replicas), formatBrokerIDs(seg.Incoming()),

@@ -209,8 +209,10 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 	out := &v1.PreviewPolicyResponse{}
 	var planErr error
 	compare := func(t *metadata.Topic, policy string) {
-		before, _ := now.PolicyOf(t.Policy)
-		after, _ := next.PolicyOf(policy)
+		before, _ := now.PolicyOf(t)
+		bound := *t
+		bound.Policy = policy
+		after, _ := next.PolicyOf(&bound)
 		if planErr != nil || before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
 			return
 		}

@@ -48,6 +48,10 @@ func parseTrim(req *v1.TrimTopicRequest) (trim tier.Trim, err error) {
 		return trim, err
 	}
 	switch before := req.GetBefore(); {
+	case len(req.GetBeforeKafkaOffsets()) > 0:
+		if trim.KafkaOffsets = req.GetBeforeKafkaOffsets(); trim.All || before != nil {
+			return trim, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "before_kafka_offsets excludes before and all")
+		}
 	case trim.All == (before != nil):
 		return trim, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either before or all")
 	case trim.All:

@@ -26,7 +26,7 @@ func (c ConsumerGroups) ExpireGroups(ctx context.Context) error {
 }
 
 func (c ConsumerGroups) expireTopicGroups(ctx context.Context, view *metadata.View, t *metadata.Topic) error {
-	cached, _ := c.core.root.state.Load().PolicyOf(t.Policy)
+	cached, _ := c.core.root.state.Load().PolicyOf(t)
 	if !cached.GroupMaxIdle.On {
 		return nil
 	}
@@ -41,7 +41,7 @@ func (c ConsumerGroups) expireTopicGroups(ctx context.Context, view *metadata.Vi
 	if err != nil {
 		return err
 	}
-	if fresh, _ := st.PolicyOf(t.Policy); fresh.GroupMaxIdle != cached.GroupMaxIdle {
+	if fresh, _ := st.PolicyOf(t); fresh.GroupMaxIdle != cached.GroupMaxIdle {
 		return nil
 	}
 	err = c.core.applyCommand(ctx, t.Name, cmd)

@@ -54,8 +54,8 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 		return root.Policy{}, fmt.Errorf("%s policy %.250q: %w",
 			map[bool]string{true: "create", false: "update"}[u.Create], u.Name, err)
 	}
-	p, _ := c.core.CachedState().PolicyOf(u.Name) // the local replica has applied the change
-	return p, nil
+	p, _ := c.core.CachedState().NamedPolicy(u.Name) // the local replica has applied the change
+	return p.Policy, nil
 }
 
 // PreviewPolicy reads the state as it is now and as an update would make it, and changes nothing.
@@ -111,7 +111,7 @@ func (c Policies) changePolicies(
 		if err != nil {
 			return err
 		}
-		if p, there := st.PolicyOf(name); there && expect != 0 && p.Version != expect {
+		if p, there := st.NamedPolicy(name); there && expect != 0 && p.Version != expect {
 			return fmt.Errorf("the policy is at version %d: %w", p.Version, storage.ErrConflict)
 		}
 		cmd, err := command(st)
@@ -137,5 +137,5 @@ func (c Policies) CachedPolicy() root.Policy { return c.core.root.state.Load().P
 // CachedPolicyOf returns the effective policy of a topic. If that does not exist, resolved is
 // false, and p has the segment limits of "default" with retention and tiering off.
 func (c Policies) CachedPolicyOf(t *metadata.Topic) (p root.Policy, resolved bool) {
-	return c.core.root.state.Load().PolicyOf(t.Policy)
+	return c.core.root.state.Load().PolicyOf(t)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // Topics creates, changes, reads and deletes topics.
@@ -23,6 +24,7 @@ type NewTopic struct {
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // name of the policy that it is bound to; empty: "default"
+	Overrides          override.Set
 	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller
 	// may get storage.ErrTopicExists.
 	Nonce metadata.Nonce
@@ -35,6 +37,8 @@ type TopicUpdate struct {
 	Labels             *map[string]string // nil: leave; else replaces all
 	DeletionProtection *bool              // nil: leave
 	Policy             *string            // nil: leave; empty: "default"
+	// Overrides, if not nil, derives the new overrides from the topic that is changed.
+	Overrides func(*metadata.Topic) (override.Set, error)
 }
 
 // TopicDelete names what DeleteTopic deletes.
@@ -72,7 +76,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
-		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Time: c.core.now()}
+		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Overrides: n.Overrides, Time: c.core.now()}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
@@ -153,7 +157,7 @@ func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, e
 	if err != nil {
 		return "", err
 	}
-	if _, there := st.PolicyOf(policy); !there {
+	if _, there := st.NamedPolicy(policy); !there {
 		return "", fmt.Errorf("policy %s: %w", policy, storage.ErrPolicyNotFound)
 	}
 	return policy, nil
@@ -189,7 +193,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 	}
-	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil {
+	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil && u.Overrides == nil {
 		return nil, fmt.Errorf("nothing to change: %w", storage.ErrInvalid)
 	}
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
@@ -212,6 +216,18 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			DeletionProtection: u.DeletionProtection, Policy: u.Policy}
 		if cmd.ExpectVersion == 0 {
 			cmd.ExpectVersion = t.MetaVersion
+		}
+		if u.Overrides != nil {
+			if cmd.ExpectVersion != t.MetaVersion { // the topic could still reach it
+				return nil, fmt.Errorf("the topic is at another version: %w", storage.ErrConflict)
+			}
+			set, err := u.Overrides(t)
+			if err != nil {
+				return nil, err
+			}
+			if set != t.Overrides { // only then does the command need their feature level
+				cmd.Overrides = &set
+			}
 		}
 		if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 			return nil, err

@@ -123,7 +123,7 @@ func (s *Service) requireElastic(ctx context.Context, t *metadata.Topic) error {
 
 // requireKeyIndex returns an error unless a topic's policy sets key_index.
 func (s *Service) requireKeyIndex(ctx context.Context, t *metadata.Topic) error {
-	if p, _ := s.deps.Cluster.CachedState().PolicyOf(t.Policy); p.KeyIndex {
+	if p, _ := s.deps.Cluster.CachedState().PolicyOf(t); p.KeyIndex {
 		return nil
 	}
 	t, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the topic's policy, or its setting, may be new
@@ -134,7 +134,7 @@ func (s *Service) requireKeyIndex(ctx context.Context, t *metadata.Topic) error 
 	if err != nil {
 		return err
 	}
-	p, exists := state.PolicyOf(t.Policy)
+	p, exists := state.PolicyOf(t)
 	if p.KeyIndex {
 		return nil
 	}

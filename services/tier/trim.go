@@ -73,6 +73,8 @@ type Trim struct {
 	Before storage.Time     // the segments that were sealed before this time
 	All    bool             // instead of Before: all segments, including the open ones
 	DryRun bool
+	// KafkaOffsets, instead of Before, selects the segments below an offset of a partition.
+	KafkaOffsets map[int32]int64
 }
 
 // Trimmed describes what a trim deleted, or would delete.
@@ -85,7 +87,7 @@ type Trimmed struct {
 // Trim deletes whole segments from the front of a topic's ranges. On success the topic's buckets
 // record that, so a restore does not undo it. It is safe to repeat. Errors:
 // storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
-// ErrUnavailable, ErrOutcomeUnknown.
+// ErrInvalid, ErrUnavailable, ErrOutcomeUnknown.
 func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) {
 	t, err := s.readTrimmable(ctx, trim)
 	if err != nil {
@@ -108,7 +110,8 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 			return out, err
 		}
 	}
-	out.Expired, err = s.Retention.ExpireBefore(ctx, t, trim.Before, trim.DryRun)
+	bound := retention.Bound{Time: trim.Before, KafkaOffsets: trim.KafkaOffsets}
+	out.Expired, err = s.Retention.ExpireBefore(ctx, t, bound, trim.DryRun)
 	if trim.DryRun {
 		out.Open = len(open)
 		out.Offsets += openOffsets
@@ -143,6 +146,12 @@ func (s *Service) readTrimmable(ctx context.Context, trim Trim) (*metadata.Topic
 	case state.TieringPaused:
 		return nil, fmt.Errorf("nothing is deleted while tiering is paused: run `malachi tiering resume`: %w",
 			storage.ErrConflict)
+	}
+	for number, offset := range trim.KafkaOffsets {
+		if number < 0 || int(number) >= t.Partitions.Count || offset < 0 {
+			return nil, fmt.Errorf("topic %s has no offset %d in Kafka partition %d: see `malachi topic describe`: %w",
+				t.Name, offset, number, storage.ErrInvalid)
+		}
 	}
 	return t, nil
 }

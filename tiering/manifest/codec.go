@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 )
 
@@ -24,7 +25,7 @@ const (
 	formatVersion      = 1
 	foldedVersion      = 2 // of a topic with folded entries
 	compactedVersion   = 3 // of a topic with compaction state
-	partitionedVersion = 4 // of a topic that is or was partitioned
+	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -219,7 +220,7 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime),
 		DeletionProtection: t.DeletionProtection,
 		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy, Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto()}
+		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto()}
 	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
 		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
 	}
@@ -341,6 +342,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		Policy:             p.Policy,
 		Compaction:         compaction.TopicFromProto(p.Compaction),
 		Partitions:         partition.TopicFromProto(p.Partitions),
+		Overrides:          override.FromProto(p.Overrides),
 	}
 	for i, l := range p.Labels {
 		if t.Labels == nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 )
 
@@ -62,6 +63,7 @@ type Topic struct {
 	Groups             []Group // by name
 	Compaction         compaction.Topic
 	Partitions         partition.Topic
+	Overrides          override.Set
 }
 
 // RangeState is a range's lifecycle state.
@@ -242,7 +244,7 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	if t.Partitions.Epoch > 0 {
+	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {
 		return partitionedVersion
 	}
 	if t.Compaction.Attempt > 0 {

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // freeze writes fixtures that do not exist yet. One that exists is never written again: it is what
@@ -248,6 +249,20 @@ func TestPartitionedTopicIsFrozen(t *testing.T) {
 		if want.Check() == nil {
 			t.Errorf("three ranges pass for %d partitions", want.Partitions.Count)
 		}
+	}
+}
+
+func TestOverridesAreFrozen(t *testing.T) {
+	want := sampleTopic()
+	want.Overrides = override.Set{
+		Cleanup: override.Compact, Millis: override.Limit{IsSet: true, Value: -1}, Bytes: override.Limit{IsSet: true},
+		FormerPartitions: 3,
+	}
+	file := frozen(t, "topic-v4-overrides", want)
+	got, err := DecodeTopic(file)
+	if err != nil || got.Overrides != want.Overrides || file[8] != partitionedVersion ||
+		!bytes.Equal(file, encode(t, got)) {
+		t.Fatalf("version %d, %v, %s", file[8], err, cmp.Diff(want, got))
 	}
 }
 

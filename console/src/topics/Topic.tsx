@@ -139,6 +139,9 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
         <Facts
           rows={[
             changeable("Policy", policy, <BindTopic topic={topic} />),
+            ...Object.entries(topic.overrides)
+              .toSorted()
+              .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],

@@ -98,7 +98,7 @@ func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionReques
 	if err != nil {
 		return nil, err
 	}
-	policy, _ := st.PolicyOf(t.Policy)
+	policy, _ := st.PolicyOf(t)
 	out := &v1.GetCompactionResponse{Enabled: policy.Compaction, PassRequested: t.WantsPass()}
 	for _, r := range t.Ranges() {
 		out.CompactedBytes += compact.CountBytes(r, r.Start, r.FirstDirty())

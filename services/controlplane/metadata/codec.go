@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
@@ -31,6 +33,7 @@ func Encode(cmd Command) ([]byte, error) {
 			Name:               c.Name,
 			InitialRanges:      uint32(c.InitialRanges),
 			Partitions:         uint32(c.Partitions),
+			Overrides:          c.Overrides.ToProto(),
 			Labels:             labelsToProto(c.Labels),
 			DeletionProtection: c.DeletionProtection,
 			Time:               int64(c.Time),
@@ -38,6 +41,9 @@ func Encode(cmd Command) ([]byte, error) {
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection, Policy: c.Policy}
+		if c.Overrides != nil {
+			u.Overrides = cmp.Or(c.Overrides.ToProto(), &intrav1.TopicOverrides{})
+		}
 		if c.Labels != nil {
 			u.SetLabels, u.Labels = true, labelsToProto(*c.Labels)
 		}
@@ -149,7 +155,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
 			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Labels: d.decodeLabels(c.Labels),
 			DeletionProtection: c.DeletionProtection,
-			Time:               storage.Time(c.Time), Policy: c.Policy}
+			Time:               storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		u := &UpdateTopic{
@@ -159,6 +165,9 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			ExpectVersion:      c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection,
 			Policy:             c.Policy,
+		}
+		if c.Overrides != nil {
+			u.Overrides = new(override.FromProto(c.Overrides))
 		}
 		if c.SetLabels {
 			labels := d.decodeLabels(c.Labels)

@@ -4,6 +4,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 func validUTF8(s string) bool { return utf8.ValidString(s) }
@@ -38,6 +39,7 @@ type CreateTopic struct {
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // empty means "default"
+	Overrides          override.Set
 	Time               storage.Time
 }
 
@@ -52,6 +54,7 @@ type UpdateTopic struct {
 	Labels             *map[string]string // if not nil, replaces all labels
 	DeletionProtection *bool
 	Policy             *string
+	Overrides          *override.Set
 }
 
 // DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches

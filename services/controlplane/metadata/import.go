@@ -12,7 +12,7 @@ import (
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
 	// Only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy,
-	// Compaction, Partitions and RestoreTime are used.
+	// Compaction, Partitions, Overrides and RestoreTime are used.
 	Topic  *Topic
 	Ranges []*Range
 }
@@ -90,6 +90,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 		Policy:             t.Policy,
 		Compaction:         t.Compaction,
 		Partitions:         t.Partitions,
+		Overrides:          t.Overrides,
 		MetaVersion:        1,
 		State:              TopicImporting,
 		ranges:             c.Ranges,

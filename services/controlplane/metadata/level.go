@@ -76,11 +76,14 @@ func LevelOf(cmd Command) storage.Level {
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
 }
 
-// needsPartitionLevel reports whether a command has partitions, or a new name that starts with _.
+// needsPartitionLevel reports whether a command has partitions, overrides, or a new name that
+// starts with _.
 func needsPartitionLevel(cmd Command) bool {
 	switch c := cmd.(type) {
 	case *CreateTopic:
-		return c.Partitions > 0 || strings.HasPrefix(c.Name, "_")
+		return c.Partitions > 0 || !c.Overrides.IsZero() || strings.HasPrefix(c.Name, "_")
+	case *UpdateTopic:
+		return c.Overrides != nil
 	case *ImportTopic:
 		return c.Topic != nil && c.Topic.needsPartitionLevel()
 	case *ReplaceRanges:
@@ -92,7 +95,7 @@ func needsPartitionLevel(cmd Command) bool {
 }
 
 func (t *Topic) needsPartitionLevel() bool {
-	return t.Partitions.Epoch > 0 || strings.HasPrefix(t.Name, "_")
+	return t.Partitions.Epoch > 0 || !t.Overrides.IsZero() || strings.HasPrefix(t.Name, "_")
 }
 
 func (s *state) adoptLevel(c *AdoptLevel) Result {

@@ -139,6 +139,7 @@ func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
 	parent := t.Range(c.Ranges[0])
 	switch {
 	case c.Partitions == nil || *c.Partitions == 0:
+		t.Overrides = t.Overrides.AfterPartitions(t.Partitions.Count)
 		t.Partitions.Count = 0
 		// Until all are merged, a sibling can still hold earlier records of this range's keys.
 		added[0].Partition.Pinned = parent.Partition.Pinned && added[0].Slice.Depth > 0

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
@@ -131,7 +132,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		MetaVersion:   t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
 		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime),
 		CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto()}
+		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto()}
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
 	}
@@ -433,6 +434,7 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		CorrectedUntil:     storage.Time(p.CorrectedUntil),
 		Compaction:         compaction.TopicFromProto(p.Compaction),
 		Partitions:         partition.TopicFromProto(p.Partitions),
+		Overrides:          override.FromProto(p.Overrides),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))

@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // Nonce is a random 128-bit request ID that stays the same across retries.
@@ -423,6 +424,7 @@ type Topic struct {
 	DeleteTime         storage.Time
 	Compaction         compaction.Topic
 	Partitions         partition.Topic
+	Overrides          override.Set // root.State.PolicyOf applies them
 
 	createdWith uint64 // hash of the settings at creation
 	segments    int

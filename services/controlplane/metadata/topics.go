@@ -61,7 +61,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Labels: maps.Clone(c.Labels),
 		DeletionProtection: c.DeletionProtection, InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive,
-		Policy: c.Policy, createdWith: settingsHash(c)}
+		Policy: c.Policy, Overrides: c.Overrides, createdWith: settingsHash(c)}
 	depth := uint8(bits.TrailingZeros(uint(c.InitialRanges)))
 	t.ranges = make([]*Range, c.InitialRanges)
 	for i := range t.ranges {
@@ -97,6 +97,10 @@ func settingsHash(c *CreateTopic) uint64 {
 		_, _ = h.WriteString(c.Labels[k])
 	}
 	_, _ = h.WriteString(c.Policy)
+	overrides := c.Overrides.Texts()
+	for _, name := range slices.Sorted(maps.Keys(overrides)) {
+		_, _ = h.WriteString(" " + name + "=" + overrides[name])
+	}
 	return h.Sum64()
 }
 
@@ -151,6 +155,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	}
 	if c.Policy != nil {
 		next.Policy = *c.Policy
+	}
+	if c.Overrides != nil {
+		next.Overrides = *c.Overrides
 	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {

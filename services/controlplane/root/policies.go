@@ -28,11 +28,16 @@ func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
 	return out
 }
 
-// PolicyOf returns the named effective policy; "" means "default". For an unknown name it returns
-// false and a safe fallback that has the default segment sizes and never expires or moves data.
-func (s *State) PolicyOf(name string) (Policy, bool) {
-	if i, ok := s.policyIndex(name); ok {
-		return s.Policies[i].Policy, true
+// PolicyOf returns a topic's effective policy, with its overrides. If the policy does not exist, it
+// returns false and a fallback that has the default segment sizes and never expires or moves data.
+func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
+	if i, ok := s.policyIndex(t.Policy); ok {
+		p := s.Policies[i].Policy
+		if !t.Overrides.IsZero() {
+			own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
+			p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
+		}
+		return p, true
 	}
 	p := s.Policy
 	off := Policy{unresolved: true}

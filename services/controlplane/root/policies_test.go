@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -113,8 +114,8 @@ func TestPoliciesInheritFromDefault(t *testing.T) {
 	change("week", true, Settings{RetentionMaxAge: age(7 * 24 * time.Hour)}, OutcomeOK)
 	change("", false, Settings{RetentionMaxAge: age(30 * 24 * time.Hour), SegmentMaxAge: ptr(2 * time.Hour)}, OutcomeOK)
 	change("plain", true, Settings{}, OutcomeOK)
-	week, _ := m.State().PolicyOf("week")
-	plain, _ := m.State().PolicyOf("plain")
+	week, _ := m.State().PolicyOf(&metadata.Topic{Policy: "week"})
+	plain, _ := m.State().PolicyOf(&metadata.Topic{Policy: "plain"})
 	if week.RetentionMaxAge.Value != 7*24*time.Hour || week.SegmentMaxAge != 2*time.Hour ||
 		plain.RetentionMaxAge.Value != 30*24*time.Hour {
 		t.Fatalf("week %+v\nplain %+v", week, plain)
@@ -128,7 +129,7 @@ func TestPoliciesInheritFromDefault(t *testing.T) {
 		"policy week: no segment") {
 		t.Errorf("refused with %q", r.Detail)
 	}
-	if p, ok := m.State().PolicyOf("default"); !ok || p != m.State().Policy {
+	if p, ok := m.State().PolicyOf(&metadata.Topic{Policy: "default"}); !ok || p != m.State().Policy {
 		t.Errorf("default is %+v", p)
 	}
 }
@@ -176,17 +177,17 @@ func TestMissingPolicyRetainsAllData(t *testing.T) {
 			LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0)},
 	}, OutcomeOK)
 	want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(3), ExpectVersion: 2}, OutcomeOK)
-	if p, ok := m.State().PolicyOf("p"); !ok || !p.Tiers().Resolved || !p.Tiers().RetentionAge.On {
+	if p, ok := m.State().NamedPolicy("p"); !ok || !p.Tiers().Resolved || !p.Tiers().RetentionAge.On {
 		t.Fatalf("%+v", p)
 	}
 	want(t, m, &DeletePolicy{Name: "p", Nonce: nonce(4), ExpectVersion: 2}, OutcomeConflict)
 	want(t, m, &DeletePolicy{Name: "p", Nonce: nonce(5), ExpectVersion: 3}, OutcomeOK)
 	want(t, m, &DeletePolicy{Name: DefaultPolicy, Nonce: nonce(6), ExpectVersion: 4}, OutcomeConflict)
-	p, ok := m.State().PolicyOf("p")
+	p, ok := m.State().PolicyOf(&metadata.Topic{Policy: "p"})
 	if ok || p.Tiers() != (tiering.Policy{}) || p.SegmentMaxBytes != DefaultSegmentMaxBytes {
 		t.Fatalf("of a policy that is gone: %v %+v", ok, p)
 	}
-	if p, ok := (&State{}).PolicyOf(""); ok || p.Tiers().Resolved {
+	if p, ok := (&State{}).PolicyOf(&metadata.Topic{Policy: ""}); ok || p.Tiers().Resolved {
 		t.Fatalf("before there is a cluster: %+v", p)
 	}
 }

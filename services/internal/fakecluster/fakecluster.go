@@ -519,7 +519,7 @@ func (w *Cluster) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
 	if t.Policy == "" {
 		return w.CachedPolicy(), true
 	}
-	return w.CachedState().PolicyOf(t.Policy)
+	return w.CachedState().PolicyOf(t)
 }
 
 // ReadState fakes the control plane method.

@@ -142,7 +142,7 @@ func (s *Service) storeOffsets(
 
 // needsRenewal reports whether an unchanged commit must be stored to keep the group from expiring.
 func (s *Service) needsRenewal(w *topicWork) bool {
-	policy, _ := s.deps.ControlPlane.CachedState().PolicyOf(w.topic.Policy)
+	policy, _ := s.deps.ControlPlane.CachedState().PolicyOf(w.topic)
 	age := time.Since(time.Unix(0, int64(w.stored.Committed))).Abs()
 	return policy.GroupMaxIdle.On && age > min(policy.GroupMaxIdle.Value/2, time.Minute)
 }

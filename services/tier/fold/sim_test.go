@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/services/tier/retention"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
@@ -210,7 +211,8 @@ func (s *foldSim) trim() {
 		b := w.Brokers[BrokerC]
 		b.Start()
 		defer b.Kill()
-		got, err := b.Service.Retention.ExpireBefore(s.t.Context(), w.Topic(s.topic.UID), before, false)
+		got, err := b.Service.Retention.ExpireBefore(s.t.Context(), w.Topic(s.topic.UID),
+			retention.Bound{Time: before}, false)
 		results = append(results, fmt.Sprint(got, err))
 	})
 	if results[0] != results[1] {

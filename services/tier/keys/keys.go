@@ -106,7 +106,7 @@ func (s *Service) Run(ctx context.Context) {
 // readSetting returns a topic's cached key_index. It is neither on nor off while the policy is
 // unknown.
 func (s *Service) readSetting(t *metadata.Topic) (on, off bool) {
-	p, resolved := s.topics.CachedState().PolicyOf(t.Policy)
+	p, resolved := s.topics.CachedState().PolicyOf(t)
 	return resolved && p.KeyIndex, resolved && !p.KeyIndex
 }
 

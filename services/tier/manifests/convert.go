@@ -21,6 +21,7 @@ func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 		Policy:             t.Policy,
 		Compaction:         t.Compaction,
 		Partitions:         t.Partitions,
+		Overrides:          t.Overrides,
 	}
 	if t.State == metadata.TopicDeleting {
 		m.State = manifest.TopicDeleting

@@ -48,6 +48,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		t.Partitions = plan.State.Partitions
 		t.Labels = state.Labels
 		t.Policy = state.Policy
+		t.Overrides = state.Overrides
 		t.DeletionProtection = state.DeletionProtection
 	}
 	t.MetaVersion = m.nextVersion(state.MetaVersion)

@@ -78,7 +78,7 @@ func (s *Service) restorePolicyOf(
 	ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Options,
 ) error {
 	name := r.Plan.State.Policy
-	if _, here := s.topics.CachedState().PolicyOf(name); here {
+	if _, here := s.topics.CachedState().NamedPolicy(name); here {
 		return nil
 	}
 	all, err := s.policiesInOrder(ctx, url, cluster)
@@ -108,7 +108,7 @@ func (s *Service) restorePolicyOf(
 // findMissingPolicy returns the named policy from all, unless the cluster already has it.
 func findMissingPolicy(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
 	i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == name })
-	if _, here := st.PolicyOf(name); here || i < 0 {
+	if _, here := st.NamedPolicy(name); here || i < 0 {
 		return nil
 	}
 	return all[i : i+1]
@@ -199,7 +199,9 @@ func describeRetention(st *root.State, t *Topic) string {
 	if t == nil {
 		return ""
 	}
-	p, there := st.PolicyOf(t.State.Policy)
+	p, there := st.PolicyOf(&metadata.Topic{
+		Policy: t.State.Policy, Overrides: t.State.Overrides, Partitions: t.State.Partitions,
+	})
 	out := "forever"
 	switch age := p.RetentionMaxAge; {
 	case !there:

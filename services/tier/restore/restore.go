@@ -490,6 +490,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 		Policy:             m.Policy,
 		Compaction:         m.Compaction,
 		Partitions:         m.Partitions,
+		Overrides:          m.Overrides,
 	}
 	if c := &t.Compaction; c.Attempt > 0 {
 		c.Attempt += min(passLeap, math.MaxUint32-c.Attempt)

@@ -14,6 +14,21 @@ type Expired struct {
 	Bytes, Offsets uint64
 }
 
+// Bound selects the segments that were sealed before Time or, if KafkaOffsets is not nil, those
+// that are entirely below the offset that it has for their partition.
+type Bound struct {
+	Time         storage.Time
+	KafkaOffsets map[int32]int64
+}
+
+// covers reports whether it selects a segment of r with this seal time and end.
+func (b Bound) covers(r *metadata.Range, sealed storage.Time, next storage.Offset) bool {
+	if b.KafkaOffsets == nil {
+		return sealed < b.Time
+	}
+	return r.Partition.OffsetOf(next) <= b.KafkaOffsets[r.Partition.Number]
+}
+
 // rangeTrim is the plan for one range.
 type rangeTrim struct {
 	Expired
@@ -21,10 +36,10 @@ type rangeTrim struct {
 	start storage.Offset
 }
 
-// ExpireBefore advances each range's start offset past the segments that were sealed before a time.
+// ExpireBefore advances each range's start offset past the segments that a bound selects.
 // t must come from a linearizable read. If a page is unreadable, nothing is deleted.
 func (s *Service) ExpireBefore(
-	ctx context.Context, t *metadata.Topic, before storage.Time, dryRun bool,
+	ctx context.Context, t *metadata.Topic, before Bound, dryRun bool,
 ) (total Expired, err error) {
 	for {
 		var plans []rangeTrim
@@ -55,20 +70,21 @@ func (s *Service) ExpireBefore(
 		if readErr != nil {
 			return total, readErr
 		}
-		if now.UID != t.UID || now.MetaVersion == t.MetaVersion {
+		converted := before.KafkaOffsets != nil && now.Partitions.Count == 0 // its new ranges have no offsets
+		if now.UID != t.UID || converted || now.MetaVersion == t.MetaVersion {
 			return total, err
 		}
 		t, err = now, nil
 	}
 }
 
-func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before storage.Time) (rangeTrim, error) {
+func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before Bound) (rangeTrim, error) {
 	plan := rangeTrim{id: r.ID, start: r.Start}
 	for _, seg := range r.Closed {
-		if seg.DeleteTime() != 0 || plan.take(seg, before) {
+		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
 		}
-		if f := seg.Folded(); f == nil || f.FirstSeal >= before {
+		if f := seg.Folded(); f == nil || !before.covers(r, f.FirstSeal, seg.Base+1) {
 			break
 		}
 		page, err := s.deps.ReadPage(ctx, seg)
@@ -76,7 +92,7 @@ func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before storag
 			return plan, err
 		}
 		for i := range page.Len() {
-			if !plan.take(page.At(i), before) {
+			if !plan.take(r, page.At(i), before) {
 				break
 			}
 		}
@@ -85,12 +101,12 @@ func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before storag
 	return plan, nil
 }
 
-// take adds an entry to the plan, unless it holds a segment that was not sealed before the time.
-func (p *rangeTrim) take(seg *metadata.Segment, before storage.Time) bool {
+// take adds an entry to the plan, unless it holds a segment that the bound does not select.
+func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound) bool {
 	if !seg.End.Holds(seg.Base) {
 		return true
 	}
-	if seg.SealTime >= before {
+	if !before.covers(r, seg.SealTime, seg.End.Next()) {
 		return false
 	}
 	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data

@@ -41,6 +41,7 @@ func Commands(std terminal.Streams) []*cobra.Command {
 func newTopic(std terminal.Streams) *cobra.Command {
 	return flags.Group("topic", "Create, list, describe, update and delete topics",
 		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
+		newTopicOverride(std),
 		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), compaction.NewCompact(std),
 		compaction.NewErase(std), newTopicDelete(std))
 }
@@ -159,6 +160,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 			row()
 			rangeTable(resp.GetRanges()...)(row)
 			addPartitionRows(resp, row)
+			addOverrideRows(resp.GetTopic(), row)
 			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()

@@ -266,8 +266,11 @@ type Topic struct {
 	Stats *TopicStats `protobuf:"bytes,10,opt,name=stats,proto3" json:"stats,omitempty"`
 	// Number of Kafka partitions; 0 if the topic is elastic.
 	KafkaPartitions int32 `protobuf:"varint,11,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
+	// `retention.bytes`, with the values that they have in Kafka.
+	Overrides     map[string]string `protobuf:"bytes,12,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -377,6 +380,13 @@ func (x *Topic) GetKafkaPartitions() int32 {
 	return 0
 }
 
+func (x *Topic) GetOverrides() map[string]string {
+	if x != nil {
+		return x.Overrides
+	}
+	return nil
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter, a digit or `_`.
@@ -395,8 +405,11 @@ type CreateTopicRequest struct {
 	// 1 to 2048 creates a partitioned topic, which Kafka consumers can read. It excludes
 	// `initial_ranges`, and needs feature level 14.
 	KafkaPartitions int32 `protobuf:"varint,8,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
+	// keep records longer than it does.
+	Overrides     map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateTopicRequest) Reset() {
@@ -483,6 +496,13 @@ func (x *CreateTopicRequest) GetKafkaPartitions() int32 {
 		return x.KafkaPartitions
 	}
 	return 0
+}
+
+func (x *CreateTopicRequest) GetOverrides() map[string]string {
+	if x != nil {
+		return x.Overrides
+	}
+	return nil
 }
 
 type CreateTopicResponse struct {
@@ -1488,8 +1508,11 @@ type UpdateTopicRequest struct {
 	// 1 to 2048 converts an elastic topic to a partitioned one, or adds partitions. 0 makes the topic
 	// elastic, and is applied before `ranges`. Repeat an interrupted call to resume it.
 	KafkaPartitions *int32 `protobuf:"varint,7,opt,name=kafka_partitions,json=kafkaPartitions,proto3,oneof" json:"kafka_partitions,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Sets these overrides of the policy, as in CreateTopicRequest, and keeps the others. The value
+	// `inherit` removes an override.
+	Overrides     map[string]string `protobuf:"bytes,8,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
@@ -1569,6 +1592,13 @@ func (x *UpdateTopicRequest) GetKafkaPartitions() int32 {
 		return *x.KafkaPartitions
 	}
 	return 0
+}
+
+func (x *UpdateTopicRequest) GetOverrides() map[string]string {
+	if x != nil {
+		return x.Overrides
+	}
+	return nil
 }
 
 type LabelSet struct {
@@ -1872,14 +1902,16 @@ type TrimTopicRequest struct {
 	// If set, trim the topic only if it has this UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// Delete the segments that were sealed before this time, which must not be in the future. Set
-	// either this or `all`.
+	// exactly one of `before`, `all` and `before_kafka_offsets`.
 	Before *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
 	// Seal the open segments, and delete all segments.
 	All bool `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`
 	// Report without changing anything.
-	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// In each listed Kafka partition, delete the sealed segments that are entirely below this offset.
+	BeforeKafkaOffsets map[int32]int64 `protobuf:"bytes,6,rep,name=before_kafka_offsets,json=beforeKafkaOffsets,proto3" json:"before_kafka_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *TrimTopicRequest) Reset() {
@@ -1945,6 +1977,13 @@ func (x *TrimTopicRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *TrimTopicRequest) GetBeforeKafkaOffsets() map[int32]int64 {
+	if x != nil {
+		return x.BeforeKafkaOffsets
+	}
+	return nil
 }
 
 type TrimTopicResponse struct {
@@ -5326,7 +5365,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xed\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xeb\x04\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -5340,10 +5379,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\ractive_ranges\x18\t \x01(\x05R\factiveRanges\x12,\n" +
 	"\x05stats\x18\n" +
 	" \x01(\v2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n" +
-	"\x10kafka_partitions\x18\v \x01(\x05R\x0fkafkaPartitions\x1a9\n" +
+	"\x10kafka_partitions\x18\v \x01(\x05R\x0fkafkaPartitions\x12>\n" +
+	"\toverrides\x18\f \x03(\v2 .malachi.v1.Topic.OverridesEntryR\toverrides\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xfc\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
+	"\x0eOverridesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x87\x04\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n" +
@@ -5352,8 +5395,12 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n" +
 	"\x06policy\x18\x06 \x01(\tR\x06policy\x12\"\n" +
 	"\rif_not_exists\x18\a \x01(\bR\vifNotExists\x12)\n" +
-	"\x10kafka_partitions\x18\b \x01(\x05R\x0fkafkaPartitions\x1a9\n" +
+	"\x10kafka_partitions\x18\b \x01(\x05R\x0fkafkaPartitions\x12K\n" +
+	"\toverrides\x18\t \x03(\v2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
+	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"X\n" +
 	"\x13CreateTopicResponse\x12'\n" +
@@ -5437,7 +5484,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xe9\x02\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xf4\x03\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -5445,7 +5492,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\x04 \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n" +
 	"\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n" +
 	"\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n" +
-	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01B\x16\n" +
+	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n" +
+	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x1a<\n" +
+	"\x0eOverridesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\t\n" +
 	"\a_rangesB\x13\n" +
@@ -5467,13 +5518,17 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x10RollTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
 	"\x11RollTopicResponse\x12\x1a\n" +
-	"\bsegments\x18\x01 \x01(\x05R\bsegments\"\x99\x01\n" +
+	"\bsegments\x18\x01 \x01(\x05R\bsegments\"\xc8\x02\n" +
 	"\x10TrimTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x122\n" +
 	"\x06before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x96\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12f\n" +
+	"\x14before_kafka_offsets\x18\x06 \x03(\v24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x1aE\n" +
+	"\x17BeforeKafkaOffsetsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x96\x01\n" +
 	"\x11TrimTopicResponse\x120\n" +
 	"\adeleted\x18\x01 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x12#\n" +
 	"\ropen_segments\x18\x02 \x01(\x05R\fopenSegments\x12\x18\n" +
@@ -5841,7 +5896,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 78)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -5920,212 +5975,220 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*RaiseLevelRequest)(nil),         // 74: malachi.v1.RaiseLevelRequest
 	(*RaiseLevelResponse)(nil),        // 75: malachi.v1.RaiseLevelResponse
 	nil,                               // 76: malachi.v1.Topic.LabelsEntry
-	nil,                               // 77: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 78: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 79: malachi.v1.Broker.AddressesEntry
-	nil,                               // 80: malachi.v1.Broker.AttributesEntry
-	nil,                               // 81: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 82: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 83: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 84: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 85: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 86: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 87: google.protobuf.Duration
-	(*GetStorageMapRequest)(nil),      // 88: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 89: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 90: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 91: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 92: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 93: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 94: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 95: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 96: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 97: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 98: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 99: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 100: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 101: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 102: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 103: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 104: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 105: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 106: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 107: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 108: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 109: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 110: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 111: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 112: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 113: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 114: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 115: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 116: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 117: malachi.v1.AdoptTopicResponse
+	nil,                               // 77: malachi.v1.Topic.OverridesEntry
+	nil,                               // 78: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 79: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 80: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 81: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 82: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 83: malachi.v1.Broker.AddressesEntry
+	nil,                               // 84: malachi.v1.Broker.AttributesEntry
+	nil,                               // 85: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 86: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 87: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 88: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 89: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 90: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 91: google.protobuf.Duration
+	(*GetStorageMapRequest)(nil),      // 92: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 93: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 94: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 95: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 96: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 97: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 98: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 99: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 100: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 101: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 102: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 103: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 104: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 105: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 106: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 107: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 108: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 109: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 110: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 111: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 112: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 113: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 114: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 115: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 116: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 117: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 118: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 119: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 120: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 121: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	82,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	86,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
 	76,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	13,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	77,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	4,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	83,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	83,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	17,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	13,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	16,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	16,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	16,  // 13: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	16,  // 14: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	84,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 16: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	17,  // 17: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	17,  // 18: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	23,  // 19: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	78,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	4,   // 21: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	82,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	66,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	83,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	33,  // 25: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 26: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	82,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	82,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	85,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	83,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	42,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	43,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	41,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	86,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	38,  // 35: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	36,  // 36: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	2,   // 37: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	3,   // 38: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	37,  // 39: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	40,  // 40: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	39,  // 41: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	39,  // 42: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	40,  // 43: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	87,  // 44: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	79,  // 45: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	80,  // 46: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	83,  // 47: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	44,  // 48: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	87,  // 49: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	48,  // 50: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	49,  // 51: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	87,  // 52: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	48,  // 53: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	49,  // 54: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	49,  // 55: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	50,  // 56: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	48,  // 57: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	48,  // 58: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	87,  // 59: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	47,  // 60: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	47,  // 61: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	81,  // 62: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	83,  // 63: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	51,  // 64: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	47,  // 65: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	51,  // 66: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	51,  // 67: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	47,  // 68: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	51,  // 69: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	47,  // 70: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	83,  // 71: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	64,  // 72: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	66,  // 73: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	66,  // 74: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	66,  // 75: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	65,  // 76: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	42,  // 77: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	33,  // 78: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	73,  // 79: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 80: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 81: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 82: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	11,  // 83: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	14,  // 84: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	88,  // 85: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	22,  // 86: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	25,  // 87: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	27,  // 88: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	29,  // 89: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	31,  // 90: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	45,  // 91: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	34,  // 92: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	52,  // 93: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	54,  // 94: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	56,  // 95: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	58,  // 96: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	60,  // 97: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	62,  // 98: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	67,  // 99: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	69,  // 100: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	71,  // 101: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	18,  // 102: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	20,  // 103: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	74,  // 104: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	89,  // 105: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	90,  // 106: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	91,  // 107: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	92,  // 108: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	93,  // 109: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	94,  // 110: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	95,  // 111: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	96,  // 112: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	97,  // 113: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	98,  // 114: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	99,  // 115: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	100, // 116: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	101, // 117: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	102, // 118: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 119: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 120: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 121: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	12,  // 122: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	15,  // 123: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	103, // 124: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	24,  // 125: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	26,  // 126: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	28,  // 127: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	30,  // 128: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	32,  // 129: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	46,  // 130: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	35,  // 131: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	53,  // 132: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	55,  // 133: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	57,  // 134: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	59,  // 135: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	61,  // 136: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	63,  // 137: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	68,  // 138: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	70,  // 139: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	72,  // 140: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	19,  // 141: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	21,  // 142: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	75,  // 143: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	104, // 144: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	105, // 145: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	106, // 146: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	107, // 147: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	108, // 148: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	109, // 149: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	110, // 150: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	111, // 151: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	112, // 152: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	113, // 153: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	114, // 154: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	115, // 155: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	116, // 156: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	117, // 157: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	119, // [119:158] is the sub-list for method output_type
-	80,  // [80:119] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	77,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	78,  // 4: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	79,  // 5: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	4,   // 6: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	87,  // 7: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 8: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	87,  // 9: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 10: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	17,  // 11: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	13,  // 12: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	16,  // 13: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	16,  // 14: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	16,  // 15: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	16,  // 16: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	88,  // 17: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 18: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	17,  // 19: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	17,  // 20: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	23,  // 21: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	80,  // 22: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	81,  // 23: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	4,   // 24: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	86,  // 25: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	82,  // 26: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	66,  // 27: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	87,  // 28: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	33,  // 29: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 30: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	86,  // 31: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	86,  // 32: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	89,  // 33: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	87,  // 34: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	42,  // 35: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	43,  // 36: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	41,  // 37: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	90,  // 38: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	38,  // 39: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	36,  // 40: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	2,   // 41: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	3,   // 42: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	37,  // 43: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	40,  // 44: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	39,  // 45: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	39,  // 46: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	40,  // 47: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	91,  // 48: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	83,  // 49: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	84,  // 50: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	87,  // 51: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	44,  // 52: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	91,  // 53: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	48,  // 54: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 55: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	91,  // 56: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	48,  // 57: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 58: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	49,  // 59: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	50,  // 60: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	48,  // 61: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	48,  // 62: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	91,  // 63: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	47,  // 64: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	47,  // 65: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	85,  // 66: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	87,  // 67: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 68: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	47,  // 69: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 70: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	51,  // 71: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 72: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 73: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 74: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	87,  // 75: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	64,  // 76: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	66,  // 77: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	66,  // 78: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	66,  // 79: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	65,  // 80: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	42,  // 81: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	33,  // 82: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	73,  // 83: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 84: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 85: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 86: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	11,  // 87: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	14,  // 88: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	92,  // 89: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	22,  // 90: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	25,  // 91: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	27,  // 92: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	29,  // 93: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	31,  // 94: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	45,  // 95: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	34,  // 96: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	52,  // 97: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	54,  // 98: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	56,  // 99: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	58,  // 100: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	60,  // 101: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	62,  // 102: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	67,  // 103: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	69,  // 104: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	71,  // 105: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	18,  // 106: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	20,  // 107: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	74,  // 108: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	93,  // 109: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	94,  // 110: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	95,  // 111: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	96,  // 112: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	97,  // 113: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	98,  // 114: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	99,  // 115: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	100, // 116: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	101, // 117: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	102, // 118: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	103, // 119: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	104, // 120: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	105, // 121: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	106, // 122: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 123: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 124: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 125: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	12,  // 126: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	15,  // 127: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	107, // 128: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	24,  // 129: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	26,  // 130: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	28,  // 131: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	30,  // 132: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	32,  // 133: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	46,  // 134: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	35,  // 135: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	53,  // 136: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	55,  // 137: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	57,  // 138: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	59,  // 139: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	61,  // 140: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	63,  // 141: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	68,  // 142: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	70,  // 143: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	72,  // 144: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	19,  // 145: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	21,  // 146: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	75,  // 147: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	108, // 148: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	109, // 149: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	110, // 150: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	111, // 151: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	112, // 152: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	113, // 153: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	114, // 154: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	115, // 155: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	116, // 156: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	117, // 157: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	118, // 158: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	119, // 159: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	120, // 160: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	121, // 161: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	123, // [123:162] is the sub-list for method output_type
+	84,  // [84:123] is the sub-list for method input_type
+	84,  // [84:84] is the sub-list for extension type_name
+	84,  // [84:84] is the sub-list for extension extendee
+	0,   // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -6166,7 +6229,7 @@ func file_malachi_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   78,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

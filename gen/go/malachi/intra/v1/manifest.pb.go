@@ -210,6 +210,7 @@ type TopicManifest struct {
 	Compaction *TopicCompaction `protobuf:"bytes,15,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// From format version 4.
 	Partitions    *TopicPartitions `protobuf:"bytes,16,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Overrides     *TopicOverrides  `protobuf:"bytes,17,opt,name=overrides,proto3" json:"overrides,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -352,6 +353,13 @@ func (x *TopicManifest) GetCompaction() *TopicCompaction {
 func (x *TopicManifest) GetPartitions() *TopicPartitions {
 	if x != nil {
 		return x.Partitions
+	}
+	return nil
+}
+
+func (x *TopicManifest) GetOverrides() *TopicOverrides {
+	if x != nil {
+		return x.Overrides
 	}
 	return nil
 }
@@ -1524,7 +1532,7 @@ var File_malachi_internal_v1_manifest_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\"\xda\x05\n" +
+	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\"\x9d\x06\n" +
 	"\rTopicManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x10\n" +
@@ -1548,7 +1556,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"compaction\x12D\n" +
 	"\n" +
 	"partitions\x18\x10 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
-	"partitions\"L\n" +
+	"partitions\x12A\n" +
+	"\toverrides\x18\x11 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\"L\n" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
@@ -1707,12 +1716,13 @@ var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(*Label)(nil),             // 19: malachi.internal.v1.Label
 	(*TopicCompaction)(nil),   // 20: malachi.internal.v1.TopicCompaction
 	(*TopicPartitions)(nil),   // 21: malachi.internal.v1.TopicPartitions
-	(*RangeCompaction)(nil),   // 22: malachi.internal.v1.RangeCompaction
-	(*RangePartition)(nil),    // 23: malachi.internal.v1.RangePartition
-	(*CompactedSegment)(nil),  // 24: malachi.internal.v1.CompactedSegment
-	(*PageSpan)(nil),          // 25: malachi.internal.v1.PageSpan
-	(*Cursor)(nil),            // 26: malachi.internal.v1.Cursor
-	(*KafkaOffset)(nil),       // 27: malachi.internal.v1.KafkaOffset
+	(*TopicOverrides)(nil),    // 22: malachi.internal.v1.TopicOverrides
+	(*RangeCompaction)(nil),   // 23: malachi.internal.v1.RangeCompaction
+	(*RangePartition)(nil),    // 24: malachi.internal.v1.RangePartition
+	(*CompactedSegment)(nil),  // 25: malachi.internal.v1.CompactedSegment
+	(*PageSpan)(nil),          // 26: malachi.internal.v1.PageSpan
+	(*Cursor)(nil),            // 27: malachi.internal.v1.Cursor
+	(*KafkaOffset)(nil),       // 28: malachi.internal.v1.KafkaOffset
 }
 var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.TopicManifest.state:type_name -> malachi.internal.v1.ManifestTopicState
@@ -1722,29 +1732,30 @@ var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	11, // 4: malachi.internal.v1.TopicManifest.groups:type_name -> malachi.internal.v1.ManifestSection
 	20, // 5: malachi.internal.v1.TopicManifest.compaction:type_name -> malachi.internal.v1.TopicCompaction
 	21, // 6: malachi.internal.v1.TopicManifest.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	1,  // 7: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
-	6,  // 8: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
-	7,  // 9: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
-	22, // 10: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	23, // 11: malachi.internal.v1.ManifestRange.partition:type_name -> malachi.internal.v1.RangePartition
-	2,  // 12: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
-	9,  // 13: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
-	10, // 14: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
-	8,  // 15: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
-	24, // 16: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	25, // 17: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
-	13, // 18: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
-	26, // 19: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
-	15, // 20: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
-	26, // 21: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
-	27, // 22: malachi.internal.v1.GroupPlace.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	17, // 23: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
-	18, // 24: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	22, // 7: malachi.internal.v1.TopicManifest.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	1,  // 8: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
+	6,  // 9: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
+	7,  // 10: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
+	23, // 11: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	24, // 12: malachi.internal.v1.ManifestRange.partition:type_name -> malachi.internal.v1.RangePartition
+	2,  // 13: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
+	9,  // 14: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
+	10, // 15: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
+	8,  // 16: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
+	25, // 17: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	26, // 18: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
+	13, // 19: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
+	27, // 20: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
+	15, // 21: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
+	27, // 22: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
+	28, // 23: malachi.internal.v1.GroupPlace.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	17, // 24: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
+	18, // 25: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_manifest_proto_init() }

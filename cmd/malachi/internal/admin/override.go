@@ -1,0 +1,71 @@
+package admin
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+func newTopicOverride(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "override TOPIC NAME=VALUE...", Short: "Override the policy's retention or compaction for one topic",
+		Long: `Override the policy's retention or compaction for one topic, as Kafka's admin
+clients do. The names are cleanup.policy, retention.ms and retention.bytes. The
+value inherit removes an override.
+
+A change can delete records, and needs confirmation or --yes.`,
+		Example: "  malachi topic override orders retention.ms=86400000 cleanup.policy=inherit",
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) < 2 {
+				return exit.Usage("want a topic and at least one NAME=VALUE")
+			}
+			return nil
+		},
+		ValidArgsFunction: session.CompleteTopic,
+	}
+	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		req := &v1.UpdateTopicRequest{Name: args[0], Overrides: map[string]string{}}
+		for _, pair := range args[1:] {
+			name, value, _ := strings.Cut(pair, "=")
+			req.Overrides[name] = value
+		}
+		if _, err := (override.Set{}).With(req.Overrides); err != nil {
+			return err
+		}
+		if err := flags.Confirm(cmd.Context(), std, *yes,
+			"Change which records topic "+args[0]+" keeps? Deleted records cannot be recovered."); err != nil {
+			return err
+		}
+		resp, err := session.Call(cmd, "override policy", api.UpdateTopic, req)
+		if err != nil {
+			return err
+		}
+		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+			topicTable(resp.GetTopic())(row)
+			addOverrideRows(resp.GetTopic(), row)
+		})
+	}
+	return cmd
+}
+
+// addOverrideRows lists the overrides of a topic, if it has any.
+func addOverrideRows(t *v1.Topic, row func(...any)) {
+	for i, name := range slices.Sorted(maps.Keys(t.GetOverrides())) {
+		if i == 0 {
+			row()
+			row("POLICY OVERRIDE", "VALUE")
+		}
+		row(name, t.GetOverrides()[name])
+	}
+}

@@ -1,0 +1,19 @@
+package admin
+
+import (
+	"context"
+
+	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// changeOverrides applies the changes of a request, and authorizes the result under a policy.
+func (s *Service) changeOverrides(
+	ctx context.Context, policy string, set override.Set, changes map[string]string,
+) (override.Set, error) {
+	set, err := set.With(changes)
+	if err != nil {
+		return set, err
+	}
+	return set, gate.AuthorizeOverrides(ctx, s.deps.Cluster, policy, set)
+}
