@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/kafka/admin"
 	"github.com/malachilog/malachi/services/kafka/groups"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/stall"
@@ -28,6 +29,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		b.self,
 		groups.Deps{Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log},
 	)
+	admin.Register(admin.Deps{Server: b.kafka, ControlPlane: b.cp, Native: b.services.Admin})
 }
 
 func (b *Broker) serveKafka(ctx context.Context) {

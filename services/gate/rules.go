@@ -67,6 +67,8 @@ var (
 	maintain    = &rule{actions: anyOf(access.Manage, access.Operate), needs: onTopic, audited: true}
 	inspect     = &rule{actions: anyOf(access.View, access.Manage), needs: onTopic}
 	seePolicies = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
+	// kafkaAdmin makes its changes through native calls, which are audited.
+	kafkaAdmin = &rule{actions: manage.actions, needs: perItem, itemized: true}
 
 	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
 	exportLogs  = &rule{actions: anyOf(access.Write), needs: ifNamed(onTopicHeader), flow: writes}
@@ -206,6 +208,14 @@ var rules = map[string]*rule{
 	"kafka/ListGroups":      seeKafkaGroups,
 	"kafka/DescribeGroups":  seeKafkaGroups,
 	"kafka/DeleteGroups":    kafkaMember, // its native calls are limited
+
+	"kafka/DescribeCluster":         {actions: onAnyTopicGrant, needs: perItem, itemized: true},
+	"kafka/DescribeConfigs":         {actions: inspect.actions, needs: perItem, itemized: true},
+	"kafka/CreateTopics":            kafkaAdmin,
+	"kafka/DeleteTopics":            kafkaAdmin,
+	"kafka/CreatePartitions":        kafkaAdmin,
+	"kafka/IncrementalAlterConfigs": kafkaAdmin,
+	"kafka/DeleteRecords":           kafkaAdmin,
 
 	// The operations port.
 	"GET /metrics":  view,

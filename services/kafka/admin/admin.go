@@ -1,0 +1,95 @@
+// Package admin serves Kafka's admin calls for topics and the cluster. Each change is a call of the
+// native AdminService, with its grants, limits and audit event. The package has no goroutines or
+// state.
+package admin
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// A request's timeout is kept within these bounds. Kafka finishes a change in the background, so
+// clients may send 0.
+const minTimeout, maxTimeout = 20 * time.Second, 5 * time.Minute
+
+// ControlPlane provides the policies.
+type ControlPlane interface {
+	gate.StateReader
+	CachedState() *root.State
+}
+
+// Deps are the collaborators of the handlers. All are required.
+type Deps struct {
+	Server       *kafka.Server
+	ControlPlane ControlPlane
+	Native       api.AdminServiceHandler
+}
+
+type service struct{ Deps }
+
+// Register adds the admin calls to the server, which must not be running yet.
+func Register(deps Deps) {
+	s := service{deps}
+	kafka.Register(s.Server, kafka.API{Max: 1}, s.describeCluster)
+	kafka.Register(s.Server, kafka.API{Max: 7}, s.createTopics)
+	kafka.Register(s.Server, kafka.API{Max: 5}, s.deleteTopics)
+	kafka.Register(s.Server, kafka.API{Max: 3}, s.createPartitions)
+	kafka.Register(s.Server, kafka.API{Max: 4}, s.describeConfigs)
+	kafka.Register(s.Server, kafka.API{Max: 1}, s.alterConfigs)
+	kafka.Register(s.Server, kafka.API{Max: 2}, s.deleteRecords)
+}
+
+func (s service) describeCluster(
+	ctx context.Context, c *kafka.Call, req *kmsg.DescribeClusterRequest, res *kmsg.DescribeClusterResponse,
+) error {
+	if req.EndpointType != res.EndpointType { // both default to brokers
+		res.ErrorCode, res.ErrorMessage = c.Report(ctx,
+			kafka.Fail(kerr.MismatchedEndpointType, "Malachi has no controller endpoints: use bootstrap.servers"))
+		return nil
+	}
+	nodes := s.Server.Nodes()
+	res.ClusterID = s.ControlPlane.CachedState().Cluster.String()
+	res.ControllerID = nodes.Leader(storage.TopicUID{}, 0).NodeID() // as in Metadata
+	for _, b := range nodes.Brokers {
+		res.Brokers = append(res.Brokers,
+			kmsg.DescribeClusterResponseBroker{NodeID: b.NodeID, Host: b.Host, Port: b.Port, Rack: b.Rack})
+	}
+	return nil
+}
+
+func withTimeout(ctx context.Context, millis int32) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, min(max(time.Duration(millis)*time.Millisecond, minTimeout), maxTimeout))
+}
+
+// readTopic is Call.FindTopic with a linearizable read.
+func (s service) readTopic(
+	ctx context.Context, c *kafka.Call, name string, actions ...access.Action,
+) (*metadata.Topic, error) {
+	if _, err := c.FindTopic(ctx, name, actions...); err != nil {
+		return nil, err
+	}
+	return s.Server.ReadTopic(ctx, name)
+}
+
+// report is Call.Report for calls without a partition leader. It reports an outage as a timeout,
+// which Connect and Streams retry.
+func report(ctx context.Context, c *kafka.Call, err error) (int16, *string) {
+	if _, coded := errors.AsType[*kerr.Error](err); err != nil && !coded && rpc.Retryable(err) {
+		_, text, _, _ := rpc.Describe(err)
+		err = kafka.Fail(kerr.RequestTimedOut, "%s", text)
+	}
+	return c.Report(ctx, err)
+}

@@ -1,0 +1,92 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// deleteRecords deletes whole sealed segments, and returns the resulting log start offsets.
+func (s service) deleteRecords(
+	ctx context.Context, c *kafka.Call, req *kmsg.DeleteRecordsRequest, res *kmsg.DeleteRecordsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
+	defer cancel()
+	for _, asked := range req.Topics {
+		out, refusals := kmsg.DeleteRecordsResponseTopic{Topic: asked.Topic}, make([]error, len(asked.Partitions))
+		t, topicErr := s.trimTopic(ctx, c, asked, refusals)
+		for i, p := range asked.Partitions {
+			result := kmsg.DeleteRecordsResponseTopicPartition{Partition: p.Partition, LowWatermark: -1}
+			var trimmed metadata.Partition
+			err := cmp.Or(refusals[i], topicErr)
+			if err == nil {
+				trimmed, err = kafka.FindPartition(t, p.Partition)
+			}
+			if result.ErrorCode, _ = c.Report(ctx, err); err == nil {
+				result.LowWatermark = trimmed.Start()
+			} else if result.ErrorCode == kerr.PolicyViolation.Code { // the response has no message
+				c.Warn(ctx, "refused to delete records for a Kafka client", "topic", asked.Topic, "error", err)
+			}
+			out.Partitions = append(out.Partitions, result)
+		}
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
+
+// trimTopic returns the topic after the trim, and stores the errors of single partitions in
+// refusals.
+func (s service) trimTopic(
+	ctx context.Context, c *kafka.Call, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
+) (*metadata.Topic, error) {
+	t, err := s.readTopic(ctx, c, asked.Topic, access.Manage)
+	if err != nil {
+		return nil, err
+	}
+	state, err := s.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if completeOverrides(state, t).Cleanup&override.Delete == 0 {
+		return nil, kafka.Fail(kerr.PolicyViolation, "the topic is compacted: add delete to its cleanup.policy")
+	}
+	offsets := map[int32]int64{}
+	for i, p := range asked.Partitions {
+		offset, err := s.resolveOffset(ctx, t, p)
+		if refusals[i] = err; err == nil {
+			offsets[p.Partition] = offset
+		}
+	}
+	if len(offsets) == 0 {
+		return t, nil
+	}
+	if _, err := kafka.CallNative(ctx, c, api.AdminServiceTrimTopicProcedure, s.Native.TrimTopic,
+		&v1.TrimTopicRequest{Topic: t.Name, Uid: t.UID.String(), BeforeKafkaOffsets: offsets}); err != nil {
+		return nil, err
+	}
+	return s.Server.ReadTopic(ctx, t.Name)
+}
+
+// resolveOffset replaces -1 by the end. It refuses an offset past the end, which may belong to
+// another topic of this name.
+func (s service) resolveOffset(
+	ctx context.Context, t *metadata.Topic, asked kmsg.DeleteRecordsRequestTopicPartition,
+) (int64, error) {
+	end, err := s.Server.ReadEnd(ctx, t, asked.Partition)
+	if err != nil || asked.Offset == -1 {
+		return end, err
+	}
+	if asked.Offset < 0 || asked.Offset > end {
+		return 0, kerr.OffsetOutOfRange
+	}
+	return asked.Offset, nil
+}

@@ -1,0 +1,125 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+func (s service) createTopics(
+	ctx context.Context, c *kafka.Call, req *kmsg.CreateTopicsRequest, res *kmsg.CreateTopicsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
+	defer cancel()
+	if !c.Ticket.ReserveResponse(len(req.Topics) * configsMemory) {
+		return admission.ErrBudget
+	}
+	for _, asked := range req.Topics {
+		out := kmsg.NewCreateTopicsResponseTopic()
+		out.Topic, out.Configs = asked.Topic, []kmsg.CreateTopicsResponseTopicConfig{} // Java fails on null
+		t, err := s.createTopic(ctx, c, asked, req.ValidateOnly)
+		if out.ErrorCode, out.ErrorMessage = report(ctx, c, err); err == nil {
+			state := s.ControlPlane.CachedState()
+			out.TopicID, out.NumPartitions = t.UID, int32(t.Partitions.Count)
+			out.ReplicationFactor = int16(state.Policy.ReplicationFactor)
+			for _, e := range listTopicConfigs(state, t) {
+				out.Configs = append(out.Configs, kmsg.CreateTopicsResponseTopicConfig{
+					Name: e.Name, Value: e.Value, ReadOnly: e.ReadOnly, Source: int8(e.Source),
+				})
+			}
+		}
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
+
+// createTopic returns the new topic's UID, partition count and overrides. The policy decides on the
+// replicas, so an assignment gives only the number of partitions.
+func (s service) createTopic(
+	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic, dryRun bool,
+) (_ *metadata.Topic, err error) {
+	if _, err := s.readTopic(ctx, c, asked.Topic, access.Manage); !errors.Is(err, storage.ErrTopicNotFound) {
+		return nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", asked.Topic))
+	}
+	count := asked.NumPartitions
+	if count == -1 {
+		count = int32(max(len(asked.ReplicaAssignment), 1))
+	}
+	if count < 1 || count > partition.Max {
+		return nil, kafka.Fail(kerr.InvalidPartitions, "%d partitions: want 1 to %d", count, partition.Max)
+	}
+	t, changes := &metadata.Topic{Partitions: partition.Topic{Count: int(count)}}, changes{}
+	for _, e := range asked.Configs {
+		if err := changes.add(e.Name, e.Value); err != nil {
+			return nil, err
+		}
+	}
+	if t.Overrides, err = changes.applyTo(t.Overrides); err != nil {
+		return nil, err
+	}
+	if dryRun {
+		return t, gate.AuthorizeOverrides(ctx, s.ControlPlane, t.Policy, t.Overrides)
+	}
+	created, err := kafka.CallNative(ctx, c, api.AdminServiceCreateTopicProcedure, s.Native.CreateTopic,
+		&v1.CreateTopicRequest{Name: asked.Topic, KafkaPartitions: count, Overrides: changes})
+	if err == nil {
+		t.UID, err = storage.ParseTopicUID(created.GetTopic().GetUid())
+	}
+	return t, err
+}
+
+func (s service) deleteTopics(
+	ctx context.Context, c *kafka.Call, req *kmsg.DeleteTopicsRequest, res *kmsg.DeleteTopicsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
+	defer cancel()
+	for _, name := range req.TopicNames {
+		out := kmsg.DeleteTopicsResponseTopic{Topic: &name}
+		t, err := s.readTopic(ctx, c, name, access.Manage)
+		if err == nil {
+			_, err = kafka.CallNative(ctx, c, api.AdminServiceDeleteTopicProcedure, s.Native.DeleteTopic,
+				&v1.DeleteTopicRequest{Name: name, Uid: t.UID.String()})
+		}
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
+
+func (s service) createPartitions(
+	ctx context.Context, c *kafka.Call, req *kmsg.CreatePartitionsRequest, res *kmsg.CreatePartitionsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
+	defer cancel()
+	for _, asked := range req.Topics {
+		t, err := s.readTopic(ctx, c, asked.Topic, access.Manage)
+		switch {
+		case err != nil:
+		case t.Partitions.Count == 0: // some frameworks add partitions whenever they start
+			err = kafka.ErrElastic
+		case int(asked.Count) <= t.Partitions.Count || asked.Count > partition.Max:
+			err = kafka.Fail(kerr.InvalidPartitions, "%d partitions: want more than the current %d, and at most %d",
+				asked.Count, t.Partitions.Count, partition.Max)
+		case !req.ValidateOnly:
+			_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic,
+				&v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: &asked.Count})
+		}
+		out := kmsg.CreatePartitionsResponseTopic{Topic: asked.Topic}
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
