@@ -25,6 +25,7 @@ var harmless = arguments{
 	"brokers.refresh": "true", "brokers.key_name": "other", "brokers.settings": map[string]any{"insecure": true},
 	"brokers.clients": []string{"10.9.0.0/24"}, "brokers.monitors": []string{"10.9.1.0/24"},
 	"brokers.administrators": []string{"10.9.2.0/24"}, "brokers.tags": map[string]any{"team": "logs"},
+	"brokers.kafka": true,
 
 	"bucket.region": "eu-west-1", "bucket.kms_key": "arn:aws:kms:eu-central-1:123456789012:key/k",
 	"bucket.tags": map[string]any{"team": "logs"},

@@ -24,6 +24,11 @@ ports:
   rpc: 4042
   raft: 4043
   gossip: 4044
+  # kafka: 9092 # turns the Kafka listener on
+
+# The address at which Kafka clients reach a broker, such as $(POD_NAME).kafka.example.net:9092.
+# Route each name to its pod. Default: the pod's name in the cluster.
+kafkaAdvertise: ""
 
 # Names of existing secrets in the release's namespace.
 secrets:
@@ -82,7 +87,7 @@ serviceAccount:
 
 networkPolicy:
   enabled: true
-  clients: [] # NetworkPolicy `from` entries for the API port; empty allows all
+  clients: [] # NetworkPolicy `from` entries for the API and Kafka ports; empty allows all
   monitoring: [] # NetworkPolicy `from` entries for the operations port; empty allows all
 
 # For the Prometheus operator.

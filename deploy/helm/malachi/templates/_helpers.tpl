@@ -71,6 +71,17 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
     {{- fail "config.oidc_client_id: oidc_public_client_secret and oidc_prompt need this setting" }}
   {{- end }}
 {{- end }}
+{{- if or (hasKey .Values.config "kafka") (hasKey .Values.config "kafka_advertise") }}
+  {{- fail "config.kafka, config.kafka_advertise: the chart sets these itself: set ports.kafka and kafkaAdvertise instead" }}
+{{- end }}
+{{- if and (or .Values.kafkaAdvertise .Values.config.kafka_auto_create) (not .Values.ports.kafka) }}
+  {{- fail "kafkaAdvertise, config.kafka_auto_create: the Kafka listener is off: set ports.kafka, for example to 9092" }}
+{{- end }}
+{{- with .Values.kafkaAdvertise }}
+  {{- if or (not (regexMatch `^[^:/ ]+:[0-9]{1,5}$` .)) (and (gt (int $.Values.replicas) 1) (not (contains "$(POD_NAME)" .))) }}
+    {{- fail (printf "kafkaAdvertise %q: each broker needs its own address: use a form such as $(POD_NAME).kafka.example.net:9092" .) }}
+  {{- end }}
+{{- end }}
 {{- $taken := dict }}
 {{- range $key, $port := .Values.ports }}
   {{- $port = int $port | toString }}

@@ -21,6 +21,9 @@ spec:
         - {port: gossip-udp, protocol: UDP}
     - ports:
         - port: api
+        {{- if .Values.ports.kafka }}
+        - port: kafka
+        {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}

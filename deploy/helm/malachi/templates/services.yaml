@@ -11,6 +11,9 @@ spec:
   selector: {{- include "malachi.selector" . | nindent 4 }}
   ports:
     - {name: api, port: {{ .Values.ports.api }}, targetPort: api}
+    {{- with .Values.ports.kafka }}
+    - {name: kafka, port: {{ . }}, targetPort: kafka}
+    {{- end }}
 ---
 # Publishes broker names before they are ready, because brokers need each other to become ready.
 apiVersion: v1

@@ -86,6 +86,10 @@ spec:
                   fieldPath: metadata.name
             - name: MALACHI_ADVERTISE
               value: $(POD_NAME).{{ include "malachi.domain" . }}
+            {{- with .Values.kafkaAdvertise }}
+            - name: MALACHI_KAFKA_ADVERTISE
+              value: {{ quote . }}
+            {{- end }}
             {{- if include "malachi.slots" . }}
             - name: MALACHI_SLOT
               value: $(POD_NAME)

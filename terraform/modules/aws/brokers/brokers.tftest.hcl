@@ -144,3 +144,26 @@ run "without_certificates_it_must_be_said" {
   }
   expect_failures = [var.settings]
 }
+
+run "kafka_clients_reach_each_broker" {
+  command = plan
+  variables {
+    kafka = true
+  }
+  assert {
+    condition     = yamldecode(base64decode(regex("settings='(.*)'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[0])).kafka == "0.0.0.0:9092"
+    error_message = "The listener is off."
+  }
+  assert {
+    condition     = aws_vpc_security_group_ingress_rule.kafka["10.0.0.0/16"].to_port == 9092 && output.kafka_bootstrap_servers == "10.0.0.7:9092,10.0.0.7:9092,10.0.0.7:9092"
+    error_message = "Clients cannot reach the listeners."
+  }
+}
+
+run "one_kafka_address_for_all_is_refused" {
+  command = plan
+  variables {
+    settings = { insecure = true, kafka_advertise = "same:9092" }
+  }
+  expect_failures = [var.settings]
+}

@@ -107,11 +107,21 @@ variable "settings" {
     condition     = !contains(keys(var.settings), "admin_keys") || can(regex("^\\s*sha256:[[:xdigit:]]{64}(\\s*,\\s*sha256:[[:xdigit:]]{64})*\\s*$", var.settings["admin_keys"]))
     error_message = "admin_keys: want the hashes that malachi key new prints, separated by commas, and not the keys."
   }
+  validation {
+    condition     = !contains(keys(var.settings), "kafka_advertise")
+    error_message = "kafka_advertise: each broker advertises its own address: remove it, and set kafka = true."
+  }
 }
 
 variable "clients" {
   type        = list(string)
   description = "CIDR blocks that may reach the API, directly or through the load balancer, such as 10.0.0.0/16."
+}
+
+variable "kafka" {
+  type        = bool
+  default     = false
+  description = "Serve Kafka clients on port 9092 of each broker. A change reaches the security group at once, and only new instances."
 }
 
 variable "monitors" {
@@ -129,14 +139,14 @@ locals {
   brokers = merge([for zone, subnet in var.subnets : { for i in range(var.per_zone) : "${zone}-${i}" => { zone = zone, subnet = subnet } }]...)
   peers   = [for key in sort(keys(local.brokers)) : "${aws_network_interface.this[key].private_ip}:4042"]
 
-  fixed_settings = {
+  fixed_settings = merge({
     data   = "/var/lib/malachi/data"
     api    = "0.0.0.0:4040"
     ops    = "0.0.0.0:4041"
     rpc    = "0.0.0.0:4042"
     raft   = "0.0.0.0:4043"
     gossip = "0.0.0.0:4044"
-  }
+  }, var.kafka ? { kafka = "0.0.0.0:9092" } : {})
   attributes = compact([for a in split(",", lookup(var.settings, "attributes", "")) : trimspace(a)])
   zones      = [for a in local.attributes : a if startswith(a, "zone=")]
   ignored_settings = concat(
@@ -260,4 +270,9 @@ output "addresses" {
 output "servers" {
   description = "Value for malachi --server, MALACHI_SERVER and the Terraform provider."
   value       = join(",", [for key in sort(keys(local.brokers)) : "${lookup(var.settings, "tls_cert", "") == "" ? "http" : "https"}://${aws_network_interface.this[key].private_ip}:4040"])
+}
+
+output "kafka_bootstrap_servers" {
+  description = "Value for bootstrap.servers of Kafka clients, or null without kafka."
+  value       = var.kafka ? join(",", [for i in aws_network_interface.this : "${i.private_ip}:9092"]) : null
 }

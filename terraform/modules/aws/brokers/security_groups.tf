@@ -20,6 +20,16 @@ resource "aws_vpc_security_group_ingress_rule" "clients" {
   to_port           = 4040
 }
 
+resource "aws_vpc_security_group_ingress_rule" "kafka" {
+  for_each          = toset(var.kafka ? var.clients : [])
+  security_group_id = aws_security_group.this.id
+  description       = "Kafka"
+  cidr_ipv4         = each.value
+  ip_protocol       = "tcp"
+  from_port         = 9092
+  to_port           = 9092
+}
+
 resource "aws_vpc_security_group_ingress_rule" "monitors" {
   for_each          = toset(var.monitors)
   security_group_id = aws_security_group.this.id
