@@ -94,6 +94,11 @@ stage_long() {
   need "the syslog-ng test" package syslog-ng syslog-ng-mod-http
   need "the Terraform tests" command -v terraform
   need "the AWS module tests" make .tools/aws-provider .tools/moto
+  need "the Kafka program tests" package javac default-jdk-headless
+  need "the Kafka program tests" package mvn maven
+  need "the Kafka program tests" make kafka-programs
+  need "the Kafka program tests" package kcat kcat
+  need "the Debezium test" package pg_ctlcluster postgresql
   make test ALL=1 TEST_FLAGS=-failfast
 }
 

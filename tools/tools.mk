@@ -79,6 +79,27 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 
 # Kafka's jars from Maven Central. Needs Java 17 and Maven.
 .tools/kafka: e2e/bench/pom.xml
+.tools/kafka-java: e2e/kafka/testdata/java.xml
+.tools/kafka-mirror: e2e/kafka/testdata/mirror.xml
+.tools/kafka .tools/kafka-java .tools/kafka-mirror:
 	rm -rf $@
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
 	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
+
+CONFLUENT_KAFKA_VERSION := 2.16.2
+KAFKA_PYTHON_VERSION := 3.0.13
+.tools/kafka-python: .tools/versions/kafka-python/$(CONFLUENT_KAFKA_VERSION)-$(KAFKA_PYTHON_VERSION)
+	python3 -m venv $@ && $@/bin/pip install -q --only-binary :all: confluent-kafka==$(CONFLUENT_KAFKA_VERSION) \
+	  kafka-python==$(KAFKA_PYTHON_VERSION) || { rm -rf $@; exit 1; }
+	@touch $@
+
+KAFKAJS_VERSION := 2.2.4
+.tools/kafkajs: .tools/versions/kafkajs/$(KAFKAJS_VERSION)
+	npm install --prefix $@ --no-audit --no-fund --loglevel=error kafkajs@$(KAFKAJS_VERSION) || { rm -rf $@; exit 1; }
+	@touch $@
+
+.tools/sarama: $(wildcard e2e/kafka/testdata/sarama/*)
+	go build -C $(<D) -o $(CURDIR)/$@ .
+
+.PHONY: kafka-programs
+kafka-programs: $(addprefix .tools/,kafka kafka-java kafka-mirror kafka-python kafkajs sarama) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)

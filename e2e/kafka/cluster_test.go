@@ -1,4 +1,4 @@
-// Package kafka tests the Kafka listener of real brokers with franz-go and kcat.
+// Package kafka tests the Kafka listener of real brokers with Kafka's clients and tools.
 package kafka
 
 import (
