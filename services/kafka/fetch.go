@@ -255,8 +255,11 @@ func (f *fetchCall) finish(ctx context.Context) {
 			r.response.RecordBatches = []byte{}
 			r.response.ErrorCode = f.reportRead(ctx, r.topic.name, cmp.Or(err, r.err), ErrElastic)
 		}
-		if r.response.HighWatermark = r.end; len(data) > 0 {
+		switch {
+		case len(data) > 0:
 			r.response.HighWatermark = max(r.end, r.next)
+		case r.response.ErrorCode == 0: // librdkafka ignores an error if it has reached the watermark
+			r.response.HighWatermark = r.end
 		}
 		r.response.LastStableOffset = r.response.HighWatermark
 	}

@@ -43,6 +43,15 @@ func (deposed) Committed(_ context.Context, seg *metadata.Segment) (storage.End,
 	return storage.EndBefore(seg.Base), nil
 }
 
+// afterFetch calls check with each Fetch response, before it is sent.
+func afterFetch(s *Server, check func(*kmsg.FetchResponse)) {
+	Register(s, *s.apis[kmsg.Fetch],
+		func(ctx context.Context, c *Call, req *kmsg.FetchRequest, res *kmsg.FetchResponse) error {
+			defer check(res)
+			return s.fetch(ctx, c, req, res)
+		})
+}
+
 func TestOnlyConfirmedStateRefusesAFetch(t *testing.T) {
 	inv.Covers(t, "INV-W4")
 	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
@@ -76,6 +85,15 @@ func TestOnlyConfirmedStateRefusesAFetch(t *testing.T) {
 		s, got := newServer(), ""
 		s.deps.ControlPlane, s.deps.Replicas = staleCache{cached: c.cached, fresh: c.fresh}, deposed{}
 		s.deps.Observe = func(_, code string, _ time.Duration) { got = code }
+		afterFetch(s, func(res *kmsg.FetchResponse) {
+			p, want := res.Topics[0].Partitions[0], c.offset
+			if p.ErrorCode != 0 {
+				want = -1
+			}
+			if p.HighWatermark != want || p.LastStableOffset != want {
+				t.Errorf("case %d: got %+v, want the end offset %d", i, p, want)
+			}
+		})
 		play(t, s, format(&kmsg.FetchRequest{Topics: []kmsg.FetchRequestTopic{
 			{Topic: "t", Partitions: []kmsg.FetchRequestTopicPartition{{FetchOffset: c.offset}}},
 		}}, 11))
