@@ -67,10 +67,10 @@ func (s *state) expireGroups(c *ExpireGroups) Result {
 	unmarked, expired, _ := s.findIdleGroups(c)
 	for _, e := range unmarked {
 		e.idleSince = c.Time
-		s.groups.ReplaceOrInsert(e)
+		s.storeGroup(e)
 	}
 	for _, e := range expired {
-		s.groups.Delete(e)
+		s.dropGroup(e)
 	}
 	return Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
 }

@@ -128,10 +128,13 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		}
 		return out
 	}
+	if c.Kind != group.Restore && !s.hasKafkaRoom(sizeOfOffsets(now)-sizeOfOffsets(old.group)) {
+		return GroupResult{Outcome: OutcomeLimit, Detail: noKafkaRoom}
+	}
 	if now == nil {
-		s.groups.Delete(old)
+		s.dropGroup(old)
 	} else {
-		s.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: now})
+		s.storeGroup(groupEntry{GroupID: id, group: now})
 	}
 	return GroupResult{Outcome: OutcomeOK, Changed: id}
 }
@@ -163,7 +166,7 @@ func (s *state) forgetGroups(topic storage.TopicUID) {
 		return true
 	})
 	for _, e := range of {
-		s.groups.Delete(e)
+		s.dropGroup(e)
 	}
 }
 
@@ -342,7 +345,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 			})
 		}
 		e := groupEntry{id, g, storage.Time(p.IdleSince)}
-		if _, twice := st.groups.ReplaceOrInsert(e); twice || d.bad || st.topic(id.Topic) == nil {
+		if twice := st.storeGroup(e); twice || d.bad || st.topic(id.Topic) == nil {
 			return corrupt("consumer group %.40q", p.Name)
 		}
 	}

@@ -43,8 +43,11 @@ func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 		return reject(OutcomeLimit, "there are too many Kafka groups: delete some")
 	case c.Record.Stamp == 0:
 		s.kafkaGroups.Delete(old)
+		s.kafkaBytes -= sizeOfMembers(old.record)
+	case !s.hasKafkaRoom(sizeOfMembers(c.Record) - sizeOfMembers(old.record)):
+		return reject(OutcomeLimit, noKafkaRoom)
 	default:
-		s.kafkaGroups.ReplaceOrInsert(kafkaEntry{c.Name, c.Record})
+		s.storeMembers(kafkaEntry{c.Name, c.Record})
 	}
 	return Result{Outcome: OutcomeOK}
 }
@@ -149,11 +152,11 @@ func (t *Topic) OffsetsAt(f frontier.Frontier) (out group.Offsets) {
 // whole of group_max_idle to return.
 func (s *state) recoverKafkaGroups(v *View) {
 	for name, r := range v.KafkaGroups {
-		s.kafkaGroups.ReplaceOrInsert(kafkaEntry{name, r.AfterRecovery()})
+		s.storeMembers(kafkaEntry{name, r.AfterRecovery()})
 	}
 	for id, g := range v.Groups {
 		if g.IsKafka() {
-			s.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: g})
+			s.storeGroup(groupEntry{GroupID: id, group: g})
 		}
 	}
 }
@@ -172,7 +175,7 @@ func (r *frameReader) readKafkaGroups(st *state, n uint64) error {
 			return err
 		}
 		e := kafkaEntry{p.Name, classic.RecordFromProto(p.Record)}
-		if _, twice := st.kafkaGroups.ReplaceOrInsert(e); twice || e.record.Stamp == 0 {
+		if twice := st.storeMembers(e); twice || e.record.Stamp == 0 {
 			return corrupt("Kafka group %.40q", p.Name)
 		}
 	}

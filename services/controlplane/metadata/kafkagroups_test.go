@@ -89,3 +89,36 @@ func TestKafkaOffsetsReplaceNoNativeGroupAndAreLimited(t *testing.T) {
 	}
 	expect(storing(99, 1, "x"), OutcomeLimit)
 }
+
+func TestKafkaGroupsShareASizeLimit(t *testing.T) {
+	const full = 2*kafkaEntryBytes + kafkaOffsetBytes + 71 // one offset, and the member of putMembers
+	released := byLevel
+	t.Cleanup(func() { byLevel = released })
+	byLevel = slices.Clone(released)
+	rulesOf(group.LevelKafka).maxKafkaBytes = full
+
+	m, larger := New(storage.CurrentLevel), putMembers(1, 2)
+	for _, c := range []Command{initCommand(everything), create("bills", 1), putMembers(0, 1), storing(0, 1, "")} {
+		must(t, m, c)
+	}
+	if err := m.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
+		t.Fatal(err)
+	}
+	rest, part := m.View().Cut(&GiveArc{Target: 9, Arc: Arc{HashName("readers"), HashName("readers")}})
+	if got := rest.st.kafkaBytes + part.st.kafkaBytes; got != full {
+		t.Errorf("a split leaves %d bytes, want %d", got, full)
+	}
+	larger.Record.Members[0].Assignment += "x"
+	refused(t, m, larger, OutcomeLimit)
+	for text, want := range map[string]Outcome{"": OutcomeOK, "x": OutcomeLimit} {
+		if got := must(t, m, storing(0, 2, text)).Groups[0]; got.Outcome != want {
+			t.Errorf("a commit with the metadata %q: %+v", text, got)
+		}
+	}
+	must(t, m, inGroup(group.Change{Kind: group.Delete, Force: true}))
+	must(t, m, larger)
+	must(t, m, &PutKafkaGroup{Name: "readers", Expect: 2})
+	if got := m.View().st.kafkaBytes; got != 0 {
+		t.Errorf("%d bytes remain", got)
+	}
+}

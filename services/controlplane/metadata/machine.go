@@ -55,6 +55,7 @@ type state struct {
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
 	kafkaGroups     *btree.BTreeG[kafkaEntry]
+	kafkaBytes      int // derived from groups and kafkaGroups: see kafkabytes.go
 
 	outgoing *View      // the frozen state of an arc that is moving to another vnode
 	incoming []*TakeArc // the chunks that a new vnode has received; append-only

@@ -99,7 +99,7 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 	if err != nil {
 		return err
 	}
-	b.st.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: g})
+	b.st.storeGroup(groupEntry{GroupID: id, group: g})
 	b.st.level = max(b.st.level, LevelGroups)
 	if g.IsKafka() {
 		b.st.level = max(b.st.level, group.LevelKafka)

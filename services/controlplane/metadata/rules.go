@@ -32,13 +32,15 @@ type rules struct {
 	wholeTombstones int
 	tombstoneAge    storage.Time
 	buriedAtOnce    int
+
+	maxKafkaBytes int // of the members and offsets of Kafka groups, per vnode
 }
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(), levelFourteen(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(), levelFifteen(),
 }
 
 func levelOne() rules {
@@ -79,6 +81,12 @@ func levelThree() rules {
 func levelFourteen() rules {
 	r := levelThree()
 	r.leadingUnderscore = true
+	return r
+}
+
+func levelFifteen() rules {
+	r := levelFourteen()
+	r.maxKafkaBytes = 128 << 20
 	return r
 }
 

@@ -110,14 +110,14 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 // copyTopics adds everything that belongs to a name to the state that ownerOf returns for it.
 func (s *state) copyTopics(ownerOf func(name string) *state) {
 	s.kafkaGroups.Ascend(func(e kafkaEntry) bool {
-		ownerOf(e.name).kafkaGroups.ReplaceOrInsert(e)
+		ownerOf(e.name).storeMembers(e)
 		return true
 	})
 	s.byUID.Ascend(func(e uidEntry) bool {
 		owner := ownerOf(e.topic.Name)
 		owner.put(e.topic)
 		s.eachGroup(e.uid, "", func(g groupEntry) bool {
-			owner.groups.ReplaceOrInsert(g)
+			owner.storeGroup(g)
 			return true
 		})
 		return true

@@ -43,7 +43,8 @@ func (m *Member) FindMetadata(protocol string) (string, bool) {
 	return "", false
 }
 
-// Size is an upper bound of the member's encoded bytes.
+// Size is an upper bound of the member's encoded bytes. A limit of the metadata depends on it, so a
+// change needs a new feature level.
 func (m *Member) Size() int {
 	n := 48 + len(m.ID) + len(m.Instance) + len(m.ClientID) + len(m.Host) + len(m.Assignment)
 	for _, p := range m.Protocols {
