@@ -75,6 +75,7 @@ type Server struct {
 	connections atomic.Int64
 	jumps       atomic.Uint64
 	warnedAt    sync.Map // message -> time.Time
+	blocked     sync.Map // the set of partitionID that writes do not wait for
 
 	draining   context.Context
 	startDrain context.CancelFunc

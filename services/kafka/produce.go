@@ -27,7 +27,15 @@ const (
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
 	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
+	// A write waits up to failoverWait for a blocked partition. If that fails, no write waits for it
+	// during blockedMemory, because each wait delays the other partitions of its connection.
+	failoverWait, blockedMemory = 5 * time.Second, time.Minute
 )
+
+type partitionID struct {
+	topic  storage.TopicUID
+	number int32
+}
 
 // initProducer serves InitProducerId. The ID is random, so nothing is stored.
 func initProducer(
@@ -131,7 +139,17 @@ func (s *Server) appendBatch(ctx context.Context, ticket *admission.Ticket, w *w
 		}
 		return nil
 	}
+	id, began := partitionID{w.target.UID, w.response.Partition}, time.Now()
+	w.request.WaitUntil = began.Add(failoverWait)
+	if _, blocked := s.blocked.Load(id); blocked {
+		w.request.WaitUntil = began
+	}
 	results, err := s.deps.Produce.Append(ctx, ticket, w.topic, w.request)
+	if err != nil && time.Since(began) >= failoverWait {
+		if _, known := s.blocked.LoadOrStore(id, true); !known {
+			time.AfterFunc(blockedMemory, func() { s.blocked.Delete(id) })
+		}
+	}
 	if w.err = err; err == nil && built.Count > 0 {
 		// The original of a duplicate can be in an earlier range of the partition.
 		w.response.BaseOffset = routed.Range(results[0].Range).Partition.OffsetOf(results[0].Base)

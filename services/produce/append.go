@@ -30,6 +30,9 @@ type Request struct {
 	// again. Like records, it waits for failovers. A pinned one goes whole to the range at its
 	// position.
 	Transcoded []byte
+	// WaitUntil, if not zero, ends the retries for a blocked range. A batch that a primary has
+	// accepted is still awaited.
+	WaitUntil time.Time
 	// CheckRange, if not nil, can refuse each range that a batch is about to be sent to.
 	CheckRange func(*metadata.Topic, *metadata.Range) error
 	// Producer and Sequence make records idempotent.
@@ -114,7 +117,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 			return nil, err
 		}
 		c := newCall(s, t, writes, strict)
-		c.conditional, c.checkRange = req.conditional, req.CheckRange
+		c.conditional, c.checkRange, c.waitUntil = req.conditional, req.CheckRange, req.WaitUntil
 		if c.run(ctx); c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}

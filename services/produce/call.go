@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -54,8 +55,9 @@ const (
 type call struct {
 	s              *Service
 	topic          storage.TopicUID
-	name           string // of the topic
-	strict         bool   // every record must be stored, so a blocked range is waited for
+	name           string    // of the topic
+	strict         bool      // every record must be stored, so a blocked range is waited for
+	waitUntil      time.Time // ends that wait, unless it is zero
 	writes         []*write
 	conditional    *conditional                                 // may be nil
 	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
@@ -103,6 +105,11 @@ func newCall(s *Service, t *metadata.Topic, writes []*write, strict bool) *call 
 		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, pending: len(writes),
 		resultReady: make(chan struct{}, 1), inFlight: map[storage.RangeID]rangeInFlight{},
 	}
+}
+
+// waitsForBlocked reports whether a write to an unavailable range is still retried.
+func (c *call) waitsForBlocked() bool {
+	return c.strict && (c.waitUntil.IsZero() || time.Now().Before(c.waitUntil))
 }
 
 // run gives every write an outcome, at the latest when ctx ends.

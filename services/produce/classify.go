@@ -92,7 +92,7 @@ func isNotServed(err error) bool {
 // handleFailure finishes or splits a failed write. If it returns true, the caller must schedule a
 // retry.
 func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
-	switch classify(err, at, c.strict) {
+	switch classify(err, at, c.waitsForBlocked()) {
 	case actionRetry:
 		w.err = err
 		return true

@@ -16,6 +16,9 @@ import (
 // segmentWait is how long a rejected batch waits for the range's next segment before it retries.
 const segmentWait = 100 * time.Millisecond
 
+// minLookupWait lets a healthy range open a segment, even after Request.WaitUntil.
+const minLookupWait = 250 * time.Millisecond
+
 // maxLookups limits the concurrent segment lookups of one request.
 const maxLookups = 8
 
@@ -146,7 +149,7 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 // startSegmentLookup parks a write until its range may accept it: until EnsureHead returns, the
 // range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
 func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
-	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.strict {
+	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.waitsForBlocked() {
 		c.rejectWrite(w, err) // this broker would not learn of the next segment, and the client can try another
 		return
 	}
@@ -172,12 +175,12 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 			return
 		}
 		if ensure {
-			f.head, f.err = c.s.deps.Heads.EnsureHead(ctx, c.topic, r.ID)
+			f.head, f.err = c.ensureHead(ctx, r.ID)
 		}
 		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // the open is in doubt, but the batch was not sent
 			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
 		}
-		if !ensure || classify(f.err, stageLookup, c.strict) == actionRetry {
+		if !ensure || classify(f.err, stageLookup, c.waitsForBlocked()) == actionRetry {
 			c.awaitRangeChange(ctx, r)
 		}
 		c.mu.Lock()
@@ -185,6 +188,20 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 		c.mu.Unlock()
 		c.signalResult()
 	})
+}
+
+// ensureHead gives up at waitUntil. The coordinator then still opens the segment.
+func (c *call) ensureHead(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
+	if c.waitUntil.IsZero() {
+		return c.s.deps.Heads.EnsureHead(ctx, c.topic, id)
+	}
+	ctx, cancel := context.WithTimeout(ctx, max(time.Until(c.waitUntil), minLookupWait))
+	defer cancel()
+	head, err := c.s.deps.Heads.EnsureHead(ctx, c.topic, id)
+	if err != nil && ctx.Err() != nil && !errors.Is(err, storage.ErrUnavailable) {
+		err = errNoOpenSegment
+	}
+	return head, err
 }
 
 // awaitRangeChange waits up to segmentWait for the range's metadata to change.

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/admission"
@@ -63,4 +65,31 @@ func TestPinnedBatchGoesWholeToItsPosition(t *testing.T) {
 	if got, err := send(13, nil); err != nil || got[0].Range != router.OriginalRange {
 		t.Errorf("a duplicate got %+v, %v", got, err)
 	}
+}
+
+func TestWaitUntilEndsOnlyTheWaitForABlockedRange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, began := newWorld(t, 1), time.Now()
+		var b batch.Builder
+		b.Add(&batch.Record{Key: []byte("k")}, 0)
+		data, _ := b.Build(nil, batch.Options{Pinned: true})
+		s := New(Deps{Self: self, Topics: w, Heads: w, Router: w, Cluster: atLevel(storage.CurrentLevel)})
+		req := Request{Transcoded: data, WaitUntil: began.Add(time.Second)}
+
+		w.noHead = func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
+		got, err := s.Append(t.Context(), admission.Internal(), "t", req)
+		if took := time.Since(began); nameOutcome(err) != "RANGE_BLOCKED" || got[0].MaybeStored ||
+			took.Truncate(time.Second) != time.Second {
+			t.Errorf("after %v: %+v, %v", took, got, err)
+		}
+
+		w.noHead = nil
+		w.append = func(a appending) error {
+			time.AfterFunc(time.Second, func() { a.done(nil) })
+			return nil
+		}
+		if _, err := s.Append(t.Context(), admission.Internal(), "t", req); err != nil {
+			t.Errorf("a slow quorum: %v", err)
+		}
+	})
 }
