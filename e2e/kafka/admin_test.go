@@ -278,3 +278,19 @@ func TestAdminCallsNeedGrants(t *testing.T) {
 	c.addUser(user)
 	check(t, a.create("own2", 1, "cleanup.policy=compact"))
 }
+
+func TestProtectedTopicRefusesOverridesThatDelete(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	a, dry := c.connectAdmin()
+	check(t, a.create("t", 1, "retention.ms=900000"))
+	testcluster.Call(t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", DeletionProtection: new(true)})
+	for _, config := range []string{"retention.ms=1000", "retention.bytes=1", "cleanup.policy=compact"} {
+		wantError(t, dry.alter("t", opSet, config), kerr.PolicyViolation)
+		wantError(t, a.alter("t", opSet, config), kerr.PolicyViolation)
+	}
+	check(t, a.alter("t", opSet, "retention.ms=-1"))
+	a.wantConfigs("t", "retention.ms=-1")
+	c.expireAtOnce()
+	wantError(t, a.alter("t", opDelete, "retention.ms"), kerr.PolicyViolation)
+}

@@ -283,7 +283,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	u.Policy = req.Policy
 	if req.Policy != nil || len(req.GetOverrides()) > 0 {
 		u.Overrides = func(t *metadata.Topic) (override.Set, error) {
-			return s.changeOverrides(ctx, *cmp.Or(req.Policy, &t.Policy), t.Overrides, req.GetOverrides())
+			return s.updateOverrides(ctx, t, *cmp.Or(req.Policy, &t.Policy), req.GetOverrides())
 		}
 	}
 	of := u.Labels != nil || u.DeletionProtection != nil || u.Overrides != nil

@@ -3,9 +3,21 @@ package admin
 import (
 	"context"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/tiering/override"
 )
+
+// updateOverrides is changeOverrides for an existing topic, which may have deletion protection.
+func (s *Service) updateOverrides(
+	ctx context.Context, t *metadata.Topic, policy string, changes map[string]string,
+) (override.Set, error) {
+	set, err := s.changeOverrides(ctx, policy, t.Overrides, changes)
+	if err != nil {
+		return set, err
+	}
+	return set, gate.CheckProtection(ctx, s.deps.Cluster, t, policy, set)
+}
 
 // changeOverrides applies the changes of a request, and authorizes the result under a policy.
 func (s *Service) changeOverrides(

@@ -3,16 +3,41 @@ package gate
 import (
 	"cmp"
 	"context"
+	"fmt"
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
 // StateReader makes linearizable reads of the root group.
 type StateReader interface {
 	ReadState(context.Context) (*root.State, error)
+}
+
+// CheckProtection returns storage.ErrConflict if a topic has deletion protection, and would keep
+// fewer records under a policy with these overrides than with its current ones.
+func CheckProtection(
+	ctx context.Context, cluster StateReader, t *metadata.Topic, policy string, set override.Set,
+) error {
+	if !t.DeletionProtection || set == t.Overrides {
+		return nil
+	}
+	state, err := cluster.ReadState(ctx)
+	if err != nil {
+		return err
+	}
+	if p, exists := state.NamedPolicy(policy); exists && !override.KeepsLess(
+		set.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes),
+		t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes),
+	) {
+		return nil
+	}
+	return fmt.Errorf("the change can delete records: turn the topic's deletion protection off first: %w",
+		storage.ErrConflict)
 }
 
 // AuthorizeOverrides returns nil if the caller may give these overrides to a topic that it manages.

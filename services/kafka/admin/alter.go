@@ -114,7 +114,10 @@ func (s service) alterTopic(
 		return err
 	}
 	if dryRun {
-		return gate.AuthorizeOverrides(ctx, s.ControlPlane, t.Policy, set)
+		if err := gate.AuthorizeOverrides(ctx, s.ControlPlane, t.Policy, set); err != nil {
+			return err
+		}
+		return gate.CheckProtection(ctx, s.ControlPlane, t, t.Policy, set)
 	}
 	_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic, update)
 	return err
