@@ -135,6 +135,23 @@ func TestResentBatchKeepsItsOffset(t *testing.T) {
 	c.wantCount("t", keys+4)
 }
 
+func TestResentBatchIsAcknowledgedAfterATrim(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	c, record := start(t, testcluster.New(t, 1)), kmsg.Record{Value: []byte("v")}
+	c.createPartitioned("t", 1)
+	w := c.dial(0)
+	check(t, w.produce(request("t", 0, 0, record)))
+	c.roll("t")
+	end := c.findOffset("t", 0, latest)
+	check(t, w.produce(request("t", 0, 1, record)))
+	a, _ := c.connectAdmin()
+	a.wantTrim("t", 0, end, end, nil)
+	check(t, w.produce(request("t", 0, 0, record)))
+	wantError(t, w.produce(request("t", 0, 0, kmsg.Record{Value: []byte("other")})), kerr.OutOfOrderSequenceNumber)
+	c.wantCount("t", 1)
+}
+
 func TestTopicConvertsInBothDirections(t *testing.T) {
 	inv.Covers(t, "INV-W1")
 	t.Parallel()

@@ -179,7 +179,7 @@ func (p *primary) checkSequence(
 func (p *primary) ackDuplicate(
 	now time.Time, h *batch.Header, b []byte, at producers.Location, done func(wire.Appended, error),
 ) error {
-	end := storage.EndAfter(at.Last, 1)
+	end, isKafka := storage.EndAfter(at.Last, 1), h.Kafka
 	a := wire.Appended{
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
 		OriginalRange: at.Range,
@@ -192,6 +192,9 @@ func (p *primary) ackDuplicate(
 		}
 		if err == nil {
 			err = p.compareWithOriginal(ctx, b, at, here)
+		}
+		if isKafka && errors.Is(err, history.ErrOriginalRemoved) {
+			err = nil // the sequence includes the checksum of the records
 		}
 		if err != nil {
 			a = wire.Appended{}
@@ -247,7 +250,7 @@ func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producer
 	}
 	switch same, err := producers.Contains(got[0].Data, b); {
 	case !same && got[0].Header.Kind == batch.KindSparse: // compaction may have removed some
-		return history.ErrOriginalGone
+		return history.ErrOriginalRemoved
 	case err != nil:
 		return fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
 	case !same:

@@ -16,6 +16,9 @@ import (
 var ErrOriginalGone = fmt.Errorf("%w, and those records are no longer available for comparison: %w",
 	storage.ErrStaleSequence, storage.ErrOutcomeUnknown)
 
+// ErrOriginalRemoved is the ErrOriginalGone of records that were deleted on purpose, not damaged.
+var ErrOriginalRemoved = fmt.Errorf("%w", ErrOriginalGone)
+
 // ReadOriginal reads at least one batch, starting with the one at a location. Errors wrap
 // storage.ErrOutcomeUnknown.
 func (h *History) ReadOriginal(
@@ -45,7 +48,7 @@ func (h *History) readBatch(
 	}
 	r := t.Range(at.Range)
 	if r == nil || at.Last < r.Start { // retention has deleted it
-		return nil, ErrOriginalGone
+		return nil, ErrOriginalRemoved
 	}
 	seg := r.SegmentAt(at.Last)
 	if seg != nil && seg.Folded() != nil {
