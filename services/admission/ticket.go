@@ -159,12 +159,13 @@ func (t *Ticket) hold(ctx context.Context, total, step int64) error {
 	return nil
 }
 
-// Shrink reduces the reservation to the size of the request. It is for a call that has dropped most
-// of the decoded form, and now waits for other calls, which need memory too.
-func (t *Ticket) Shrink() {
-	if spare := t.held - t.arrived; spare > 0 && !t.terms.Guest {
+// Shrink reduces the reservation to the size of the request plus extra bytes. It is for a call that
+// has dropped most of the decoded form, and now waits for other calls, which need memory too.
+func (t *Ticket) Shrink(extra int) {
+	keep := t.arrived + int64(extra)
+	if spare := t.held - keep; spare > 0 && !t.terms.Guest {
 		t.controller.requests.release(t.terms.Account, spare)
-		t.held, t.needed = t.arrived, t.arrived
+		t.held, t.needed = keep, keep
 	}
 }
 

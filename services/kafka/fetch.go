@@ -30,6 +30,8 @@ const (
 	slowRead = 500 * time.Millisecond
 	// entryBytes bounds the encoding of a topic or a partition, without its name and records.
 	entryBytes = 64
+	// entryMemory is what a waiting request keeps for a topic or a partition.
+	entryMemory = 512
 )
 
 // fetchCall is one Fetch request in progress.
@@ -75,6 +77,8 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 		unresponsive: map[storage.BrokerID]error{},
 	}
 	f.prepareReads(ctx, req, res)
+	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
+	c.Ticket.Shrink(entryMemory * (len(res.Topics) + len(f.reads)))
 	for deadline := time.Now().Add(wait); len(f.reads) > 0; {
 		if !f.poll(ctx, int(req.MinBytes), deadline) {
 			break

@@ -102,3 +102,14 @@ func TestOnlyConfirmedStateRefusesAFetch(t *testing.T) {
 		}
 	}
 }
+
+func TestFetchReleasesTheMemoryForDecoding(t *testing.T) {
+	s, held := newServer(), int64(0)
+	afterFetch(s, func(*kmsg.FetchResponse) { held = s.deps.Admission.Reserved()["requests"] })
+	play(t, s, format(&kmsg.FetchRequest{Topics: []kmsg.FetchRequestTopic{
+		{Topic: "t", Partitions: make([]kmsg.FetchRequestTopicPartition, 1000)},
+	}}, 11))
+	if held == 0 || held > 1<<20 {
+		t.Errorf("a fetch of 1,000 partitions holds %d bytes", held)
+	}
+}

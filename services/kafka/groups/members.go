@@ -64,7 +64,7 @@ func (s *Service) await(
 	}); err != nil {
 		return classic.Reply{Err: err}
 	}
-	c.Ticket.Shrink()
+	c.Ticket.Shrink(0)
 	select {
 	case r := <-replied:
 		return r
