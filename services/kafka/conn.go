@@ -28,6 +28,8 @@ import (
 const (
 	// idleTimeout is Kafka's default of connections.max.idle.ms. Clients close a minute earlier.
 	idleTimeout = 10 * time.Minute
+	// firstRequestTimeout is short, because the connection limit is shared with the API.
+	firstRequestTimeout = 10 * time.Second
 	// A body must arrive within bodyTimeout, plus a second for each minBodyRate bytes. bodyTimeout
 	// also limits a TLS handshake.
 	bodyTimeout, minBodyRate = 30 * time.Second, 64 << 10
@@ -57,6 +59,7 @@ type conn struct {
 	socket net.Conn
 	in     *bufio.Reader
 	peer   string
+	idle   time.Duration // the longest wait for the next request; 0 before the first
 	session
 }
 
@@ -124,6 +127,14 @@ func (c *conn) readBody(b []byte) error {
 	return err
 }
 
+// readCredential allocates only as bytes arrive, because no budget covers them.
+func (c *conn) readCredential(n int) ([]byte, error) {
+	c.setReadTimeout(bodyTimeout)
+	var b bytes.Buffer
+	_, err := io.CopyN(&b, c.in, int64(n))
+	return b.Bytes(), err
+}
+
 // frame is a request of which only the prefix has been read.
 type frame struct {
 	api         *API
@@ -133,7 +144,8 @@ type frame struct {
 }
 
 func (c *conn) readPrefix() (f frame, _ error) {
-	c.setReadTimeout(idleTimeout)
+	c.setReadTimeout(cmp.Or(c.idle, firstRequestTimeout))
+	c.idle = idleTimeout
 	prefix, err := c.in.Peek(prefixBytes)
 	if err != nil {
 		return f, err
@@ -249,19 +261,28 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 	return err
 }
 
+// readFrame returns what follows the prefix.
+func (c *conn) readFrame(call *Call, f frame) (body []byte, _ error) {
+	switch {
+	case f.request.Key() == kmsg.SASLAuthenticate.Int16():
+		return c.readCredential(f.size)
+	case f.api.countRecordBytes != nil:
+		body = call.borrow(f.size)
+	default:
+		body = make([]byte, f.size) // the handler may keep parts of it
+	}
+	return body, c.readBody(body)
+}
+
 func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 	if err := cmp.Or(call.Ticket.Arrived(ctx, int64(f.size)), call.Ticket.Reserve(ctx, f.size)); err != nil {
 		return err
 	}
-	var in kbin.Reader
-	if f.api.countRecordBytes != nil {
-		in.Src = call.borrow(f.size)
-	} else {
-		in.Src = make([]byte, f.size) // the handler may keep parts of it
-	}
-	if err := c.readBody(in.Src); err != nil || f.request.GetVersion() > f.api.Max {
+	body, err := c.readFrame(call, f)
+	if err != nil || f.request.GetVersion() > f.api.Max {
 		return err
 	}
+	in := kbin.Reader{Src: body}
 	if id := in.NullableString(); id != nil {
 		call.ClientID = *id
 	}

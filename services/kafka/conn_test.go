@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"runtime"
 	"testing"
 	"time"
 
@@ -113,6 +114,21 @@ func TestEveryAPIRefusesOversizedAndStalledRequests(t *testing.T) {
 	empty := &kmsg.ProduceRequest{Topics: make([]kmsg.ProduceRequestTopic, 100_000)}
 	if _, err := play(t, s, format(empty, 9)); !errors.Is(err, storage.ErrTooLarge) {
 		t.Errorf("a long list of topics: %v", err)
+	}
+}
+
+func TestAnnouncedCredentialIsNotAllocated(t *testing.T) {
+	const runs = 100
+	s, stalled := newServer(), format(&kmsg.SASLAuthenticateRequest{}, 1)
+	binary.BigEndian.PutUint32(stalled, maxSASLBytes)
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	for range runs {
+		play(t, s, stalled)
+	}
+	runtime.ReadMemStats(&after)
+	if each := (after.TotalAlloc - before.TotalAlloc) / runs; each > maxSASLBytes/2 {
+		t.Errorf("a connection allocates %d bytes", each)
 	}
 }
 

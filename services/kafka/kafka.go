@@ -90,7 +90,8 @@ func New(cfg Config, deps Deps) *Server {
 	s.draining, s.startDrain = context.WithCancel(context.Background())
 	Register(s, API{Max: 3, public: true}, s.listVersions)
 	Register(s, API{Max: 1, public: true}, chooseMechanism)
-	Register(s, API{Max: 2, MaxBytes: maxSASLBytes}, authenticate)
+	// Version 2 adds only tags, which anyone could use to make the decoder allocate.
+	Register(s, API{Max: 1, MaxBytes: maxSASLBytes}, authenticate)
 	Register(s, API{Max: 12}, s.describeTopics)
 	Register(s, API{Max: 4}, initProducer)
 	// librdkafka compresses only if Produce starts at version 0.

@@ -83,14 +83,14 @@ func (c *conn) authenticateBare(ctx context.Context) error {
 	if n > maxSASLBytes {
 		return limitRequest("SASL", maxSASLBytes).Exceeded(int(n))
 	}
-	token := make([]byte, n)
-	if err := c.readBody(token); err != nil {
+	token, err := c.readCredential(int(n))
+	if err != nil {
 		return err
 	}
 	if _, err := c.signIn(ctx, token); err != nil {
 		return err
 	}
-	_, err := c.socket.Write(make([]byte, len(size))) // an empty token
+	_, err = c.socket.Write(make([]byte, len(size))) // an empty token
 	return err
 }
 
