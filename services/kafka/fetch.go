@@ -3,7 +3,6 @@ package kafka
 import (
 	"cmp"
 	"context"
-	"errors"
 	"math/rand/v2"
 	"time"
 
@@ -37,10 +36,10 @@ const (
 // fetchCall is one Fetch request in progress.
 type fetchCall struct {
 	*Call
-	server       *Server
-	reads        []*read
-	room         int // bytes that the response can still take
-	unresponsive map[storage.BrokerID]error
+	server    *Server
+	reads     []*read
+	room      int // bytes that the response can still take
+	primaries primaries
 }
 
 // source is a topic of a request.
@@ -74,11 +73,12 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	allowance, _ := c.Ticket.Allowance()
 	f := &fetchCall{
 		Call: c, server: s, room: max(min(int(req.MaxBytes), maxFetchBytes, allowance), 1),
-		unresponsive: map[storage.BrokerID]error{},
+		primaries: primaries{replicas: s.deps.Replicas},
 	}
 	f.prepareReads(ctx, req, res)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
 	c.Ticket.Shrink(entryMemory * (len(res.Topics) + len(f.reads)))
+	f.primaries.prefetch(ctx, f.listRemoteSegments())
 	for deadline := time.Now().Add(wait); len(f.reads) > 0; {
 		if !f.poll(ctx, int(req.MinBytes), deadline) {
 			break
@@ -110,6 +110,21 @@ func (f *fetchCall) prepareReads(ctx context.Context, req *kmsg.FetchRequest, re
 	}
 	// A response can end below the client's limit, so the order of the request could starve some.
 	rand.Shuffle(len(f.reads), func(i, j int) { f.reads[i], f.reads[j] = f.reads[j], f.reads[i] })
+}
+
+// listRemoteSegments returns the open segments whose primary is another broker.
+func (f *fetchCall) listRemoteSegments() (remote []*metadata.Segment) {
+	for _, r := range f.reads {
+		if r.err != nil {
+			continue
+		}
+		if p, err := FindPartition(r.topic.Topic, r.response.Partition); err == nil {
+			if open := p.Head().Open; open != nil && open.Primary() != f.server.cfg.Self {
+				remote = append(remote, open)
+			}
+		}
+	}
+	return remote
 }
 
 // poll reads each partition once. Unless the response is then complete, it waits for a change, and
@@ -174,7 +189,7 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 		}
 	}
 	r.atEnd = false
-	r.end, err = askForEnd(ctx, p, f.askPrimary)
+	r.end, err = askForEnd(ctx, p, f.primaries.readEnd)
 	if err == nil && r.next > r.end && r.topic.confirmed { // a deposed primary has an old end
 		r.end, err = askForEnd(ctx, p, deps.Replicas.Latest)
 	}
@@ -192,19 +207,6 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 	err = deps.ControlPlane.CheckContact(t.Name) // or "no new records" may only mean "no new metadata"
 	r.atEnd = err == nil
 	return err
-}
-
-// askPrimary returns the committed end of a segment. A hung broker delays a request only once.
-func (f *fetchCall) askPrimary(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
-	if err := f.unresponsive[seg.Primary()]; err != nil {
-		return 0, err
-	}
-	began := time.Now()
-	end, err := f.server.deps.Replicas.Committed(ctx, seg)
-	if errors.Is(err, storage.ErrUnavailable) && time.Since(began) >= slowRead {
-		f.unresponsive[seg.Primary()] = err
-	}
-	return end, err
 }
 
 // fillPage reads the ranges of a partition in turn.

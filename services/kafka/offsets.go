@@ -9,11 +9,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -61,14 +61,11 @@ func (s *Server) listOffsets(
 	shared := &search{
 		Call: c, server: s, deadline: time.Now().Add(maxSearchTime), maxBytes: int64(min(allowance, maxSearchBytes)),
 	}
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentLookups)
-	for _, l := range lookups {
-		if l.err == nil {
-			group.Go(func() error { l.err = shared.findOffset(ctx, l); return nil })
+	each.Run(len(lookups), maxConcurrentLookups, func(i int) {
+		if l := lookups[i]; l.err == nil {
+			l.err = shared.findOffset(ctx, l)
 		}
-	}
-	_ = group.Wait() // each lookup has its own error
+	})
 	c.Ticket.Charge(int(shared.scanned.Load()))
 	for _, l := range lookups {
 		// The Java consumer would retry INVALID_TOPIC_EXCEPTION without end.

@@ -9,11 +9,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
@@ -104,18 +104,11 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	ctx, cancel := context.WithTimeout(ctx, min(max(timeout, minProduceTimeout), maxProduceTimeout))
 	defer cancel()
 	writes := s.prepareWrites(ctx, c, req, res)
-	var appends errgroup.Group
-	appends.SetLimit(maxConcurrentAppends)
-	for i, w := range writes {
-		switch ticket := c.Ticket.Prepaid(); {
-		case w.err != nil:
-		case i == len(writes)-1:
-			s.appendBatch(ctx, ticket, w)
-		default:
-			appends.Go(func() error { s.appendBatch(ctx, ticket, w); return nil })
+	each.Run(len(writes), maxConcurrentAppends, func(i int) {
+		if w := writes[i]; w.err == nil {
+			s.appendBatch(ctx, c.Ticket.Prepaid(), w)
 		}
-	}
-	_ = appends.Wait() // each write has its own error
+	})
 	c.silent = req.Acks == 0
 	for _, w := range writes {
 		if w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err); w.err == nil {
