@@ -47,6 +47,8 @@ type Call struct {
 	Stream bool
 	// Public means that the route bypasses the gate, so that every caller is a guest.
 	Public bool
+	// Nested means that the call is a part of another, which already counts as an open call.
+	Nested bool
 
 	// Limit bounds the request, before and after decompression. It is required. Framing is how many
 	// further bytes the protocol may wrap around it.
@@ -109,6 +111,8 @@ type Pass interface {
 	Allowance() (bytes int, wait time.Duration)
 	// Charge counts bytes against the rate of the call's flow.
 	Charge(bytes int)
+	// ChargeStored counts metadata that the call adds, or refuses a caller that is in debt.
+	ChargeStored(bytes int) error
 	// End must be called once, with the handler's result. It returns the result of the call.
 	End(context.Context, error) error
 }
@@ -123,6 +127,7 @@ func (fixedTerms) Authorize(context.Context, access.Need) error { return nil }
 func (fixedTerms) Sending(context.Context) error                { return nil }
 func (fixedTerms) Allowance() (int, time.Duration)              { return math.MaxInt, 0 }
 func (fixedTerms) Charge(int)                                   {}
+func (fixedTerms) ChargeStored(int) error                       { return nil }
 func (fixedTerms) End(_ context.Context, err error) error       { return err }
 
 // Zones locates callers and counts their traffic. See zones.Map for the contracts.
@@ -190,6 +195,16 @@ func (c *Controller) Admit(ctx context.Context, call Call) (context.Context, *Ti
 		return nil, nil, t.End(ctx, err)
 	}
 	return context.WithValue(ctx, ticketKey{}, t), t, nil
+}
+
+// ReserveCredential reserves n bytes of the guests' budget, for a protocol in which a credential is
+// a message of its own. Errors: ErrBudget.
+func (c *Controller) ReserveCredential(peer string, n int) (release func(), _ error) {
+	who := Account{Owner: HostOf(peer)}
+	if !c.guests.tryAcquire(who, int64(n)) {
+		return nil, ErrBudget
+	}
+	return func() { c.guests.release(who, int64(n)) }, nil
 }
 
 // Reserved returns the bytes that calls hold now, by budget.

@@ -256,6 +256,10 @@ func (t *Ticket) Charge(total int) {
 	}
 }
 
+// ChargeStored counts metadata that the call is about to add against the caller's write rate. It
+// fails as overloaded while the caller is in debt. Any goroutine may call it.
+func (t *Ticket) ChargeStored(bytes int) error { return t.pass.ChargeStored(bytes) }
+
 // End releases the call's memory and audits it. It returns the result of the call.
 func (t *Ticket) End(ctx context.Context, err error) error {
 	if t.authorized && t.terms.Flow == Writes {

@@ -162,9 +162,9 @@ func (u *usage) forgetDeleted(st *access.State, adminKeys []access.KeyHash) {
 
 // isMetered reports whether the call counts against a user: the caller's first. The caller holds
 // mu.
-func (p *pass) isMetered() bool {
-	return p.mode == access.Enforce && len(p.caller.Users) > 0 && p.rule.flow != unlimited
-}
+func (p *pass) isMetered() bool { return p.hasLimits() && p.rule.flow != unlimited }
+
+func (p *pass) hasLimits() bool { return p.mode == access.Enforce && len(p.caller.Users) > 0 }
 
 // rate is a byte rate of a user.
 type rate struct {
@@ -245,11 +245,24 @@ func (p *pass) chargeCall() error {
 	if joins || p.rule.audited {
 		flow = writes
 	}
-	r := p.rateOf(flow, false)
+	return p.chargeUnlessInDebt(p.rateOf(flow, false), admission.MinCharge)
+}
+
+// ChargeStored implements admission.Pass. It applies to unlimited calls too.
+func (p *pass) ChargeStored(bytes int) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.hasLimits() {
+		return nil
+	}
+	return p.chargeUnlessInDebt(p.rateOf(writes, false), max(bytes, admission.MinCharge))
+}
+
+func (p *pass) chargeUnlessInDebt(r rate, bytes int) error {
 	if err := p.refuseDebt(r); err != nil {
 		return err
 	}
-	r.charge(admission.MinCharge)
+	r.charge(bytes)
 	return nil
 }
 
@@ -265,7 +278,7 @@ func (p *pass) checkLimits() error {
 		}
 	}
 	most := p.caller.Users[0].Limits.OpenCalls
-	if most == 0 {
+	if most == 0 || p.call.Nested {
 		return nil
 	}
 	m := p.gate.usage.meter(p.caller.Name())

@@ -77,6 +77,7 @@ var (
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
 
 	// Joins are unlimited too: a rebalance ends only when those of all members are open at once.
+	// The handlers charge what they add to the metadata.
 	kafkaMember    = &rule{actions: anyOf(access.Group), needs: perItem, itemized: true, flow: unlimited}
 	seeKafkaGroups = &rule{actions: anyOf(access.View, access.Group), needs: perItem, itemized: true, listsTopics: true}
 
@@ -207,7 +208,7 @@ var rules = map[string]*rule{
 	"kafka/OffsetFetch":     {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
 	"kafka/ListGroups":      seeKafkaGroups,
 	"kafka/DescribeGroups":  seeKafkaGroups,
-	"kafka/DeleteGroups":    kafkaMember, // its native calls are limited
+	"kafka/DeleteGroups":    {actions: kafkaMember.actions, needs: perItem, itemized: true},
 
 	"kafka/DescribeCluster":         {actions: onAnyTopicGrant, needs: perItem, itemized: true},
 	"kafka/DescribeConfigs":         {actions: inspect.actions, needs: perItem, itemized: true},

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -87,17 +89,47 @@ func (c *Call) Warn(ctx context.Context, message string, args ...any) {
 	c.conn.server.warn(ctx, message, append(args, "peer", c.Peer, "client_id", name)...)
 }
 
+// ChargeStored charges the bytes by which the request may grow the metadata, if any. It waits while
+// the user is above its write rate. Any goroutine may call it.
+func (c *Call) ChargeStored(ctx context.Context, bytes int) error {
+	if bytes <= 0 {
+		return nil
+	}
+	return c.conn.delayWhileOverloaded(ctx, func() error { return c.Ticket.ChargeStored(bytes) })
+}
+
+// WhileConnected returns a context that ends when the client disconnects, unless its next requests
+// have filled the read buffer. The handler must call stop before it returns.
+func (c *Call) WhileConnected(ctx context.Context) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	in, socket := c.conn.in, c.conn.socket
+	_ = socket.SetReadDeadline(time.Time{}) // the read reports a closed socket
+	var reading sync.WaitGroup
+	reading.Go(func() {
+		if _, err := in.Peek(in.Size()); err != nil {
+			cancel()
+		}
+	})
+	return ctx, func() {
+		cancel()
+		_ = socket.SetReadDeadline(time.Now())
+		reading.Wait()
+	}
+}
+
 // CallNative calls a method of Malachi's own API for the client, with the grants, limits and audit
-// event of that procedure.
+// event of that procedure. It waits while the user is above its rate.
 func CallNative[Request, Response any](
 	ctx context.Context, c *Call, procedure string, method func(context.Context, Request) (Response, error),
 	request Request,
 ) (response Response, _ error) {
-	ctx, ticket, err := c.conn.server.deps.Admission.Admit(ctx, c.conn.describeCall(procedure))
+	described := c.conn.describeCall(procedure)
+	described.Nested = true
+	ctx, ticket, err := c.conn.server.deps.Admission.Admit(ctx, described)
 	if err != nil {
 		return response, err
 	}
-	if err = ticket.Received(ctx, request); err == nil {
+	if err = c.conn.delayWhileOverloaded(ctx, func() error { return ticket.Received(ctx, request) }); err == nil {
 		response, err = method(ctx, request)
 	}
 	return response, ticket.End(ctx, err)

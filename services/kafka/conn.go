@@ -18,7 +18,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
@@ -48,9 +47,10 @@ const (
 )
 
 var (
-	errHangUp    = errors.New("the connection ends after this response")
-	errHTTP      = errors.New("an HTTP client called the Kafka port: give it the API address")
-	errMalformed = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
+	errHangUp      = errors.New("the connection ends after this response")
+	errHTTP        = errors.New("an HTTP client called the Kafka port: give it the API address")
+	errNoHandshake = errors.New("the client sent a credential before the SASL handshake")
+	errMalformed   = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 )
 
 // conn is one client connection. Its goroutine owns it.
@@ -127,14 +127,6 @@ func (c *conn) readBody(b []byte) error {
 	return err
 }
 
-// readCredential allocates only as bytes arrive, because no budget covers them.
-func (c *conn) readCredential(n int) ([]byte, error) {
-	c.setReadTimeout(bodyTimeout)
-	var b bytes.Buffer
-	_, err := io.CopyN(&b, c.in, int64(n))
-	return b.Bytes(), err
-}
-
 // frame is a request of which only the prefix has been read.
 type frame struct {
 	api         *API
@@ -167,6 +159,8 @@ func (c *conn) readPrefix() (f frame, _ error) {
 		return f, limitRequest(key.Name(), f.api.MaxBytes).Exceeded(f.size)
 	case c.mechanism != "" && key != kmsg.SASLAuthenticate:
 		return f, fmt.Errorf("the client sent %s during SASL authentication", key.Name())
+	case c.mechanism == "" && key == kmsg.SASLAuthenticate:
+		return f, errNoHandshake
 	}
 	f.request = key.Request()
 	f.request.SetVersion(version)
@@ -201,9 +195,8 @@ func (c *conn) serveRequest(ctx context.Context) (err error) {
 		c.server.deps.Observe(kmsg.NameForKey(f.request.Key()), call.nameOutcome(err), time.Since(began))
 	}()
 	if f.request.Key() == kmsg.SASLAuthenticate.Int16() {
-		// Like HTTP headers, a credential is read before anyone can be charged for it.
-		call.Ticket = admission.Internal()
-		return c.serveAdmitted(ctx, call, f)
+		call.Ticket = admission.Internal() // signIn admits the caller
+		return c.withCredentialMemory(ctx, f.size, func() error { return c.serveAdmitted(ctx, call, f) })
 	}
 	described := c.describeCall(f.api.route)
 	described.Public, described.Size = f.api.public, int64(f.size)
@@ -211,7 +204,7 @@ func (c *conn) serveRequest(ctx context.Context) (err error) {
 		described.Workspace = 2 * described.Size
 	}
 	var admitted context.Context
-	if err := c.delayWhileOverloaded(func() (err error) {
+	if err := c.delayWhileOverloaded(ctx, func() (err error) {
 		admitted, call.Ticket, err = c.server.deps.Admission.Admit(ctx, described)
 		return err
 	}); err != nil {
@@ -223,18 +216,32 @@ func (c *conn) serveRequest(ctx context.Context) (err error) {
 
 // delayWhileOverloaded repeats a step of admission. Kafka clients expect a quota to delay them, and
 // have no error for it.
-func (c *conn) delayWhileOverloaded(step func() error) error {
+func (c *conn) delayWhileOverloaded(ctx context.Context, step func() error) error {
 	for began := time.Now(); ; {
 		err := step()
 		if err == nil {
 			return nil
 		}
 		_, _, detail, _ := rpc.Describe(err)
-		if detail.GetReason() != v1.Reason_OVERLOADED || time.Since(began) > admitTimeout ||
-			pause.For(c.server.draining, detail.GetRetryDelay().AsDuration()) != nil {
+		if detail.GetReason() != v1.Reason_OVERLOADED || time.Since(began) > admitTimeout {
+			return err
+		}
+		select {
+		case <-time.After(detail.GetRetryDelay().AsDuration()):
+		case <-ctx.Done():
+			return err
+		case <-c.server.draining.Done():
 			return err
 		}
 	}
+}
+
+// reserve is Ticket.Reserve with a delay. It repeats Prepay, because a failed Reserve still counts.
+func (c *conn) reserve(ctx context.Context, ticket *admission.Ticket, n int) error {
+	if err := c.delayWhileOverloaded(ctx, func() error { return ticket.Prepay(ctx, int64(n)) }); err != nil {
+		return err
+	}
+	return ticket.Reserve(ctx, n)
 }
 
 func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
@@ -247,7 +254,7 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 		return err
 	}
 	// A degraded broker still responds, so that each partition gets its error.
-	err := c.delayWhileOverloaded(func() error { return call.Ticket.Received(ctx, f.request) })
+	err := c.delayWhileOverloaded(ctx, func() error { return call.Ticket.Received(ctx, f.request) })
 	if err != nil && !errors.Is(err, call.Ticket.CheckHealth()) {
 		return err
 	}
@@ -263,12 +270,9 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 
 // readFrame returns what follows the prefix.
 func (c *conn) readFrame(call *Call, f frame) (body []byte, _ error) {
-	switch {
-	case f.request.Key() == kmsg.SASLAuthenticate.Int16():
-		return c.readCredential(f.size)
-	case f.api.countRecordBytes != nil:
+	if f.api.countRecordBytes != nil {
 		body = call.borrow(f.size)
-	default:
+	} else {
 		body = make([]byte, f.size) // the handler may keep parts of it
 	}
 	return body, c.readBody(body)
@@ -299,7 +303,7 @@ func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 			return limitRequest("partition list of a", maxFieldBytes).Exceeded(fields)
 		}
 	}
-	if err := call.Ticket.Reserve(ctx, fields*decodeCost); err != nil {
+	if err := c.reserve(ctx, call.Ticket, fields*decodeCost); err != nil {
 		return err
 	}
 	if !in.Ok() || f.request.ReadFrom(in.Src) != nil {

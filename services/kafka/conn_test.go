@@ -10,13 +10,15 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"runtime"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -84,6 +86,9 @@ func format(req kmsg.Request, version int16) []byte {
 func listRequests(s *Server) (out [][]byte) {
 	for key, api := range s.apis {
 		for version := api.Min; version <= api.Max; version++ {
+			if key == kmsg.SASLAuthenticate { // it needs a handshake
+				continue
+			}
 			req := key.Request()
 			if p, ok := req.(*kmsg.ProduceRequest); ok {
 				p.Acks = 1
@@ -117,19 +122,101 @@ func TestEveryAPIRefusesOversizedAndStalledRequests(t *testing.T) {
 	}
 }
 
-func TestAnnouncedCredentialIsNotAllocated(t *testing.T) {
-	const runs = 100
-	s, stalled := newServer(), format(&kmsg.SASLAuthenticateRequest{}, 1)
-	binary.BigEndian.PutUint32(stalled, maxSASLBytes)
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	for range runs {
-		play(t, s, stalled)
+func handshake(version int16) []byte {
+	return format(&kmsg.SASLHandshakeRequest{Mechanism: "PLAIN"}, version)
+}
+
+// pipe is the client's end of a connection in a synctest bubble.
+type pipe struct{ net.Conn }
+
+func dialPipe(t *testing.T, s *Server) pipe {
+	client, server := net.Pipe()
+	go s.serveConn(t.Context(), server)
+	return pipe{client}
+}
+
+func (p pipe) readResponse() error {
+	_, err := p.Read(make([]byte, 4096))
+	return err
+}
+
+func TestCredentialCountsAgainstTheGuestBudget(t *testing.T) {
+	inv.Covers(t, "INV-O10")
+	framed := format(&kmsg.SASLAuthenticateRequest{}, 1)
+	if written, err := play(t, newServer(), framed); written > 0 || !errors.Is(err, errNoHandshake) {
+		t.Errorf("without a handshake: %v", err)
 	}
-	runtime.ReadMemStats(&after)
-	if each := (after.TotalAlloc - before.TotalAlloc) / runs; each > maxSASLBytes/2 {
-		t.Errorf("a connection allocates %d bytes", each)
+	for version, stalled := range [][]byte{make([]byte, 4), framed} {
+		synctest.Test(t, func(t *testing.T) {
+			s, first := newServer(), handshake(int16(version))
+			binary.BigEndian.PutUint32(stalled, 2*maxSASLBytes)
+			if _, err := play(t, s, append(first, stalled...)); !errors.Is(err, storage.ErrTooLarge) {
+				t.Errorf("an oversized credential: %v", err)
+			}
+			binary.BigEndian.PutUint32(stalled, maxSASLBytes)
+			p := dialPipe(t, s)
+			p.Write(append(first, stalled...))
+			p.readResponse()
+			synctest.Wait()
+			during := s.deps.Admission.Reserved()["guests"]
+			p.readResponse() // the read times out
+			if after := s.deps.Admission.Reserved()["guests"]; during < maxSASLBytes-prefixBytes || after != 0 {
+				t.Errorf("version %d holds %d bytes, and then %d", version, during, after)
+			}
+		})
 	}
+}
+
+func TestFirstRequestHasAShortTimeout(t *testing.T) {
+	whole := format(&kmsg.ApiVersionsRequest{}, 0)
+	for sent, want := range map[int]time.Duration{0: 10 * time.Second, 5: 10 * time.Second, len(whole): idleTimeout} {
+		synctest.Test(t, func(t *testing.T) {
+			p, began := dialPipe(t, newServer()), time.Now()
+			p.Write(whole[:sent])
+			if io.ReadAll(p); time.Since(began) != want {
+				t.Errorf("after %d bytes, the connection lasted %v", sent, time.Since(began))
+			}
+		})
+	}
+}
+
+func TestRequestWaitsForDecodingMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newServer()
+		s.deps.Admission = admission.New(admission.Config{RequestBytes: 4 << 20}, admission.Deps{})
+		ctx, other, err := s.deps.Admission.Admit(t.Context(), admission.Call{Limit: storage.LimitRequest, Size: 3 << 20})
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(admitTimeout/2, func() { other.End(ctx, nil) })
+		p, began := dialPipe(t, s), time.Now()
+		p.Write(format(&kmsg.InitProducerIDRequest{TransactionalID: new(strings.Repeat("x", 16<<10))}, 0))
+		if err := p.readResponse(); err != nil || time.Since(began) < admitTimeout/2 {
+			t.Errorf("after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+func TestWatchingAConnectionKeepsItsNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newServer()
+		Register(s, API{}, func(ctx context.Context, c *Call, _ *kmsg.JoinGroupRequest, _ *kmsg.JoinGroupResponse) error {
+			ctx, stop := c.WhileConnected(ctx)
+			defer stop()
+			return pause.For(ctx, 2*idleTimeout)
+		})
+		p, join := dialPipe(t, s), format(&kmsg.JoinGroupRequest{}, 0)
+		p.Write(join)
+		p.Write(join)
+		if err := errors.Join(p.readResponse(), p.readResponse()); err != nil {
+			t.Fatal(err)
+		}
+		p.Write(join)
+		p.Close()
+		if synctest.Wait(); s.Connections() != 0 {
+			t.Error("the request outlasts its connection")
+		}
+	})
 }
 
 func TestOutageIsNotAnUnknownTopic(t *testing.T) {
@@ -147,6 +234,7 @@ func FuzzRequests(f *testing.F) {
 	for _, b := range listRequests(s) {
 		f.Add(b)
 	}
-	f.Add(append(format(&kmsg.SASLHandshakeRequest{Mechanism: "PLAIN"}, 0), "\x00\x00\x00\x04\x00u\x00p"...))
+	f.Add(append(handshake(0), "\x00\x00\x00\x04\x00u\x00p"...))
+	f.Add(append(handshake(1), format(&kmsg.SASLAuthenticateRequest{SASLAuthBytes: []byte("\x00u\x00p")}, 1)...))
 	f.Fuzz(func(t *testing.T, input []byte) { play(t, s, input) })
 }

@@ -83,15 +83,30 @@ func (c *conn) authenticateBare(ctx context.Context) error {
 	if n > maxSASLBytes {
 		return limitRequest("SASL", maxSASLBytes).Exceeded(int(n))
 	}
-	token, err := c.readCredential(int(n))
-	if err != nil {
+	return c.withCredentialMemory(ctx, int(n), func() error {
+		token := make([]byte, n)
+		if err := c.readBody(token); err != nil {
+			return err
+		}
+		if _, err := c.signIn(ctx, token); err != nil {
+			return err
+		}
+		_, err := c.socket.Write(make([]byte, len(size))) // an empty token
+		return err
+	})
+}
+
+// withCredentialMemory runs serve with n bytes of the guests' budget, as no user is known yet.
+func (c *conn) withCredentialMemory(ctx context.Context, n int, serve func() error) error {
+	var release func()
+	if err := c.delayWhileOverloaded(ctx, func() (err error) {
+		release, err = c.server.deps.Admission.ReserveCredential(c.peer, n)
+		return err
+	}); err != nil {
 		return err
 	}
-	if _, err := c.signIn(ctx, token); err != nil {
-		return err
-	}
-	_, err = c.socket.Write(make([]byte, len(size))) // an empty token
-	return err
+	defer release()
+	return serve()
 }
 
 // signIn adopts the credential in a SASL message, and returns its expiry, or 0. After an error, the

@@ -7,10 +7,11 @@ import (
 
 // The sizes in this file decide the outcomes of commands, so a change needs a new feature level.
 const (
-	// kafkaEntryBytes is high enough that Kafka groups cannot use up rules.maxGroups, which they
-	// share with native groups.
-	kafkaEntryBytes  = 2 << 10
-	kafkaOffsetBytes = 32
+	// KafkaEntryBytes counts for a group's membership, and for each of its topics. It is high enough
+	// that Kafka groups cannot use up rules.maxGroups, which they share with native groups.
+	KafkaEntryBytes = 2 << 10
+	// KafkaOffsetBytes counts for a committed offset, without its metadata.
+	KafkaOffsetBytes = 32
 )
 
 const noKafkaRoom = "the Kafka groups of this metadata shard have reached their size limit: delete some"
@@ -19,7 +20,7 @@ func sizeOfMembers(r classic.Record) int {
 	if r.Stamp == 0 {
 		return 0
 	}
-	n := kafkaEntryBytes
+	n := KafkaEntryBytes
 	for i := range r.Members {
 		n += r.Members[i].Size()
 	}
@@ -30,7 +31,7 @@ func sizeOfOffsets(g *group.Group) int {
 	if !g.IsKafka() {
 		return 0
 	}
-	return kafkaEntryBytes + kafkaOffsetBytes*len(g.Offsets) + g.Offsets.CountMetadata()
+	return KafkaEntryBytes + KafkaOffsetBytes*len(g.Offsets) + g.Offsets.CountMetadata()
 }
 
 // hasKafkaRoom reports whether the Kafka groups may grow by n bytes.

@@ -86,21 +86,18 @@ func (c *Catalog) KafkaGroups(yield func(string, classic.Record) bool) {
 	}
 }
 
-// KafkaOffsets returns the committed offsets of all Kafka groups, by group and topic name.
-func (c *Catalog) KafkaOffsets() map[string]map[string]group.Offsets {
-	all := map[string]map[string]group.Offsets{}
+// KafkaGroupTopics yields each Kafka group's name once for each topic in which it has offsets.
+func (c *Catalog) KafkaGroupTopics(yield func(name, topic string) bool) {
 	for t, v := range c.TopicsWithGroups() {
+		more := true
 		v.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
-			if g.IsKafka() {
-				if all[name] == nil {
-					all[name] = map[string]group.Offsets{}
-				}
-				all[name][t.Name] = g.Offsets
-			}
-			return true
+			more = !g.IsKafka() || yield(name, t.Name)
+			return more
 		})
+		if !more {
+			return
+		}
 	}
-	return all
 }
 
 // KafkaOffsetsOf yields the committed offsets of one Kafka group, by topic name.

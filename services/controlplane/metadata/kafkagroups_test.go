@@ -91,7 +91,7 @@ func TestKafkaOffsetsReplaceNoNativeGroupAndAreLimited(t *testing.T) {
 }
 
 func TestKafkaGroupsShareASizeLimit(t *testing.T) {
-	const full = 2*kafkaEntryBytes + kafkaOffsetBytes + 71 // one offset, and the member of putMembers
+	const full = 2*KafkaEntryBytes + KafkaOffsetBytes + 71 // one offset, and the member of putMembers
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })
 	byLevel = slices.Clone(released)

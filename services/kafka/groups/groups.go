@@ -113,6 +113,7 @@ var refusals = []struct {
 	{classic.ErrFenced, kerr.FencedInstanceID, true},
 	{classic.ErrProtocol, kerr.InconsistentGroupProtocol, true},
 	{classic.ErrSession, kerr.InvalidSessionTimeout, true},
+	{classic.ErrInstance, kerr.InvalidRequest, true},
 	{classic.ErrFull, kerr.GroupMaxSizeReached, true},
 	{group.ErrOtherKind, kerr.InconsistentGroupProtocol, true},
 	{group.ErrMembers, kerr.NonEmptyGroup, false},

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -40,7 +41,7 @@ func (s *Service) inspect(ctx context.Context, name string) (state classic.State
 func (s *Service) listGroups(
 	ctx context.Context, c *kafka.Call, req *kmsg.ListGroupsRequest, res *kmsg.ListGroupsResponse,
 ) error {
-	groups, err := s.listCoordinated(ctx)
+	groups, err := s.listCoordinated(ctx, c)
 	if err != nil {
 		res.ErrorCode = report(ctx, c, "", kerr.CoordinatorLoadInProgress)
 	}
@@ -51,28 +52,44 @@ func (s *Service) listGroups(
 				func(state string) bool { return strings.EqualFold(state, g.GroupState) },
 			)
 	})
-	if !c.Ticket.ReserveResponse(len(res.Groups) * entryMemory) {
-		return errNoMemory
-	}
 	return nil
 }
 
-func (s *Service) listCoordinated(ctx context.Context) (out []kmsg.ListGroupsResponseGroup, _ error) {
+// collectCoordinated returns the stored memberships of this broker's groups that the caller may see.
+// That of a group with only offsets is zero.
+func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[string]classic.Record, error) {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return nil, err
 	}
-	records, visible := maps.Collect(all.KafkaGroups), admission.ListFilter(ctx)
-	names := slices.AppendSeq(slices.Collect(maps.Keys(records)), maps.Keys(all.KafkaOffsets()))
-	slices.Sort(names)
-	for _, name := range slices.Compact(names) {
-		broker := s.locate(name)
-		if broker == 0 {
-			return nil, classic.ErrClosed
+	records, visible := map[string]classic.Record{}, admission.ListFilter(ctx)
+	add := func(name string, r classic.Record) bool {
+		if _, seen := records[name]; seen || !visible(name, "") {
+			return true
 		}
-		if broker != s.self || !visible(name, "") {
-			continue
+		switch broker := s.locate(name); {
+		case broker == 0:
+			err = classic.ErrClosed
+		case broker != s.self:
+		case c.Ticket.ReserveResponse(entryMemory + len(name)):
+			records[name] = r
+		default:
+			err = errNoMemory
 		}
+		return err == nil
+	}
+	if all.KafkaGroups(add); err == nil {
+		all.KafkaGroupTopics(func(name, _ string) bool { return add(name, classic.Record{}) })
+	}
+	return records, err
+}
+
+func (s *Service) listCoordinated(ctx context.Context, c *kafka.Call) (out []kmsg.ListGroupsResponseGroup, _ error) {
+	records, err := s.collectCoordinated(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	for _, name := range slices.Sorted(maps.Keys(records)) {
 		state, r := classic.Empty, records[name]
 		if _, loaded := s.slots.Load(name); loaded || len(r.Members) > 0 {
 			if state, r, err = s.inspect(ctx, name); err != nil {
@@ -87,18 +104,32 @@ func (s *Service) listCoordinated(ctx context.Context) (out []kmsg.ListGroupsRes
 	return out, nil
 }
 
-// listTopics returns the topics in which a group has offsets.
-func (s *Service) listTopics(ctx context.Context, name string) ([]string, error) {
-	all, err := s.deps.ControlPlane.ReadAll(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return slices.Sorted(maps.Keys(maps.Collect(all.KafkaOffsetsOf(name)))), nil
+// topicLister returns, by group, the topics in which the groups of a request have offsets.
+type topicLister func() (map[string][]string, error)
+
+// newTopicLister returns a lister that scans the metadata once, at its first call.
+func (s *Service) newTopicLister(ctx context.Context, names []string) topicLister {
+	return sync.OnceValues(func() (map[string][]string, error) {
+		all, err := s.deps.ControlPlane.ReadAll(ctx)
+		if err != nil {
+			return nil, err
+		}
+		topics := make(map[string][]string, len(names))
+		for _, name := range names {
+			topics[name] = nil
+		}
+		for name, topic := range all.KafkaGroupTopics {
+			if found, asked := topics[name]; asked {
+				topics[name] = append(found, topic)
+			}
+		}
+		return topics, nil
+	})
 }
 
 // findGroup is inspect for a client. A group exists if it has a membership or offsets.
 func (s *Service) findGroup(
-	ctx context.Context, c *kafka.Call, name string, others ...access.Action,
+	ctx context.Context, c *kafka.Call, name string, listTopics topicLister, others ...access.Action,
 ) (state classic.State, r classic.Record, err error) {
 	if err := authorize(ctx, c, name, others...); err != nil {
 		return "", r, err
@@ -106,8 +137,8 @@ func (s *Service) findGroup(
 	if state, r, err = s.inspect(ctx, name); err != nil || state != classic.Empty || r.Generation != 0 {
 		return state, r, err
 	}
-	topics, err := s.listTopics(ctx, name)
-	if len(topics) == 0 {
+	topics, err := listTopics()
+	if len(topics[name]) == 0 {
 		state = dead
 	}
 	return state, r, err
@@ -118,8 +149,9 @@ func (s *Service) describeGroups(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
 	defer cancel()
+	listTopics := s.newTopicLister(ctx, req.Groups)
 	for _, name := range req.Groups {
-		state, r, err := s.findGroup(ctx, c, name, access.View)
+		state, r, err := s.findGroup(ctx, c, name, listTopics, access.View)
 		out := kmsg.NewDescribeGroupsResponseGroup()
 		out.Group, out.ErrorCode = name, report(ctx, c, name, err)
 		if out.State, out.ProtocolType = string(state), r.ProtocolType; state == classic.Stable {
@@ -145,8 +177,9 @@ func (s *Service) deleteGroups(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
 	defer cancel()
+	listTopics := s.newTopicLister(ctx, req.Groups)
 	for _, name := range req.Groups {
-		err := s.deleteGroup(ctx, c, name)
+		err := s.deleteGroup(ctx, c, name, listTopics)
 		if _, denied := errors.AsType[*access.Denial](err); denied {
 			err = kerr.GroupAuthorizationFailed
 		}
@@ -159,8 +192,8 @@ func (s *Service) deleteGroups(
 }
 
 // deleteGroup deletes the offsets and then the membership, so a retry finds what is left.
-func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string) error {
-	switch state, _, err := s.findGroup(ctx, c, name); {
+func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string, listTopics topicLister) error {
+	switch state, _, err := s.findGroup(ctx, c, name, listTopics); {
 	case err != nil:
 		return err
 	case state == dead:
@@ -168,16 +201,16 @@ func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string) e
 	case state != classic.Empty:
 		return classic.ErrNotEmpty
 	}
-	topics, err := s.listTopics(ctx, name)
+	topics, err := listTopics()
 	if err != nil {
 		return err
 	}
-	for _, topic := range topics { // a denial must delete nothing
+	for _, topic := range topics[name] { // a denial must delete nothing
 		if err := authorizeOffsets(ctx, c, topic, name, access.Manage); err != nil {
 			return err
 		}
 	}
-	for _, topic := range topics {
+	for _, topic := range topics[name] {
 		_, err := kafka.CallNative(ctx, c, malachiv1connect.GroupServiceDeleteGroupProcedure, s.deps.Native.DeleteGroup,
 			&v1.DeleteGroupRequest{Topic: topic, Group: name})
 		if err != nil && !errors.Is(err, group.ErrNoGroup) && !errors.Is(err, storage.ErrTopicNotFound) {

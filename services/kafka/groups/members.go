@@ -12,6 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
@@ -53,12 +54,21 @@ func (s *Service) applyFor(
 	return s.apply(ctx, name, who, step)
 }
 
-// await starts a join or a sync, and waits for its reply.
+// await starts a join or a sync that stores up to size bytes, and waits for its reply.
 func (s *Service) await(
-	ctx context.Context, c *kafka.Call, name string, who classic.Caller, start func(*classic.Group, classic.Waiter),
+	ctx context.Context, c *kafka.Call, name string, who classic.Caller, size int,
+	start func(*classic.Group, classic.Waiter),
 ) classic.Reply {
+	if err := authorize(ctx, c, name); err != nil {
+		return classic.Reply{Err: err}
+	}
+	connected, stop := c.WhileConnected(ctx) // not for apply, whose failure affects all members
+	defer stop()
+	if err := c.ChargeStored(connected, size); err != nil {
+		return classic.Reply{Err: err}
+	}
 	replied := make(chan classic.Reply, 1)
-	if err := s.applyFor(ctx, c, name, who, func(g *classic.Group) error {
+	if err := s.apply(ctx, name, who, func(g *classic.Group) error {
 		start(g, func(r classic.Reply) { replied <- r })
 		return nil
 	}); err != nil {
@@ -69,7 +79,7 @@ func (s *Service) await(
 	case r := <-replied:
 		return r
 	case <-c.Draining:
-	case <-ctx.Done():
+	case <-connected.Done():
 	}
 	return classic.Reply{Err: classic.ErrClosed}
 }
@@ -102,7 +112,11 @@ func (s *Service) join(
 	j := parseJoin(c, req)
 	*req = kmsg.JoinGroupRequest{Group: req.Group, MemberID: req.MemberID} // frees the rest for the wait
 	who := classic.Caller{ID: j.ID, Instance: j.Instance}
-	r := s.await(ctx, c, req.Group, who, func(g *classic.Group, w classic.Waiter) { g.Join(j, w, s.now()) })
+	size := j.Size()
+	if s.deps.ControlPlane.CachedKafkaGroup(req.Group).Stamp == 0 {
+		size += metadata.KafkaEntryBytes
+	}
+	r := s.await(ctx, c, req.Group, who, size, func(g *classic.Group, w classic.Waiter) { g.Join(j, w, s.now()) })
 	res.MemberID = cmp.Or(r.MemberID, req.MemberID)
 	if res.ErrorCode = report(ctx, c, req.Group, r.Err); r.Err != nil {
 		return nil //nolint:nilerr // the response has the error
@@ -131,11 +145,14 @@ func (s *Service) sync(
 		Caller:       classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation},
 		ProtocolType: orEmpty(req.ProtocolType), Protocol: orEmpty(req.Protocol), Assignments: map[string]string{},
 	}
+	size := 0
 	for _, a := range req.GroupAssignment {
+		size += len(a.MemberAssignment)
 		in.Assignments[a.MemberID] = string(a.MemberAssignment)
 	}
 	*req = kmsg.SyncGroupRequest{Group: req.Group} // frees the rest for the wait
-	r := s.await(ctx, c, req.Group, in.Caller, func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
+	r := s.await(ctx, c, req.Group, in.Caller, size,
+		func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
 	if !c.Ticket.ReserveResponse(2 * len(r.Assignment)) {
 		return errNoMemory
 	}

@@ -8,12 +8,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
@@ -48,14 +48,11 @@ func authorizeOffsets(ctx context.Context, c *kafka.Call, topic, name string, ot
 func runEach(ctx context.Context, topics []topicWork, do func(context.Context, int) error) {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
-	var all errgroup.Group
-	all.SetLimit(maxConcurrentTopics)
-	for i := range topics {
+	each.Run(len(topics), maxConcurrentTopics, func(i int) {
 		if topics[i].err == nil {
-			all.Go(func() error { topics[i].err = do(ctx, i); return nil })
+			topics[i].err = do(ctx, i)
 		}
-	}
-	_ = all.Wait() // each topic has its own error
+	})
 }
 
 // readTopic is linearizable: a client that finds no offset skips or repeats records (INV-W4).
@@ -83,7 +80,7 @@ func (s *Service) commit(
 		}
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
-		return s.storeOffsets(ctx, req.Group, &topics[i], req.Topics[i].Partitions)
+		return s.storeOffsets(ctx, c, req.Group, &topics[i], req.Topics[i].Partitions)
 	})
 	for i, w := range topics {
 		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name}, report(ctx, c, req.Group, w.err)
@@ -113,7 +110,7 @@ func checkCommitted(t *metadata.Topic, p kmsg.OffsetCommitRequestTopicPartition)
 
 // storeOffsets stores the valid offsets of one topic atomically.
 func (s *Service) storeOffsets(
-	ctx context.Context, name string, w *topicWork, partitions []kmsg.OffsetCommitRequestTopicPartition,
+	ctx context.Context, c *kafka.Call, name string, w *topicWork, partitions []kmsg.OffsetCommitRequestTopicPartition,
 ) error {
 	if err := s.readTopic(ctx, name, w); err != nil {
 		return err
@@ -134,10 +131,29 @@ func (s *Service) storeOffsets(
 	if len(offsets) == 0 || !changed && !s.needsRenewal(w) {
 		return nil
 	}
+	if err := c.ChargeStored(ctx, measureGrowth(w.stored.Offsets, offsets)); err != nil {
+		return err
+	}
 	_, err := s.deps.ControlPlane.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: w.name, Topic: w.topic.UID, Group: name, Change: group.Change{Kind: group.Store, Offsets: offsets},
 	})
 	return err
+}
+
+// measureGrowth returns an upper bound of the bytes that a commit adds. It is 0 for a consumer that
+// only advances, which is therefore never delayed.
+func measureGrowth(stored, committed group.Offsets) (bytes int) {
+	if len(stored) == 0 {
+		bytes = metadata.KafkaEntryBytes
+	}
+	for _, o := range committed {
+		old := stored.Find(o.Partition)
+		if old.Next < 0 {
+			bytes += metadata.KafkaOffsetBytes
+		}
+		bytes += max(0, len(o.Metadata)-len(old.Metadata))
+	}
+	return bytes
 }
 
 // needsRenewal reports whether an unchanged commit must be stored to keep the group from expiring.

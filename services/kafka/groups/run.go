@@ -2,6 +2,7 @@ package groups
 
 import (
 	"context"
+	"maps"
 	"sync"
 	"time"
 
@@ -77,9 +78,9 @@ func (s *Service) sweep(ctx context.Context, before map[uint64]bool) map[uint64]
 	if err != nil {
 		return before
 	}
-	unused, offsets := map[uint64]bool{}, all.KafkaOffsets()
+	unused, anyTopic := map[uint64]bool{}, maps.Collect(all.KafkaGroupTopics)
 	for name, record := range all.KafkaGroups {
-		if len(record.Members) > 0 || offsets[name] != nil {
+		if len(record.Members) > 0 || anyTopic[name] != "" {
 			continue
 		}
 		if unused[record.Stamp] = true; before[record.Stamp] {

@@ -11,6 +11,7 @@ package classic
 import (
 	"errors"
 	"maps"
+	"math"
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
@@ -25,6 +26,7 @@ var (
 	ErrRebalancing   = errors.New("the group is rebalancing")
 	ErrProtocol      = errors.New("the member has no valid protocol in common with the group")
 	ErrSession       = errors.New("the session timeout must be from 1 second to 30 minutes")
+	ErrInstance      = errors.New("group.instance.id is limited to 249 bytes")
 	ErrFull          = errors.New("a group is limited to 1,000 members, and 1 MB of subscriptions and assignments")
 	ErrNotEmpty      = errors.New("the group has members")
 	// ErrClosed means that the member must look for the coordinator again.
@@ -90,6 +92,7 @@ type Group struct {
 	offered                map[string]storage.Time // unused member IDs, and when they expire
 	began                  storage.Time            // of Joining or Syncing
 	gatherUntil            storage.Time
+	nextExpiry             storage.Time // while Stable, no session ends earlier
 }
 
 // Load continues from a stored record. All sessions start anew.
@@ -257,15 +260,20 @@ func (g *Group) Delete() error {
 // Tick applies the timeouts, and returns the IDs of the members that it has removed.
 func (g *Group) Tick(now storage.Time) (expired []string) {
 	maps.DeleteFunc(g.offered, func(_ string, until storage.Time) bool { return now > until })
+	if g.state == Stable && now < g.nextExpiry {
+		return nil
+	}
+	g.nextExpiry = math.MaxInt64
 	overdue := g.state != Stable && !slices.ContainsFunc(g.members, func(m *session) bool {
 		return now-g.began < storage.Time(m.RebalanceMS)*millisecond
 	})
 	joining := g.state == Joining
 	expired = g.remove(func(m *session) bool {
-		silent := now-m.heard > storage.Time(m.SessionMS)*millisecond
+		expiry := m.heard + storage.Time(m.SessionMS)*millisecond
+		g.nextExpiry = min(g.nextExpiry, expiry)
 		// A static member that is restarting keeps its place for its whole session.
 		late := overdue && (m.Instance == "" || !joining)
-		return m.waiter == nil && (silent || late)
+		return m.waiter == nil && (now > expiry || late)
 	}, now)
 	g.finishJoining(overdue && joining, now)
 	return expired

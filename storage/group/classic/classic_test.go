@@ -3,6 +3,7 @@ package classic_test
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -48,6 +49,7 @@ func TestRefusedJoinCausesNoRebalance(t *testing.T) {
 	g := loadStable(newMember("a", "static"))
 	for refusal, spoil := range map[error]func(*Member){
 		ErrSession:       func(m *Member) { m.SessionMS = 1 },
+		ErrInstance:      func(m *Member) { m.Instance = strings.Repeat("x", MaxInstance+1) },
 		ErrProtocol:      func(m *Member) { m.Protocols[0].Name = "other" },
 		ErrFull:          func(m *Member) { m.Protocols[0].Metadata = strings.Repeat("x", MaxBytes) },
 		ErrUnknownMember: func(m *Member) { m.ID = "b" },
@@ -106,6 +108,29 @@ func TestRecordStaysWithinItsLimit(t *testing.T) {
 	g.Sync(Sync{Caller: Caller{ID: "0", Generation: r.Generation}, Assignments: huge}, func(got Reply) { *r = got }, 0)
 	flush(g)
 	want(t, r.Err, ErrFull)
+}
+
+func TestRejoinCountsTheStoredIdentity(t *testing.T) {
+	stored := newMember("a long ID", "static")
+	for excess, refusal := range []error{nil, ErrFull} {
+		m := newMember(stored.ID, "")
+		m.Protocols[0].Metadata = strings.Repeat("x", MaxBytes-stored.Size()+excess)
+		want(t, join(loadStable(stored), m).Err, refusal)
+	}
+}
+
+func TestRejoinChangesTheTimeouts(t *testing.T) {
+	m := newMember("b", "")
+	g := loadStable(newMember("a", ""), m)
+	g.Tick(0)
+	m.SessionMS, m.RebalanceMS = 1000, math.MaxInt32
+	join(g, m)
+	if got := g.Describe().Members[1].RebalanceMS; got != MaxRebalanceMS {
+		t.Errorf("the rebalance timeout is %d ms", got)
+	}
+	if got := g.Tick(2 * second); !slices.Equal(got, []string{"b"}) {
+		t.Errorf("the expired members are %v", got)
+	}
 }
 
 func TestConsumersAreFoundByTopic(t *testing.T) {

@@ -49,7 +49,9 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 		g.storeInstance(j.Instance, j.ID)
 	}
 	j.Instance, j.Assignment = was.Instance, was.Assignment
+	j.RebalanceMS = min(j.RebalanceMS, MaxRebalanceMS)
 	m.Member, m.heard = j.Member, now
+	g.nextExpiry = 0 // only a join can bring it forward
 	if g.protocolType != j.ProtocolType || g.needsRebalance(m, was) {
 		g.protocolType = j.ProtocolType
 		g.beginJoining(now)
@@ -71,10 +73,10 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 func (g *Group) checkJoin(j Join) (*session, error) {
 	m, err := g.find(j.ID, j.Instance)
 	_, offered := g.offered[j.ID]
-	size, others := j.Size()+len(j.NewID)-len(j.ID), 0
+	size, others := j.Size()+len(cmp.Or(j.ID, j.NewID))-len(j.ID), 0
 	for _, o := range g.members {
 		if o == m {
-			size += len(o.Assignment)
+			size += len(o.Assignment) + len(o.Instance) - len(j.Instance) // Join keeps both
 		} else {
 			size += o.Size()
 			others++
@@ -83,6 +85,8 @@ func (g *Group) checkJoin(j Join) (*session, error) {
 	switch {
 	case j.SessionMS < MinSessionMS || j.SessionMS > MaxSessionMS:
 		return nil, ErrSession
+	case len(j.Instance) > MaxInstance:
+		return nil, ErrInstance
 	case err != nil && j.ID != "" && (!offered || j.Instance != ""):
 		return nil, err
 	case j.ProtocolType == "", len(j.ProtocolType) > MaxName, others > 0 && j.ProtocolType != g.protocolType,

@@ -16,6 +16,9 @@ const (
 	// MaxName limits the name and the type of a protocol.
 	MaxName                    = 255
 	MinSessionMS, MaxSessionMS = 1_000, 1_800_000
+	// MaxRebalanceMS replaces a longer rebalance timeout. Some clients send the largest integer.
+	MaxRebalanceMS = 86_400_000
+	MaxInstance    = 249 // bytes of the identity of a static member
 )
 
 // recoveryLeap exceeds the rebalances that a cluster recovery is assumed to lose.
