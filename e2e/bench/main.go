@@ -44,6 +44,7 @@ Workloads:
 Targets (append @N to run one in only the last N rounds):
   malachi, malachi=FILE, malachi=COMMIT
   malachi-tls         the same, with TLS, mTLS and a user's API key
+  malachi-kafka       the same, through the Kafka listener
   loop                a bare quorum loop with fsync
   kafka, kafka-fsync  without and with flush.messages=1
   nats, nats-fsync    without and with sync_interval: always

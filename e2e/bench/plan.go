@@ -12,7 +12,7 @@ import (
 )
 
 // defaultPlan measures the project's targets in every round, and other comparisons once.
-const defaultPlan = "w1,w2,w3,w4,backlog,rate:malachi " +
+const defaultPlan = "w1,w2,w3,w4,backlog,rate:malachi w1,w2,backlog:malachi-kafka " +
 	"w1:loop,nats-fsync w2,w3:loop,kafka,nats w2:malachi-tls w4:loop " +
 	"w1,w2,w3,w4:kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1 " +
 	"steady,idle,mixed,topics:malachi@1 backlog,rate,topics:nats-fsync@1"
@@ -31,7 +31,7 @@ func (s system) name() string {
 	return s.kind + "=" + filepath.Base(s.build)
 }
 
-func (s system) isMalachi() bool { return s.kind == report.Malachi || s.kind == report.MalachiTLS }
+func (s system) isMalachi() bool { return strings.HasPrefix(s.kind, report.Malachi) }
 
 // step is one run.
 type step struct {
@@ -113,9 +113,9 @@ func parseEntry(workloadName, text string, rounds int) (entry, error) {
 	case !slices.Contains(report.Targets(), e.kind):
 		return e, fmt.Errorf("target %q: use one of %s", text, strings.Join(report.Targets(), ", "))
 	case e.build != "" && !e.isMalachi():
-		return e, fmt.Errorf("target %q: only malachi and malachi-tls take a build", text)
-	case w.Tiers && !e.isMalachi():
-		return e, fmt.Errorf("target %q: only Malachi can run %s", text, w.Name)
+		return e, fmt.Errorf("target %q: only the malachi targets take a build", text)
+	case w.Tiers && (!e.isMalachi() || e.kind == report.MalachiKafka):
+		return e, fmt.Errorf("target %q: only malachi and malachi-tls can run %s", text, w.Name)
 	case w.Reads && e.kind == report.Loop:
 		return e, fmt.Errorf("target %q cannot run %s: use it with w1 to w4", text, w.Name)
 	}

@@ -34,7 +34,7 @@ func newRunner(ctx context.Context, o options, steps []step) (*runner, error) {
 			}
 		case report.NATS, report.NATSFsync:
 			err = r.checkTool("nats-server")
-		case report.Malachi, report.MalachiTLS:
+		case report.Malachi, report.MalachiTLS, report.MalachiKafka:
 			if build := s.system.build; r.binaries[build] == "" {
 				r.binaries[build], err = target.FindBuild(ctx, cmp.Or(build, o.malachi), o.tools)
 			}
@@ -79,6 +79,9 @@ func (r *runner) newCluster(s step) (target.Cluster, string) {
 		return &target.NATS{Binary: r.tool("nats-server"), Fsync: s.system.kind == report.NATSFsync}, dir
 	}
 	m := &target.Malachi{Binary: r.binaries[s.system.build], Secure: s.system.kind == report.MalachiTLS}
+	if s.system.kind == report.MalachiKafka {
+		return target.KafkaListener{Malachi: m}, dir
+	}
 	if s.workload.Tiers {
 		m.Bucket = &target.Bucket{Binary: r.tool("versitygw"), Dir: filepath.Join(r.bucketDir, filepath.Base(r.Dir))}
 	}

@@ -38,6 +38,10 @@ func goals() []goal {
 		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
 		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
 		{"delivery p99 beside a consumer of the bucket, against without", "mixed", Slowdown, Malachi, "", atMost, 1.5},
+		{"Kafka client's p50 against the Go SDK's", "w1", P50, MalachiKafka, Malachi, atMost, 1.2},
+		{"Kafka client against the Go SDK", "w2", Megabytes, MalachiKafka, Malachi, atLeast, 0.8},
+		{"Kafka client against Kafka with fsync", "w2", Megabytes, MalachiKafka, KafkaFsync, above, 1},
+		{"Kafka client against the Go SDK", "backlog", ColdRead, MalachiKafka, Malachi, atLeast, 0.8},
 		{"resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
 		{"cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
 	}

@@ -10,10 +10,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kgo"
 	"golang.org/x/sync/errgroup"
 )
 
@@ -92,7 +90,7 @@ func (k *Kafka) Start(ctx context.Context, dir string) error {
 	if err := StartAll(ctx, k.servers...); err != nil {
 		return err
 	}
-	c, err := newKafkaClient()
+	c, err := newKafkaClient(kafkaPort)
 	if err != nil {
 		return err
 	}
@@ -104,17 +102,6 @@ func (k *Kafka) Start(ctx context.Context, dir string) error {
 		}
 		return err
 	})
-}
-
-func newKafkaClient(options ...kgo.Opt) (*kgo.Client, error) {
-	var seeds []string
-	for i := range replicas {
-		seeds = append(seeds, loopback(kafkaPort+i))
-	}
-	// Short delays keep the first write to a new topic from using up the warm-up.
-	const delay = 50 * time.Millisecond
-	return kgo.NewClient(append(options, kgo.SeedBrokers(seeds...), kgo.MetadataMinAge(delay),
-		kgo.RetryBackoffFn(func(int) time.Duration { return delay }))...)
 }
 
 // Stop implements Cluster.
@@ -210,38 +197,10 @@ func (k *Kafka) Leader(ctx context.Context, topic string) (*Process, error) {
 
 // Consume implements Store.
 func (*Kafka) Consume(ctx context.Context, topic string, f func([]byte) bool) error {
-	c, err := newKafkaClient(kgo.ConsumeTopics(topic), kgo.FetchMaxPartitionBytes(8<<20))
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	for {
-		fetches := c.PollFetches(ctx)
-		if err := fetches.Err(); err != nil {
-			return err
-		}
-		for r := range fetches.RecordsAll() {
-			if !f(r.Value) {
-				return nil
-			}
-		}
-	}
+	return consumeKafka(ctx, kafkaPort, topic, f)
 }
 
-// NewProducer implements Cluster. Like Malachi's, the producer is idempotent and does not linger:
-// batches form while earlier requests are in flight.
+// NewProducer implements Cluster.
 func (*Kafka) NewProducer(context.Context, string) (Producer, error) {
-	c, err := newKafkaClient(kgo.RequiredAcks(kgo.AllISRAcks()), kgo.ProducerBatchCompression(kgo.NoCompression()),
-		kgo.ProducerLinger(0))
-	return kafkaProducer{c}, err
+	return newKafkaProducer(kafkaPort)
 }
-
-type kafkaProducer struct{ client *kgo.Client }
-
-func (p kafkaProducer) Send(topic string, value []byte, done func(error)) {
-	record := &kgo.Record{Topic: topic, Value: value}
-	p.client.Produce(context.Background(), record, func(_ *kgo.Record, err error) { done(err) })
-}
-
-func (kafkaProducer) Flush()   {}
-func (p kafkaProducer) Close() { p.client.Close() }

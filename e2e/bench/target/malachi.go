@@ -32,6 +32,7 @@ type Malachi struct {
 	admin  *client.Client
 	user   client.Config
 	policy string
+	kafka  bool // the Kafka listener is on
 }
 
 // Start implements Cluster.
@@ -66,6 +67,9 @@ func (m *Malachi) Start(ctx context.Context, dir string) (err error) {
 		data := filepath.Join(dir, fmt.Sprint(i))
 		config := shared + fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\n",
 			data, address(i, 0), address(i, 1), address(i, 2), address(i, 3), address(i, 4))
+		if m.kafka {
+			config += "kafka: " + loopback(listenerPort+i) + "\n"
+		}
 		if err := os.WriteFile(data+".yaml", []byte(config), 0o600); err != nil {
 			return err
 		}
