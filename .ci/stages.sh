@@ -78,6 +78,7 @@ stage_sdks() {
 
 stage_console() {
   need "the browser tests" browser
+  need "the Kafka client tests" package kcat kcat
   if command -v chromium >/dev/null; then make console-test; fi
 }
 

@@ -1,18 +1,21 @@
 // The open single broker of `malachi dev`, which is what most people see first.
 import { AdminService, Client } from "@malachilog/client";
 import { expect, test } from "@playwright/test";
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync, spawn, spawnSync } from "node:child_process";
+import { randomInt } from "node:crypto";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { program } from "./cluster";
 
+const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:9092`;
+
 const devTest = test.extend<{ url: string }>({
   url: async ({}, use) => {
     const dir = mkdtempSync(join(tmpdir(), "malachi-console-"));
     const ready = join(dir, "ready.json");
-    const args = ["dev", "--data", join(dir, "data"), "--api", "127.0.0.1:0", "--ready-file", ready];
+    const args = ["dev", "--data", join(dir, "data"), "--api", "127.0.0.1:0", "--kafka", kafka, "--ready-file", ready];
     const broker = spawn(program, args, { stdio: "ignore" });
     try {
       await expect.poll(() => existsSync(ready)).toBe(true);
@@ -80,4 +83,24 @@ devTest("the overview leads to a group that has lost records", async ({ page, ur
   await expect(health).toContainText("Consumer group billing of topic orders lost");
   await health.getByRole("link", { name: "Show group" }).click();
   await expect(page.getByRole("heading", { level: 1 })).toContainText("billing");
+});
+
+devTest("a Kafka client's records and the lag of its group are shown", async ({ page, url }) => {
+  devTest.skip(!process.env.CI && spawnSync("kcat", ["-V"]).status !== 0, "kcat is not installed");
+  const admin = new Client({ servers: [url], requestTimeoutMs: 60_000 }).service(AdminService);
+  const kcat = (args: string[], input?: string) =>
+    execFileSync("kcat", ["-b", kafka, ...args], { input, stdio: "pipe", timeout: 120_000 }).toString();
+  await expect(() => admin.createTopic({ name: "orders", ifNotExists: true })).toPass();
+  kcat(["-P", "-t", "orders"], "hello\n");
+  await page.goto(`${url}/#/topics/orders`);
+  await expect(page.getByRole("list", { name: "Records" })).toContainText("hello");
+
+  await page.goto(`${url}/#/topics/orders/details`);
+  const conversion = await page.getByText(/^malachi topic update/).innerText();
+  execFileSync(program, ["--server", url, ...conversion.split(" ").slice(1)], { stdio: "pipe" });
+  expect(kcat(["-G", "billing", "-X", "auto.offset.reset=earliest", "-e", "orders"])).toBe("hello\n");
+  kcat(["-P", "-t", "orders"], "a\nb\nc\n");
+  await page.goto(`${url}/#/groups/orders/billing`);
+  await expect(page.locator('dt:text-is("Lag in records") + dd')).toHaveText(/^3(?!\d)/);
+  await expect(page.getByRole("columnheader", { name: "Partition", exact: true })).toBeVisible();
 });

@@ -54,6 +54,7 @@ resource "malachi_user" "shop" {
   write      = ["shop.*", "audit"]
   read       = []
   consume    = ["shop.orders/billing"]
+  group      = ["billing"]
   manage     = ["shop.*"]
   policy     = ["week"]
   cluster    = "view"
@@ -76,7 +77,7 @@ output "mode" {
 		Version: got.GetVersion(),
 		Grants: &v1.Grants{
 			Write: []string{"audit", "shop.*"}, Consume: []string{"shop.orders/billing"}, Manage: []string{"shop.*"},
-			Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,
+			Group: []string{"billing"}, Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,
 		},
 		Keys: []*v1.ApiKey{
 			{
