@@ -6,7 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -232,8 +232,8 @@ func golden(t *testing.T, path string, commands []Command) {
 	t.Helper()
 	m := New(storage.CurrentLevel)
 	var b strings.Builder
-	fmt.Fprintf(&b, "# level %.1s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
-		strings.TrimPrefix(filepath.Base(path), "level"))
+	fmt.Fprintf(&b, "# level %s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
+		regexp.MustCompile(`\d+`).FindString(path))
 	for _, c := range commands {
 		entry, err := Encode(c)
 		if err != nil {

@@ -73,6 +73,11 @@ func goldenRangeLimitCommands() []Command {
 	return []Command{goldenConditionCommands()[0], &ChangeAccess{Change: access.Change{ExpectVersion: 1, Put: limited}}}
 }
 
+func goldenGroupGrantCommands() []Command {
+	member := &access.User{Name: "shop", Grants: access.Grants{{Action: access.Group, Name: "_shop*"}}}
+	return []Command{goldenConditionCommands()[0], &ChangeAccess{Change: access.Change{ExpectVersion: 1, Put: member}}}
+}
+
 func TestRangeLimitNeedsItsLevel(t *testing.T) {
 	if level := LevelOf(goldenRangeLimitCommands()[1]); level != 7 {
 		t.Errorf("level %d", level)

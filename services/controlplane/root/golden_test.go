@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -111,13 +112,14 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level6-access.golden", goldenAccessCommands())
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
+	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {
 	t.Helper()
 	var b strings.Builder
-	fmt.Fprintf(&b, "# level %.1s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
-		strings.TrimPrefix(path, "testdata/level"))
+	fmt.Fprintf(&b, "# level %s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
+		regexp.MustCompile(`\d+`).FindString(path))
 	m := New(storage.CurrentLevel)
 	for _, c := range commands {
 		entry, err := Encode(c)
