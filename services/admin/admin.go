@@ -29,6 +29,7 @@ type ControlPlane interface {
 	CreateTopic(context.Context, controlplane.NewTopic) (*metadata.Topic, error)
 	UpdateTopic(context.Context, controlplane.TopicUpdate) (*metadata.Topic, error)
 	DeleteTopic(context.Context, controlplane.TopicDelete) error
+	CheckPartitions(ctx context.Context, name string, n int) error
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ListTopics(
 		ctx context.Context, prefix, after string, limit int, visible func(string) bool,

@@ -8,11 +8,9 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admin/resize"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // SplitRange replaces a range by its halves.
@@ -97,13 +95,9 @@ func validateResize(req *v1.UpdateTopicRequest) error {
 func (s *Service) resizeTopic(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (*v1.UpdateTopicResponse, error) {
-	if req.GetKafkaPartitions() > 0 { // before any range is merged
-		state, err := s.deps.Cluster.ReadState(ctx)
-		if err != nil {
+	if n := int(req.GetKafkaPartitions()); n > t.Partitions.Count { // before any range is merged
+		if err := s.deps.ControlPlane.CheckPartitions(ctx, t.Name, n); err != nil {
 			return nil, err
-		}
-		if state.Level < partition.Level {
-			return nil, &controlplane.LevelError{Needs: partition.Level, Cluster: state.Level}
 		}
 	}
 	job := resize.Job{Topic: t, Coordinator: s.deps.Peers, ReadTopic: s.readTopic}

@@ -40,7 +40,8 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 }
 
 // ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if
-// there is none. Errors as ReadTopic.
+// there is none. A Kafka offset from before the topic's last conversion is returned as the start of
+// its partition. Errors as ReadTopic.
 func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
 	if err := c.core.CheckContact(topic); err != nil {
 		return nil, nil, err // so that members move to another broker without a timeout
@@ -49,7 +50,7 @@ func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*met
 	if err != nil {
 		return nil, nil, err
 	}
-	return t, v.Group(metadata.GroupID{Topic: t.UID, Name: name}), nil
+	return t, rewindOutdated(t, v.Group(metadata.GroupID{Topic: t.UID, Name: name})), nil
 }
 
 // CachedGroup finds a group in what this broker has applied, or nil.

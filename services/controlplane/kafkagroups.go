@@ -2,9 +2,11 @@ package controlplane
 
 import (
 	"context"
+	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
 
@@ -71,4 +73,20 @@ func (c ConsumerGroups) findAbandoned(ctx context.Context, view *metadata.View, 
 			cmd.Abandoned = append(cmd.Abandoned, name)
 		}
 	}
+}
+
+// rewindOutdated replaces the offsets that are older than their partitions by the start offsets.
+// They would be out of range, and a consumer that then resets to the end would skip its backlog.
+func rewindOutdated(t *metadata.Topic, g *group.Group) *group.Group {
+	if !g.IsKafka() || t.Partitions.Floor == 0 {
+		return g
+	}
+	rewound := *g
+	rewound.Offsets = slices.Clone(g.Offsets)
+	for i, o := range g.Offsets {
+		if p := t.Partition(o.Partition); p != nil && o.Next >= 0 && o.Next < p[0].Partition.Base {
+			rewound.Offsets[i].Next = p.Start()
+		}
+	}
+	return &rewound
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -233,7 +234,8 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 		t, err = c.changeTopic(ctx, u.Name, cmd)
-		if err == nil || u.ExpectVersion != 0 || !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
+		_, levelTooLow := errors.AsType[*LevelError](err)
+		if levelTooLow || u.ExpectVersion != 0 || !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
 			return t, err
 		}
 	}
@@ -306,4 +308,21 @@ func (c Topics) ListTopics(
 	limit = min(limit, MaxList)
 	topics = all.List(prefix, after, limit+1, visible)
 	return topics[:min(limit, len(topics))], len(topics) > limit, nil
+}
+
+// CheckPartitions returns the *LevelError or *storage.LimitError that would stop a topic on its way
+// to n partitions. It reserves nothing. Other errors as ReadTopic.
+func (c Topics) CheckPartitions(ctx context.Context, name string, n int) error {
+	state, err := c.core.ReadState(ctx)
+	switch {
+	case err != nil:
+		return err
+	case state.Level < partition.Level:
+		return &LevelError{Needs: partition.Level, Cluster: state.Level}
+	case n == 1: // it takes no split
+		return nil
+	}
+	_, err = c.core.quota.Apply(ctx, c.core, quota.Change{Topic: name, Total: n},
+		func() (*metadata.Topic, error) { return nil, nil })
+	return err
 }

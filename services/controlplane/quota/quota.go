@@ -37,6 +37,8 @@ type Change struct {
 	Initial int
 	// Replaced lists the range to split, or the ranges to merge.
 	Replaced []storage.RangeID
+	// Total, if not 0, is the number of ranges that a series of splits leaves the topic with.
+	Total int
 }
 
 // Apply calls apply unless the change would exceed a limit. Errors: *storage.LimitError, and those
@@ -101,7 +103,9 @@ func (c Change) check(u *access.User, topics iter.Seq[*metadata.Topic]) error {
 		if t.Name != c.Topic {
 			continue
 		}
-		added = 0
+		if added = c.Total; added > 0 {
+			active -= len(t.Owners())
+		}
 		for _, id := range c.Replaced {
 			if r := t.Range(id); r != nil && r.State == metadata.RangeActive {
 				added = 1
