@@ -140,6 +140,8 @@ type Service struct {
 	deps Deps
 	log  *slog.Logger
 
+	recordedTrims sync.Map // by topic UID, the last version that recordTrim has written
+
 	Topics    *topics.View       // shared view of the metadata
 	Buckets   *buckets.Buckets   // open buckets and cold reads
 	Manifests *manifests.Service // backs up metadata

@@ -111,6 +111,9 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		}
 	}
 	bound := retention.Bound{Time: trim.Before, KafkaOffsets: trim.KafkaOffsets}
+	if trim.KafkaOffsets != nil { // Kafka Streams deletes records while their producers can still retry
+		bound.Prepare = s.Compact.SaveProducers
+	}
 	out.Expired, err = s.Retention.ExpireBefore(ctx, t, bound, trim.DryRun)
 	if trim.DryRun {
 		out.Open = len(open)
@@ -120,12 +123,32 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	// Also if nothing was deleted, because this may repeat a trim that failed here.
-	if err := s.Manifests.WriteTrim(ctx, t.Name, t.UID); err != nil {
+	if err := s.recordTrim(ctx, trim); err != nil {
 		return out, fmt.Errorf("topic %s is trimmed, but a restore would bring the records back, because its manifest "+
 			"could not be written (%s): repeat the trim when the bucket is available: %w",
 			t.Name, storage.Text(err), storage.ErrUnavailable)
 	}
 	return out, nil
+}
+
+// recordTrim writes the topic's manifests. Kafka Streams repeats its trims every few seconds, so a
+// trim by offsets writes each version only once.
+func (s *Service) recordTrim(ctx context.Context, trim Trim) error {
+	if trim.KafkaOffsets == nil {
+		return s.Manifests.WriteTrim(ctx, trim.Topic, trim.UID)
+	}
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, trim.Topic)
+	if err != nil {
+		return err
+	}
+	if version, _ := s.recordedTrims.Load(trim.UID); version == t.MetaVersion {
+		return nil
+	}
+	if err := s.Manifests.WriteTrim(ctx, trim.Topic, trim.UID); err != nil {
+		return err
+	}
+	s.recordedTrims.Store(trim.UID, t.MetaVersion)
+	return nil
 }
 
 // readTrimmable reads the topic, and checks that it may be trimmed.

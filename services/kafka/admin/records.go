@@ -12,8 +12,12 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/tiering/override"
 )
+
+// maxConcurrentEnds limits the partitions of a request whose ends are read at a time.
+const maxConcurrentEnds = 32
 
 // deleteRecords deletes whole sealed segments, and returns the resulting log start offsets.
 func (s service) deleteRecords(
@@ -59,11 +63,13 @@ func (s service) trimTopic(
 	if completeOverrides(state, t).Cleanup&override.Delete == 0 {
 		return nil, kafka.Fail(kerr.PolicyViolation, "the topic is compacted: add delete to its cleanup.policy")
 	}
-	offsets := map[int32]int64{}
+	offsets, resolved := map[int32]int64{}, make([]int64, len(asked.Partitions))
+	each.Run(len(resolved), maxConcurrentEnds, func(i int) {
+		resolved[i], refusals[i] = s.resolveOffset(ctx, t, asked.Partitions[i])
+	})
 	for i, p := range asked.Partitions {
-		offset, err := s.resolveOffset(ctx, t, p)
-		if refusals[i] = err; err == nil {
-			offsets[p.Partition] = offset
+		if refusals[i] == nil {
+			offsets[p.Partition] = resolved[i]
 		}
 	}
 	if len(offsets) == 0 {
@@ -81,6 +87,9 @@ func (s service) trimTopic(
 func (s service) resolveOffset(
 	ctx context.Context, t *metadata.Topic, asked kmsg.DeleteRecordsRequestTopicPartition,
 ) (int64, error) {
+	if p := t.Partition(asked.Partition); p != nil && asked.Offset >= 0 && asked.Offset <= p.SealedEnd() {
+		return asked.Offset, nil
+	}
 	end, err := s.Server.ReadEnd(ctx, t, asked.Partition)
 	if err != nil || asked.Offset == -1 {
 		return end, err

@@ -50,29 +50,31 @@ func findHolders(t *metadata.Topic, key []byte) []*metadata.Range {
 //
 // A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id uint64, err error) {
-	for _, r := range findHolders(t, key) {
-		if id, err = s.eraseIn(ctx, t, r, key); err != nil {
-			return 0, err
-		}
-	}
-	return id, nil
-}
-
-func (s *Service) eraseIn(ctx context.Context, t *metadata.Topic, in *metadata.Range, key []byte) (uint64, error) {
-	r, marker, err := s.Broker.AppendMarker(ctx, t, in, key)
-	if err != nil {
+	holders, digest := findHolders(t, key), compaction.DigestOf(key)
+	erasures := make([]compaction.Erasure, len(holders))
+	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
+	if err := runEach(ctx, len(holders), func(ctx context.Context, i int) error {
+		r, marker, err := s.Broker.AppendMarker(ctx, t, holders[i], key)
+		erasures[i] = compaction.Erasure{Key: digest, Timeline: r.Timeline, RangeSeq: r.Seq, Marker: marker}
+		return err
+	}); err != nil {
 		return 0, err
 	}
-	if err := s.propose(ctx, t, metadata.RequestErasure{Erasure: compaction.Erasure{
-		Key: compaction.DigestOf(key), Timeline: r.Timeline, RangeSeq: r.Seq, Marker: marker,
-	}}); err != nil {
+	if err := runEach(ctx, len(erasures), func(ctx context.Context, i int) error {
+		return s.propose(ctx, t, metadata.RequestErasure{Erasure: erasures[i]})
+	}); err != nil {
 		return 0, err
 	}
 	if t, err = s.readTopic(ctx, t.Name, t.UID); err != nil {
 		return 0, err
 	}
-	if e := t.FindErasure(r, marker); e != nil {
-		return e.ID, nil
+	for _, asked := range erasures {
+		if e := t.FindErasure(asked.Range(t.UID), asked.Marker); e != nil { // otherwise it is complete
+			id = max(id, e.ID)
+		}
+	}
+	if id > 0 {
+		return id, nil
 	}
 	return 0, fmt.Errorf("the erasure is no longer listed: %w", storage.ErrOutcomeUnknown)
 }

@@ -73,37 +73,6 @@ func TestPartitionSimulation(t *testing.T) {
 	}
 }
 
-func TestTrimmedPartitionHidesOnlyItsAncestors(t *testing.T) {
-	inv.Covers(t, "INV-K1")
-	bubble(t, func(t *testing.T, f *fixture) {
-		f.StartAll()
-		f.write("old")
-		for n := range uint32(2) {
-			f.MustApply(&metadata.ReplaceRanges{
-				TopicName:  name,
-				Topic:      f.uid,
-				Ranges:     []storage.RangeID{f.topic().Owners()[0].ID},
-				Partitions: new(n + 1),
-			})
-		}
-		for i, key := range []string{"kept", "old"} {
-			in := f.topic().Owners()[i].Slice
-			f.SealBatches(f.topic(), in.First(),
-				f.BuildBatch(batch.Options{Pinned: true, Slice: in}, batch.Record{Key: []byte(key)}))
-		}
-		f.MustApply(
-			&metadata.AdvanceStart{TopicName: name, Topic: f.uid, Range: f.topic().Owners()[1].ID, Start: 1, Time: 1},
-		)
-		for key, want := range map[string]int{"kept": 1, "old": 0} {
-			got, err := f.Brokers[BrokerA].Fetcher().ReadLast(t.Context(),
-				&v1.ReadLastRequest{Topic: name, Filter: &v1.Filter{Key: rpc.Payload([]byte(key), v1.Encoding_DATA)}})
-			if err != nil || len(got.GetRecords()) != want {
-				t.Errorf("key %s: %v, %v", key, got, err)
-			}
-		}
-	})
-}
-
 // change writes and resizes. It needs no running broker.
 func (s *partitioned) change() {
 	for range 1 + s.rng.IntN(5) {

@@ -36,6 +36,8 @@ type plan struct {
 	planInput
 	ranges []*rangePlan // ancestors first
 	byID   map[storage.RangeID]*rangePlan
+	// resized holds the Branch.Conversions during which the number of partitions has changed.
+	resized map[int]bool
 
 	compacts bool                 // a pass should scan the dirty records
 	erasures []compaction.Erasure // the pending ones that a pass can apply
@@ -61,7 +63,7 @@ type rangePlan struct {
 }
 
 func makePlan(in planInput) *plan {
-	p := &plan{planInput: in, byID: map[storage.RangeID]*rangePlan{}, oldestDirty: in.now}
+	p := &plan{planInput: in, byID: map[storage.RangeID]*rangePlan{}, resized: map[int]bool{}, oldestDirty: in.now}
 	// If the key map fills up, the ranges that have waited longest have had their turn.
 	for _, r := range slices.SortedStableFunc(slices.Values(in.topic.Ranges()), func(a, b *metadata.Range) int {
 		return cmp.Compare(dirtySince(a), dirtySince(b))
@@ -98,6 +100,8 @@ func (p *plan) addRange(r *metadata.Range) {
 		parent := p.byID[from.Range]
 		if branch.Conversions = parent.branch.Conversions; parent.Partition.Pinned != r.Partition.Pinned {
 			branch.Conversions++
+		} else if r.Partition.Pinned && r.Slice != parent.Slice {
+			p.resized[branch.Conversions] = true
 		}
 	}
 	p.byID[r.ID] = &rangePlan{Range: r, branch: branch}
@@ -239,6 +243,9 @@ func (p *plan) planCompaction() {
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
 		}
+		if p.mayHaveMovedKeys(r) {
+			continue
+		}
 		if aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention; keep.On && aging.Before > r.Start &&
 			from <= r.horizon && p.hasElapsed(aging.Time, keep.Value) && !p.hasGroupBefore(r, aging.Before) {
 			r.purge = aging.Before
@@ -248,6 +255,12 @@ func (p *plan) planCompaction() {
 	p.compacts = requested && p.waiting == "" || p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
 		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge)) &&
 		(p.hasElapsed(last, minInterval) || last > p.now)
+}
+
+// mayHaveMovedKeys reports whether a key of r can have an older value in another partition. No pass
+// removes that value, so a read by key would return it once the key's tombstone is gone.
+func (p *plan) mayHaveMovedKeys(r *rangePlan) bool {
+	return p.resized[r.branch.Conversions] && r.Slice.Depth > 0
 }
 
 // hasGroupBefore reports whether a consumer group has yet to commit an offset. Unlike a cursor, its

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"sort"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,9 +16,10 @@ import (
 )
 
 const (
-	rollTimeout     = 30 * time.Second
-	concurrentRolls = 8
-	activityTimeout = 3 * time.Second
+	rollTimeout      = 30 * time.Second
+	concurrentRolls  = 8
+	concurrentWrites = 32
+	activityTimeout  = 3 * time.Second
 )
 
 // RequestPass asks for a pass over all records that a topic has now. That is done when
@@ -84,6 +86,35 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 		})
 	}
 	return rolls.Wait()
+}
+
+// SaveProducers makes sure that the producer table of r outlives its segments before start, so that
+// retries are still detected after those are deleted.
+func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error {
+	p := &plan{planInput: s.inputOf(t)}
+	if p.hasElapsed(r.SegmentAt(start-1).SealTime, p.minAge) {
+		return nil
+	}
+	kept := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(start) })
+	heirs := p.findHeirs(r, r.Closed[kept:], map[storage.RangeID]bool{})
+	return runEach(ctx, len(heirs), func(ctx context.Context, i int) error {
+		return s.Broker.Checkpoint(ctx, t, heirs[i])
+	})
+}
+
+// runEach calls do concurrently for 0 to n-1, until a call fails.
+func runEach(ctx context.Context, n int, do func(context.Context, int) error) error {
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(concurrentWrites)
+	for i := range n {
+		calls.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			return do(ctx, i)
+		})
+	}
+	return calls.Wait()
 }
 
 // ReadActivity asks a topic's coordinator what it is doing.

@@ -19,6 +19,8 @@ type Expired struct {
 type Bound struct {
 	Time         storage.Time
 	KafkaOffsets map[int32]int64
+	// Prepare, if not nil, must succeed before the start of a range is advanced.
+	Prepare func(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error
 }
 
 // covers reports whether it selects a segment of r with this seal time and end.
@@ -54,9 +56,7 @@ func (s *Service) ExpireBefore(
 		}
 		for _, plan := range plans {
 			if !dryRun {
-				s.log.InfoContext(ctx, "trimming a range",
-					"topic", t.Name, "range", plan.id.String(), "start", uint64(plan.start))
-				if err = s.AdvanceStart(ctx, t, plan.id, plan.start); err != nil {
+				if err = s.applyTrim(ctx, t, plan, before); err != nil {
 					break
 				}
 			}
@@ -76,6 +76,16 @@ func (s *Service) ExpireBefore(
 		}
 		t, err = now, nil
 	}
+}
+
+func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
+	if before.Prepare != nil {
+		if err := before.Prepare(ctx, t, t.Range(plan.id), plan.start); err != nil {
+			return err
+		}
+	}
+	s.log.InfoContext(ctx, "trimming a range", "topic", t.Name, "range", plan.id.String(), "start", uint64(plan.start))
+	return s.AdvanceStart(ctx, t, plan.id, plan.start)
 }
 
 func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before Bound) (rangeTrim, error) {

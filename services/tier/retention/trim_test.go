@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
@@ -73,5 +74,61 @@ func TestConfirmedTrimIsInTheBucket(t *testing.T) {
 		if err != nil || m.Ranges[0].Start != seg.End.Next() {
 			t.Errorf("a restore would start from %+v: %v", m, err)
 		}
+	})
+}
+
+func TestTrimByKafkaOffsetSplitsAFoldedPage(t *testing.T) {
+	inv.Covers(t, "INV-T19")
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.StartAll()
+		topic := w.FoldedTopic("orders", 10)
+		for _, n := range []uint32{1, 0, 1} { // so that Kafka's offsets differ from the range's
+			convert(w, topic, n)
+		}
+		s, r := w.Brokers[BrokerB].Service, w.Topic(topic.UID).Ranges()[0]
+		for _, seq := range []uint32{0, 1, 4, 9} {
+			seg, err := s.Buckets.Segment(t.Context(), topic, storage.SegmentID{Range: r.ID, Seq: seq})
+			if err != nil {
+				t.Fatal(err)
+			}
+			base, end := r.Partition.OffsetOf(seg.Base), r.Partition.OffsetOf(seg.End.Next())
+			for _, c := range []struct{ before, start int64 }{{end - 1, base}, {end, end}} {
+				_, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: c.before}})
+				if start := w.Topic(topic.UID).Partition(0).Start(); err != nil || start != c.start {
+					t.Fatalf("%+v: the partition starts at %d: %v", c, start, err)
+				}
+			}
+		}
+	})
+}
+
+func convert(w *World, t *metadata.Topic, partitions uint32) {
+	only := []storage.RangeID{w.Topic(t.UID).Owners()[0].ID}
+	w.MustApply(&metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: only, Partitions: &partitions})
+}
+
+func TestTrimByKafkaOffsetWritesEachManifestOnce(t *testing.T) {
+	inv.Covers(t, "INV-T14")
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		end := int64(w.Seal(topic, 0, 3, BrokerB).End)
+		convert(w, topic, 1)
+		w.StartAll()
+		w.Await("uploaded", w.Tiered)
+		trim := func(before int64, want error) {
+			t.Helper()
+			_, err := w.Brokers[BrokerB].Service.Trim(t.Context(),
+				tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: before}})
+			if !errors.Is(err, want) {
+				t.Fatalf("got %v, want %v", err, want)
+			}
+		}
+		trim(0, nil)
+		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(ClusterID)})
+		trim(end-1, nil)
+		trim(end, storage.ErrUnavailable)
+		trim(end, storage.ErrUnavailable)
+		w.Store.Heal()
+		trim(end, nil)
 	})
 }

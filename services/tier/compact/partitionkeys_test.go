@@ -1,0 +1,184 @@
+package compact_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/tier"
+	"github.com/malachilog/malachi/services/tier/compact"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// recreate replaces the topic by one that has n partitions from the start.
+func (f *fixture) recreate(n int) {
+	f.MustApply(&metadata.DeleteTopic{Name: name, Nonce: f.NextNonce(), Time: 1})
+	f.MustApply(&metadata.ForgetTopic{Name: name, UID: f.uid})
+	f.uid[0]++
+	f.MustApply(&metadata.CreateTopic{
+		Nonce: f.NextNonce(), UID: f.uid, Name: name, InitialRanges: 1, Partitions: n, Time: 1,
+	})
+}
+
+func (f *fixture) repartition(n int) {
+	for {
+		round, err := resize.ToPartitions(n)(f.topic())
+		if f.must(err); len(round.Steps) == 0 {
+			return
+		}
+		f.MustApply(&metadata.ReplaceRanges{
+			TopicName: name, Topic: f.uid, Ranges: round.Steps[0], Partitions: round.Partitions,
+		})
+	}
+}
+
+// put seals a segment with one record in a partition. An empty value deletes the key.
+func (f *fixture) put(partition int32, key, value string) {
+	in := f.topic().Partition(partition).Head().Slice
+	r := batch.Record{Key: []byte(key), Value: []byte(value), Tombstone: value == ""}
+	f.SealBatches(f.topic(), in.First(), f.BuildBatch(batch.Options{Pinned: true, Slice: in}, r))
+	Pass(time.Millisecond)
+}
+
+// expectLast checks the result of a read by key: a value, "deleted" or "absent", and any gaps.
+func (f *fixture) expectLast(key, want string) {
+	f.T.Helper()
+	page, err := f.Brokers[BrokerA].Fetcher().ReadLast(f.T.Context(),
+		&v1.ReadLastRequest{Topic: name, Count: 1, Filter: &v1.Filter{Key: rpc.Payload([]byte(key), v1.Encoding_DATA)}})
+	f.must(err)
+	got := "absent"
+	for _, r := range page.GetRecords() {
+		if got = string(r.GetValue().GetData()); r.GetTombstone() {
+			got = "deleted"
+		}
+	}
+	for _, gap := range page.GetGaps() {
+		got += " " + gap.GetKind().String()
+	}
+	if got != want {
+		f.T.Fatalf("key %s is %q, want %q", key, got, want)
+	}
+}
+
+func TestKeyThatChangedItsPartitionStaysDeleted(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		purge := func() {
+			f.compact()
+			Pass(5 * time.Minute)
+		}
+		f.Policy.TombstoneRetention = tiering.Max(time.Minute)
+		f.recreate(2)
+		f.StartAll()
+		f.put(1, "settled", "")
+		purge()
+		f.expectLast("settled", "absent")
+
+		f.put(1, "a", "old")
+		f.put(0, "b", "old")
+		f.repartition(3)
+		f.put(2, "a", "")
+		f.put(1, "b", "") // this range was not split
+		for _, n := range []int{3, 0} {
+			f.repartition(n)
+			purge()
+			f.expectLast("a", "deleted")
+			f.expectLast("b", "deleted")
+		}
+		f.write("-a") // it follows all partitions
+		purge()
+		f.expectLast("a", "absent")
+	})
+}
+
+func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
+	inv.Covers(t, "INV-K1")
+	bubble(t, func(t *testing.T, f *fixture) {
+		trim := func(partition int32, offset int64) {
+			_, err := f.Brokers[BrokerA].Service.Trim(t.Context(),
+				tier.Trim{Topic: name, KafkaOffsets: map[int32]int64{partition: offset}})
+			f.must(err)
+		}
+		f.StartAll()
+		f.write("old")
+		f.repartition(2)
+		f.put(0, "kept", "v")
+		f.put(1, "gone", "v")
+		trim(1, 1)
+		f.expectLast("kept", "v")
+		f.expectLast("old", "<value 1> TRIMMED")
+		trim(0, 1)
+		f.expectLast("old", "absent")
+	})
+}
+
+// slowAppender takes a second for each marker, and fails in one partition.
+type slowAppender struct {
+	compact.Appender
+	blocked int32
+}
+
+func (a *slowAppender) AppendMarker(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
+) (storage.RangeID, storage.Offset, error) {
+	if <-time.After(time.Second); r.Partition.Number == a.blocked {
+		return storage.RangeID{}, 0, storage.ErrUnavailable
+	}
+	return a.Appender.AppendMarker(ctx, t, r, key)
+}
+
+func TestErasureStartsInAllPartitionsTogether(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.recreate(64)
+		f.StartAll()
+		Pass(time.Second)
+		slow := &slowAppender{f.World, 63}
+		f.service().Broker.Appender = slow
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		_, err := f.service().Erase(ctx, f.topic(), []byte("k"))
+		if n := len(f.topic().Compaction.Erasures); !errors.Is(err, storage.ErrUnavailable) || n > 0 {
+			t.Fatalf("a blocked partition leaves %d erasures: %v", n, err)
+		}
+		slow.blocked = -1
+		if id, err := f.service().Erase(ctx, f.topic(), []byte("k")); err != nil || id != 64 {
+			t.Fatalf("the last erasure is %d: %v", id, err)
+		}
+	})
+}
+
+func TestRecoveryKeepsTheNewestOverrides(t *testing.T) {
+	inv.Covers(t, "INV-T5")
+	bubble(t, func(t *testing.T, f *fixture) {
+		retain := func(millis int64) *metadata.View {
+			f.MustApply(&metadata.UpdateTopic{
+				Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
+				Overrides: &override.Set{Millis: override.Limit{IsSet: true, Value: millis}},
+			})
+			return f.View()
+		}
+		f.recreate(1)
+		older := retain(1)
+		retain(-1)
+		f.StartAll()
+		f.put(0, "k", "v")
+		Pass(3 * time.Minute) // for the upload and the manifest
+		f.KillAll()
+		newer := retain(7)
+		for survivor, want := range map[*metadata.View]int64{older: -1, newer: 7} {
+			if f.recoverFrom(survivor, nil); f.topic().Overrides.Millis.Value != want {
+				t.Errorf("recovered %+v, want %d", f.topic().Overrides, want)
+			}
+		}
+	})
+}
