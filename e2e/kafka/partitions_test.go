@@ -152,6 +152,78 @@ func TestResentBatchIsAcknowledgedAfterATrim(t *testing.T) {
 	c.wantCount("t", 1)
 }
 
+func TestProducerIsRememberedAfterAllItsRecordsAreDeleted(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 1)
+	a, _ := c.connectAdmin()
+	for i, seal := range []func(){func() { c.roll("t") }, func() { c.repartition("t", 2) }} {
+		sent := request("t", 0, int32(i), kmsg.Record{Value: []byte("v")})
+		check(t, c.dial(0).produce(sent))
+		seal()
+		end := c.findOffset("t", 0, latest)
+		a.wantTrim("t", 0, end, end, nil)
+		c.roll("t")
+		check(t, c.dial(0).produce(sent))
+		c.wantCount("t", 0)
+	}
+}
+
+func TestResentBatchIsAcknowledgedAfterCompaction(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	base := testcluster.New(t, 1)
+	base.Brokers[0].Bucket = "dir:" + t.TempDir()
+	c := start(t, base)
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1, "cleanup.policy=compact"))
+	send := func(sequence int32) {
+		record := kmsg.Record{Key: []byte("k"), Value: fmt.Append(nil, sequence)}
+		check(t, c.dial(0).produce(request("t", 0, sequence, record)))
+	}
+	send(0) // nothing remains of its segment
+	c.repartition("t", 2)
+	send(1) // nothing remains of its batch
+	send(2)
+	testcluster.Call(t, c.native.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: "t"})
+	c.awaitCompaction("t")
+	for sequence := range int32(3) {
+		send(sequence)
+		c.wantCount("t", 1)
+	}
+}
+
+func TestGroupKeepsItsBacklogThroughConversions(t *testing.T) {
+	t.Parallel()
+	c := &team{cluster: start(t, testcluster.New(t, 1))}
+	c.createPartitioned("t", 2)
+	c.send(spread("t", 0, 100, 2)...)
+	w := c.dial(c.findCoordinator())
+	check(t, w.commit("g", "t", place{0, 10}, "note"))
+	c.repartition("t", 0)
+	c.repartition("t", 1)
+	w.wantCommitted("g", "t", c.findOffset("t", 0, earliest), "note", nil)
+	c.wantLag(100)
+	c.add(kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd()))
+	c.expect(c.fetchAll("t", 1))
+	w.wantCommitted("g", "t", c.findOffset("t", 0, latest), c.describeGroup().GetMembers()[0].GetName(), nil)
+}
+
+func TestRangeLimitRefusesAConversionBeforeItStarts(t *testing.T) {
+	t.Parallel()
+	c := startEnforcing(t, "t", "other")
+	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Manage: []string{"*"}}, Limits: &v1.UserLimits{Ranges: 10}})
+	_, err := c.native.Admin().
+		UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "t", KafkaPartitions: new(int32(7))})
+	wantText(t, err, "malachi user limit app")
+	got := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic()
+	if got.GetActiveRanges() != 4 || got.GetKafkaPartitions() != 0 {
+		t.Fatalf("the refused conversion left %v", got)
+	}
+	c.repartition("t", 6)
+}
+
 func TestTopicConvertsInBothDirections(t *testing.T) {
 	inv.Covers(t, "INV-W1")
 	t.Parallel()
