@@ -16,10 +16,11 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// A key is "WRITER/NAME". Only the SDK is an idempotent producer.
+// A key is "WRITER/NAME". Only the HTTP writer is not idempotent.
 const (
-	sdkWriter  = "sdk-write"
-	httpWriter = "http-write"
+	sdkWriter   = "sdk-write"
+	httpWriter  = "http-write"
+	kafkaWriter = "kafka-write"
 )
 
 // maxViolations bounds the output for one topic.
@@ -31,6 +32,9 @@ type history struct {
 	topic   string
 	errorf  func(format string, args ...any)
 	expires bool // retention removes records, and with them the producers' state
+
+	partitioned bool
+	converts    bool // a conversion changes all offsets, and can store a Kafka retry twice
 
 	mu          sync.Mutex
 	sent, acked map[string]int // records per key
@@ -54,6 +58,10 @@ func newHistory(topic string, errorf func(string, ...any)) *history {
 
 func (h *history) newView(name string) *view {
 	return &view{h: h, name: name, next: map[string]int{}, committed: map[string]int{}}
+}
+
+func (h *history) storesOnce(key string) bool {
+	return !h.expires && (strings.HasPrefix(key, sdkWriter) || strings.HasPrefix(key, kafkaWriter) && !h.converts)
 }
 
 func encodeValue(key string, n int) string {
@@ -154,7 +162,7 @@ func (v *view) checkRecord(key, value string) {
 		v.reportViolation("key %s: records %d to %d are lost or out of order", key, v.next[key], n-1)
 	case skipped > 0:
 		v.maySkip -= skipped
-	case skipped < 0 && strings.HasPrefix(key, sdkWriter) && !v.redelivers && !v.h.expires:
+	case skipped < 0 && v.h.storesOnce(key) && !v.redelivers:
 		v.reportViolation("key %s: record %d is a duplicate", key, n)
 	}
 	v.next[key] = max(v.next[key], n+1)
@@ -257,6 +265,9 @@ func TestChaosCheckerFindsViolations(t *testing.T) {
 		{httpWriter, "0 1 0 2", false, ""},
 		{sdkWriter, "0 trimmed 2", true, ""},
 		{sdkWriter, "0 1 1 2", false, "duplicate"},
+		{kafkaWriter, "0 1 1 2", false, "duplicate"},
+		{kafkaWriter, "0 1 convert 1 2", false, ""},
+		{kafkaWriter, "0 convert 2", false, "lost"},
 		{httpWriter, "0 2", false, "lost"},
 		{httpWriter, "1 0 2", false, "out of order"},
 		{sdkWriter, "0 1", false, "missing at the end"},
@@ -326,6 +337,8 @@ func playStep(v *view, key, step string) {
 		v.checkError(&client.Error{Code: connect.CodeOutOfRange})
 	case "corrupt":
 		v.checkRecord(key, encodeValue("another key", 2))
+	case "convert":
+		v.h.converts = true
 	case "send":
 		v.h.recordSend(key)
 	default:

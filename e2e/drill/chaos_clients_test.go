@@ -76,6 +76,9 @@ func (x *chaos) startClients() (stopWriters func()) {
 		})
 	}
 	x.startGroup(x.topics[0])
+	if x.kafka != nil {
+		x.startKafkaClients(writing, x.topics[1])
+	}
 	return func() {
 		stop()
 		x.writers.Wait()

@@ -30,7 +30,7 @@ type fault struct {
 	inject func(*chaos, target) (heal func())
 
 	halfWorking bool // the broker still answers clients, and must show as unhealthy
-	allBrokers  bool // it visits every broker, and is over when inject returns
+	allBrokers  bool // it can visit any broker, and is over when inject returns
 	moves       bool // brokers restart with a new address and hostname
 	noBroker    bool
 	alone       bool // no other fault overlaps it
@@ -60,14 +60,21 @@ var (
 		fullDisk,
 		cutLink,
 	}
+	// kafkaFaults need the Kafka listener.
+	kafkaFaults = []fault{
+		{name: "block-partitions", inject: (*chaos).blockPartitions, allBrokers: true, moves: true, alone: true},
+	}
 	// overlaps are added to a round's fault. The empty ones leave it alone.
 	overlaps = []fault{bucketOutage, bucketOutage, fullDisk, cutLink, {}, {}, {}}
 )
 
-func selectFaults(t *testing.T, names string, withZones bool) (selected []fault) {
+func selectFaults(t *testing.T, names string, withZones, withKafka bool) (selected []fault) {
 	known := faults
 	if withZones {
 		known = slices.Concat(faults, zoneFaults)
+	}
+	if withKafka {
+		known = slices.Concat(known, kafkaFaults)
 	}
 	if names == "" {
 		return known

@@ -38,6 +38,12 @@ var operations = []operation{
 	{"roll-trim", (*chaos).rollAndTrim},
 }
 
+// kafkaOperations need the Kafka listener.
+var kafkaOperations = []operation{
+	{"add-partition", (*chaos).addPartition},
+	{"convert", (*chaos).convertTopic},
+}
+
 type adminAPI = malachiv1connect.AdminServiceClient
 
 const (
@@ -135,7 +141,9 @@ func (x *chaos) shuffleRanges(topic string, rng *rand.Rand) (active []*v1.Range)
 // listTopics returns the names of the topics whose ranges are split and merged.
 func (x *chaos) listTopics() (names []string) {
 	for _, h := range x.topics {
-		names = append(names, h.topic)
+		if !h.partitioned {
+			names = append(names, h.topic)
+		}
 	}
 	return append(names, countersTopic, tableTopic)
 }

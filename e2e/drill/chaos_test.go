@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -57,6 +60,7 @@ type chaos struct {
 	laggard  *cursorReader     // of expiring; reads only after retention has passed it
 	group    *view             // the consumer group on the first topic
 	idle     idleTopic         // only with zones
+	kafka    *kafkaLoad        // nil if the binary has no Kafka listener
 	admin    atomic.Int32      // selects the broker that last answered an administrative call
 	uids     map[string]string // of topics, by name
 	// abandoned are the IDs of replaced brokers that no successor claims.
@@ -76,11 +80,12 @@ func TestChaos(t *testing.T) {
 	inv.Covers(t, "INV-R17", "INV-R7", "INV-D1", "INV-D10", "INV-S8", "INV-S16", "INV-C5", "INV-C6", "INV-C15")
 	inv.Covers(t, "INV-G1", "INV-G5", "INV-G10", "INV-G12", "INV-P1", "INV-P10", "INV-P11", "INV-H2")
 	inv.Covers(t, "INV-M3", "INV-T19", "INV-Z1", "INV-Z2", "INV-K2", "INV-K3")
+	inv.Covers(t, "INV-W1", "INV-W2", "INV-W3", "INV-W4")
 	if *chaosDuration == 0 {
 		t.Skip("make chaos runs it")
 	}
-	selected := selectFaults(t, *chaosFaults, *chaosTopology != "")
 	x := startChaos(t, parseTopology(t, *chaosTopology))
+	selected := selectFaults(t, *chaosFaults, *chaosTopology != "", x.kafka != nil)
 	stopWriters := x.startClients()
 	counters := x.startCounters()
 	verifyCompacted := x.startCompacting()
@@ -90,6 +95,9 @@ func TestChaos(t *testing.T) {
 	rng := rand.New(rand.NewPCG(x.seed, 0))
 	nextFault := deal(rng, selected)
 	nextOperation := deal(rng, operations)
+	if x.kafka != nil {
+		nextOperation = deal(rng, slices.Concat(operations, kafkaOperations))
+	}
 	nextOverlap := deal(rng, overlaps)
 	worst := map[string]*outcome{}
 	// Every fault comes at least once, even if that takes longer.
@@ -114,6 +122,9 @@ func TestChaos(t *testing.T) {
 	counters.verify(x.newSDK(0))
 	verifyCompacted()
 	x.verifyTopics()
+	if x.kafka != nil {
+		x.verifyPartitions()
+	}
 }
 
 // deal returns the items in random order, and reshuffles after the last.
@@ -147,9 +158,18 @@ func startChaos(t *testing.T, zones []string) *chaos {
 	policies := []string{"", "", twoReplicasPolicy, expiringPolicy}
 	if len(x.zones) > 0 {
 		policies[0] = untieredPolicy
-		x.assignSlots()
+		hasSlots := x.acceptsSetting("slot: a")
 		for _, b := range x.c.nodes {
 			b.ReplaceAfter = replaceAfter
+			if hasSlots {
+				b.Slot = b.Advertise
+			}
+		}
+	}
+	if x.acceptsSetting("kafka: 127.0.0.1" + kafkaPort) {
+		x.kafka = &kafkaLoad{}
+		for _, b := range x.c.nodes {
+			b.Kafka = "0.0.0.0" + kafkaPort
 		}
 	}
 	x.startBrokers()
@@ -168,6 +188,22 @@ func startChaos(t *testing.T, zones []string) *chaos {
 	x.expiring.expires = true
 	x.recreateTopic(nil)
 	return x
+}
+
+// acceptsSetting reports false if the binary is from before a setting.
+func (x *chaos) acceptsSetting(line string) bool {
+	config := filepath.Join(x.t.TempDir(), "probe.yaml")
+	if err := os.WriteFile(config, fmt.Appendf(nil, "data: %q\n%s\n", x.t.TempDir(), line), 0o600); err != nil {
+		x.t.Fatal(err)
+	}
+	out, err := exec.Command(x.c.binary, "server", "--config", config, "--check").CombinedOutput()
+	if err != nil {
+		if !strings.Contains(string(out), "no such key") {
+			x.t.Fatalf("check the setting %q: %v: %s", line, err, out)
+		}
+		x.t.Logf("the brokers run without %q", line)
+	}
+	return err == nil
 }
 
 // runRound injects faults into one broker or zone, requires progress while they

@@ -1,10 +1,6 @@
 package drill
 
 import (
-	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -49,21 +45,6 @@ func parseTopology(t *testing.T, topology string) []string {
 
 func countDistinct(names []string) int {
 	return len(slices.Compact(slices.Sorted(slices.Values(names))))
-}
-
-// assignSlots gives each broker a slot, unless the binary is from before that setting.
-func (x *chaos) assignSlots() {
-	config := filepath.Join(x.t.TempDir(), "slot.yaml")
-	if err := os.WriteFile(config, fmt.Appendf(nil, "data: %q\nslot: a\n", x.t.TempDir()), 0o600); err != nil {
-		x.t.Fatal(err)
-	}
-	if out, err := exec.Command(x.c.binary, "server", "--config", config, "--check").CombinedOutput(); err != nil {
-		x.t.Logf("the brokers run without slots: %.60s", out)
-		return
-	}
-	for _, b := range x.c.nodes {
-		b.Slot = b.Advertise
-	}
 }
 
 // stopZone kills the brokers of a zone. restart launches them, and does not wait for them. Their
