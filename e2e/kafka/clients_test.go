@@ -52,21 +52,29 @@ func TestClientsResumeInAGroup(t *testing.T) {
 func TestKafkaCommandLineTools(t *testing.T) {
 	java := findJava(t, "kafka-java")
 	c := start(t, testcluster.New(t, 1))
-	for _, step := range [][2]string{
+	steps := [][2]string{
 		{"TopicCommand --create --topic t --partitions 2 --config retention.ms=9000", "Created topic t"},
 		{"TopicCommand --alter --topic t --partitions 3", ""},
-		{"ConfigCommand --alter --topic t --add-config cleanup.policy=compact --delete-config retention.ms", "Completed"},
+		{
+			"ConfigCommand --alter --topic t --add-config cleanup.policy=compact --delete-config retention.ms",
+			"Completed",
+		},
 		{"TopicCommand --describe", "PartitionCount: 3\tReplicationFactor: 1\tConfigs: cleanup.policy=compact\n"},
-		{"consumer.group.ConsumerGroupCommand --group g --topic t --reset-offsets --to-earliest --execute", "NEW-OFFSET"},
+		{
+			"consumer.group.ConsumerGroupCommand --group g --topic t --reset-offsets --to-earliest --execute",
+			"NEW-OFFSET",
+		},
 		{"consumer.group.ConsumerGroupCommand --all-groups --describe", "LAG"},
 		{"TopicCommand --delete --topic t", ""},
-	} {
-		args := strings.Fields("org.apache.kafka.tools." + step[0] + " --bootstrap-server " + c.seeds[0])
-		if out := launch(
-			t,
-			java,
-			args...).finish(t); !strings.Contains(out, step[1]) ||
-			strings.Contains(out, "Error") {
+	}
+	args := []string{"testdata/Tools.java"}
+	for _, step := range steps {
+		args = append(args, "org.apache.kafka.tools."+step[0]+" --bootstrap-server "+c.seeds[0])
+	}
+	rest := launch(t, java, args...).finish(t)
+	for _, step := range steps {
+		out, after, finished := strings.Cut(rest, "\f")
+		if rest = after; !finished || !strings.Contains(out, step[1]) || strings.Contains(out, "Error") {
 			t.Errorf("%s printed %s", step[0], out)
 		}
 	}
@@ -81,7 +89,7 @@ func parseEvents(p *program, name string) ledger {
 			Partition   int32
 			Offset      int64
 		}
-		if json.Unmarshal([]byte(line), &e) == nil && e.Name == name {
+		if strings.Contains(line, name) && json.Unmarshal([]byte(line), &e) == nil && e.Name == name {
 			out[place{e.Partition, e.Offset}] = e.Value
 		}
 	}

@@ -96,7 +96,9 @@ func (c *cluster) dial(broker int) wire {
 	conn, err := net.Dial("tcp", c.seeds[broker])
 	check(c.t, err)
 	c.t.Cleanup(func() { conn.Close() })
-	return wire{conn, c.t}
+	w := wire{conn, c.t}
+	w.call(&kmsg.ApiVersionsRequest{}) // or a slow test would miss the timeout of the first request
+	return w
 }
 
 // call sends requests of versions without tags, and returns the first response, or nil if the

@@ -180,7 +180,8 @@ func TestMirrorMakerMigratesTopicsAndGroups(t *testing.T) {
 		t.Fatal("the guide has other addresses")
 	}
 	mirror := launch(t, java, "org.apache.kafka.connect.mirror.MirrorMaker",
-		writeProperties(t, config, "plugin.discovery=service_load"), "--clusters", "malachi")
+		writeProperties(t, config, "plugin.discovery=service_load",
+			"malachi.offset.storage.partitions=1 malachi.status.storage.partitions=1"), "--clusters", "malachi")
 	group := []kgo.Opt{kgo.ConsumerGroup("billing"), kgo.ConsumeTopics("orders")}
 	consumer, sent := source.connect(group...), 0
 	c.killEach(func() {

@@ -2,12 +2,9 @@ package kafka
 
 import (
 	"fmt"
-	"io"
 	"math"
-	"net/http"
 	"os"
 	"os/exec"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -21,6 +18,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
@@ -91,7 +89,7 @@ func TestGroupSurvivesTheLossOfItsCoordinator(t *testing.T) {
 	c.createPartitioned("t", 4)
 	leave := c.add()
 	c.expect(c.send(spread("t", 0, 100, 4)...))
-	vanish := c.add(kgo.InstanceID("static"), kgo.SessionTimeout(20*time.Second))
+	vanish := c.add(kgo.InstanceID("static"))
 	before := c.awaitMembers(2)
 	for i := 1; i <= 3; i++ {
 		b := c.Brokers[c.findCoordinator()]
@@ -105,9 +103,67 @@ func TestGroupSurvivesTheLossOfItsCoordinator(t *testing.T) {
 		t.Fatalf("a failover caused a rebalance: %v", after)
 	}
 	leave()
-	vanish() // a static member does not leave, so the next coordinator must expire it
+	vanish()
+	// A static member does not leave. It returns with a short session, which the next coordinator
+	// must expire.
+	vanish = c.add(kgo.InstanceID("static"), kgo.SessionTimeout(5*time.Second))
+	testwait.Until(t, "the member has returned", func() bool {
+		members := c.describeGroup().GetMembers()
+		return len(members) == 1 && !strings.Contains(before.String(), members[0].GetMember())
+	})
+	c.awaitMembers(1)
+	vanish()
 	c.Brokers[c.findCoordinator()].Kill()
 	c.awaitMembers(0)
+}
+
+func TestGroupWorksIfItsShardLeaderHasNoListener(t *testing.T) {
+	t.Parallel()
+	base := testcluster.New(t, 3)
+	for _, b := range base.Brokers {
+		b.Vnodes = 1
+	}
+	base.Start()
+	c := &team{cluster: &cluster{Cluster: base, t: t, native: base.Client(), seeds: testport.Reserve(t, 1)}}
+	listening := base.Add(base.Brokers...) // the three voters have no listener
+	listening.Kafka = c.seeds[0]
+	listening.Start()
+	c.createPartitioned("t", 2)
+	leave := c.add()
+	c.expect(c.send(spread("t", 0, 100, 2)...))
+	c.add()
+	c.awaitMembers(2)
+	leave()
+	c.expect(c.send(spread("t", 100, 200, 2)...))
+	c.wantLag(0)
+	for _, g := range testcluster.Call(t, c.native.Admin().GetClusterStatus, &v1.GetClusterStatusRequest{}).GetGroups() {
+		if g.GetLeader() == listening.ID {
+			t.Errorf("the coordinator leads %v", g)
+		}
+	}
+}
+
+func TestOneRequestDescribesAndDeletesSeveralGroups(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	w, names := c.dial(0), []string{"a", "missing", "b"}
+	for _, topic := range []string{"t", "u"} {
+		c.createPartitioned(topic, 1)
+		for _, name := range []string{"a", "b", "kept"} {
+			check(t, w.commit(name, topic, place{}, ""))
+		}
+	}
+	described := w.call(&kmsg.DescribeGroupsRequest{Groups: names}).(*kmsg.DescribeGroupsResponse).Groups
+	for i, want := range []string{"Empty", "Dead", "Empty"} {
+		if described[i].State != want {
+			t.Errorf("got %+v, want the state %s", described[i], want)
+		}
+	}
+	w.call(&kmsg.DeleteGroupsRequest{Groups: names})
+	left := w.call(&kmsg.ListGroupsRequest{}).(*kmsg.ListGroupsResponse).Groups
+	if len(left) != 1 || left[0].Group != "kept" {
+		t.Errorf("the remaining groups are %+v", left)
+	}
 }
 
 func TestOutageIsNotAMissingOffset(t *testing.T) {
@@ -143,13 +199,11 @@ func TestOperatorsManageAKafkaGroup(t *testing.T) {
 	c.wantLag(200)
 	check(t, w.commit("g", "t", place{0, all[70].Offset}, ""))
 	c.wantLag(130)
-	testwait.Until(t, "the metrics have the lag", func() bool {
-		res, err := http.Get(c.Brokers[0].OpsURL() + "/metrics")
-		check(t, err)
-		defer res.Body.Close()
-		text, _ := io.ReadAll(res.Body)
-		return regexp.MustCompile(`lag.*group="g".* 130\n`).Match(text)
-	})
+	testwait.Until(
+		t,
+		"the metrics have the lag",
+		func() bool { return c.readMetric(`group_lag_records.*group="g"`) == 130 },
+	)
 	leave = c.add()
 	c.expect(all[70:])
 	leave()

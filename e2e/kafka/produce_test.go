@@ -154,16 +154,6 @@ func TestBadInputStoresNothing(t *testing.T) {
 		wantError(t, w.produce(req, next), want)
 		wantError(t, w.produce(next), io.EOF) // a later batch does not pass the failed one
 	}
-	for input, cause := range map[string]string{
-		"GET / HTTP/1.1\r\n\r\n":                           "an HTTP client called the Kafka port",
-		"\x16\x03\x01 a client hello":                      "a peer with TLS called a port without TLS",
-		"\x7f\x00\x00\x00\x00\x00\x00\x08\x00\x00\x00\x01": "oversized request",
-	} {
-		w := c.dial(0)
-		io.WriteString(w, input)
-		io.ReadAll(w)
-		c.awaitLog(cause)
-	}
 	_, _, err := c.connect(kgo.TransactionalID("x")).ProducerID(t.Context())
 	wantError(t, err, kerr.TransactionalIDAuthorizationFailed)
 	wantError(t, c.connect(kgo.ConsumeTopics("t")).PollFetches(t.Context()).Err(), kerr.TopicAuthorizationFailed)

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testcluster"
@@ -45,7 +46,11 @@ func findJava(t testing.TB, tool string) []string {
 		"java",
 		"-cp",
 		findTool(t, tool) + "/*",
+		"-Xms256m",
 		"-Xmx512m",
+		"-XX:MetaspaceSize=256m", // no full collections while classes are loaded
+		"-XX:+UnlockDiagnosticVMOptions",
+		"-XX:-BytecodeVerificationRemote",
 		"-XX:TieredStopAtLevel=1",
 		"-XX:+UseSerialGC",
 		"-XX:-UsePerfData",
@@ -107,6 +112,8 @@ func (p *program) await(t testing.TB, what string, try func() error) {
 		exited, err := p.hasExited(), try()
 		if exited && err != nil {
 			t.Fatalf("the program exited before %s: %v", what, err)
+		} else if err != nil {
+			<-time.After(400 * time.Millisecond) // frequent attempts would take the program's CPU
 		}
 		return err
 	})

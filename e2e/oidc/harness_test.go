@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/oidc"
 )
@@ -136,6 +137,7 @@ func (s *site) startBroker(api string, settings oidc.Config) *testcluster.Broker
 	settings.Issuer = s.issuer
 	broker.Dir, broker.API, broker.Vnodes = s.dir, cmp.Or(api, broker.API), 1
 	broker.OIDC, broker.AdminKeys = settings, []access.KeyHash{hash}
+	broker.Kafka = testport.Reserve(s.T, 1)[0]
 	broker.Start()
 	s.run(0, "profile set here --server "+broker.URL())
 	s.run(0, "profile use here")

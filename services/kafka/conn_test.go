@@ -184,7 +184,10 @@ func TestRequestWaitsForDecodingMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer()
 		s.deps.Admission = admission.New(admission.Config{RequestBytes: 4 << 20}, admission.Deps{})
-		ctx, other, err := s.deps.Admission.Admit(t.Context(), admission.Call{Limit: storage.LimitRequest, Size: 3 << 20})
+		ctx, other, err := s.deps.Admission.Admit(
+			t.Context(),
+			admission.Call{Limit: storage.LimitRequest, Size: 3 << 20},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -200,11 +203,15 @@ func TestRequestWaitsForDecodingMemory(t *testing.T) {
 func TestWatchingAConnectionKeepsItsNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer()
-		Register(s, API{}, func(ctx context.Context, c *Call, _ *kmsg.JoinGroupRequest, _ *kmsg.JoinGroupResponse) error {
-			ctx, stop := c.WhileConnected(ctx)
-			defer stop()
-			return pause.For(ctx, 2*idleTimeout)
-		})
+		Register(
+			s,
+			API{},
+			func(ctx context.Context, c *Call, _ *kmsg.JoinGroupRequest, _ *kmsg.JoinGroupResponse) error {
+				ctx, stop := c.WhileConnected(ctx)
+				defer stop()
+				return pause.For(ctx, 2*idleTimeout)
+			},
+		)
 		p, join := dialPipe(t, s), format(&kmsg.JoinGroupRequest{}, 0)
 		p.Write(join)
 		p.Write(join)

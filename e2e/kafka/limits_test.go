@@ -1,0 +1,157 @@
+package kafka
+
+import (
+	"io"
+	"net"
+	"net/http"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+// readMetric returns the first sample that matches a pattern, or 0.
+func (c *cluster) readMetric(pattern string) (value float64) {
+	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodGet, c.Brokers[0].OpsURL()+"/metrics", nil)
+	check(c.t, err)
+	key, _ := newKey("admin")
+	req.Header.Set("Authorization", "Bearer "+key)
+	res, err := http.DefaultClient.Do(req)
+	check(c.t, err)
+	defer res.Body.Close()
+	text, _ := io.ReadAll(res.Body)
+	if found := regexp.MustCompile(`(?m)^malachi_` + pattern + `.* (\S+)$`).FindSubmatch(text); found != nil {
+		value, _ = strconv.ParseFloat(string(found[1]), 64)
+	}
+	return value
+}
+
+// wantDelayed checks that a call of the user "app" waits at its rate limit, and then lifts that.
+func (c *cluster) wantDelayed(user *v1.User, call func() error) {
+	c.t.Helper()
+	const throttled = `user_throttled.*"app"`
+	before, done := c.readMetric(throttled), make(chan error, 1)
+	go func() { done <- call() }()
+	testwait.Until(c.t, "the call is delayed", func() bool { return len(done) > 0 || c.readMetric(throttled) > before })
+	if len(done) > 0 {
+		c.t.Fatalf("the call was not delayed: %v", <-done)
+	}
+	user.Limits.WriteBytesPerSecond = 0
+	c.addUser(user)
+	check(c.t, <-done)
+}
+
+func joinRequest(group string, subscriptionBytes int) *kmsg.JoinGroupRequest {
+	return &kmsg.JoinGroupRequest{
+		Group: group, SessionTimeoutMillis: 600_000, ProtocolType: "test",
+		Protocols: []kmsg.JoinGroupRequestProtocol{{Name: "p", Metadata: make([]byte, subscriptionBytes)}},
+	}
+}
+
+func (w wire) join(req *kmsg.JoinGroupRequest) (*kmsg.JoinGroupResponse, error) {
+	res := w.call(req).(*kmsg.JoinGroupResponse)
+	return res, kerr.ErrorForCode(res.ErrorCode)
+}
+
+func startLimited(t *testing.T) (*cluster, *v1.User, string) {
+	c, all := startEnforcing(t), []string{"*"}
+	user := &v1.User{
+		Name: "app", Grants: &v1.Grants{Consume: []string{"t/*"}, Group: all, Manage: all},
+		Limits: &v1.UserLimits{WriteBytesPerSecond: 1024, OpenCalls: 1},
+	}
+	c.createPartitioned("t", 1)
+	return c, user, c.addUser(user)
+}
+
+func TestGrowingGroupsCountAgainstTheWriteRate(t *testing.T) {
+	inv.Covers(t, "INV-W6")
+	t.Parallel()
+	c, user, key := startLimited(t)
+	w, _ := c.signIn(key)
+	check(t, w.commit("old", "t", place{}, "note"))
+	if got := c.readMetric(`user_written.*"app"`); got != 2048+32+4 {
+		t.Fatalf("the first commit counts as %v bytes", got)
+	}
+	m, err := w.join(joinRequest("g", 0))
+	check(t, err)
+	w.call(&kmsg.SyncGroupRequest{ // it leaves a debt of 15 minutes
+		Group: "g", Generation: m.Generation, MemberID: m.MemberID,
+		GroupAssignment: []kmsg.SyncGroupRequestGroupAssignment{
+			{MemberID: m.MemberID, MemberAssignment: make([]byte, 900<<10)},
+		},
+	})
+	beat := w.call(&kmsg.HeartbeatRequest{Group: "g", Generation: m.Generation, MemberID: m.MemberID})
+	check(t, kerr.ErrorForCode(beat.(*kmsg.HeartbeatResponse).ErrorCode))
+	check(t, w.commit("old", "t", place{0, 1}, "same"))
+	wantError(t, w.commit("old", "t", place{0, 2}, "longer"), kerr.NotCoordinator)
+	c.wantDelayed(user, func() error { _, err := w.join(joinRequest("new", 0)); return err })
+}
+
+func TestAdminChangeIsOneOpenCallAndWaitsForItsRate(t *testing.T) {
+	t.Parallel()
+	c, user, key := startLimited(t)
+	a, _ := c.connectAdmin(withKey(key), kgo.RequestTimeoutOverhead(testwait.Limit))
+	check(t, a.create("first", 1))
+	w, _ := c.signIn(key)
+	_, err := w.join(joinRequest("g", 250<<10)) // it leaves a debt of four minutes
+	check(t, err)
+	c.wantDelayed(user, func() error { return a.create("second", 1) })
+}
+
+func TestWaitingJoinEndsWithItsConnection(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	first, second := c.dial(0), c.dial(0)
+	_, err := first.join(joinRequest("g", 0))
+	check(t, err)
+	second.Write(new(kmsg.RequestFormatter).AppendRequest(nil, joinRequest("g", 0), 1))
+	testwait.Until(t, "the join waits", func() bool { return len(first.describeGroup("g").Members) == 2 })
+	second.Close()
+	testwait.Until(t, "one connection is left", func() bool { return c.readMetric("kafka_connections") == 1 })
+
+	static := joinRequest("g", 0)
+	static.Version, static.InstanceID = 5, new(strings.Repeat("x", 250))
+	_, err = first.join(static)
+	wantError(t, err, kerr.InvalidRequest)
+}
+
+func TestBadInputSparesOtherRequests(t *testing.T) {
+	inv.Covers(t, "INV-O10")
+	t.Parallel()
+	c, good := start(t, testcluster.New(t, 1), "t", "other"), kmsg.Record{Value: []byte("v")}
+	bystander := c.dial(0)
+	for input, cause := range map[string]string{
+		"GET / HTTP/1.1\r\n\r\n":                           "an HTTP client called the Kafka port",
+		"\x16\x03\x01 a client hello":                      "a peer with TLS called a port without TLS",
+		"\x7f\x00\x00\x00\x00\x00\x00\x08\x00\x00\x00\x01": "oversized request",
+	} {
+		conn, err := net.Dial("tcp", c.seeds[0])
+		check(t, err)
+		io.WriteString(conn, input)
+		io.ReadAll(conn)
+		conn.Close()
+		c.awaitLog(cause)
+	}
+
+	k := c.connect(kgo.ProducerBatchMaxBytes(32<<20), kgo.ProducerBatchCompression(kgo.ZstdCompression()))
+	bomb := &kgo.Record{Topic: "t", Value: make([]byte, 20<<20)}
+	wantError(t, k.ProduceSync(t.Context(), bomb).FirstErr(), kerr.MessageTooLarge)
+	c.awaitLog("a batch of a Kafka producer failed") // so it was not the client that refused it
+
+	both := request("t", 0, 0, good, kmsg.Record{Headers: make([]kmsg.Header, 65)})
+	both.Topics = append(both.Topics, request("other", 0, 0, good).Topics...)
+	wantError(t, c.dial(0).produce(both), kerr.InvalidRecord)
+	c.wantCount("other", 1)
+
+	check(t, bystander.produce(request("t", 0, 0, good)))
+	c.wantCount("t", 1)
+}
