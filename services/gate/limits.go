@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 const (
@@ -254,6 +255,11 @@ func (p *pass) ChargeStored(bytes int) error {
 	defer p.mu.Unlock()
 	if !p.hasLimits() {
 		return nil
+	}
+	// A delayed call asks again, and the limit may have been raised since.
+	current, err := p.gate.deps.State().Identify(p.proof, p.gate.cfg.AdminKeys, storage.Time(p.began.UnixNano()))
+	if err == nil && len(current.Users) > 0 {
+		p.caller = current
 	}
 	return p.chargeUnlessInDebt(p.rateOf(writes, false), max(bytes, admission.MinCharge))
 }
