@@ -67,6 +67,8 @@ terraform-provider: ## build the Terraform provider into bin/plugins, for terraf
 # gotestsum prints only the output of failed tests. .ci/run sets TEST_REPORTS to find the slowest.
 GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
   $(if $(TEST_REPORTS),--jsonfile "$$(mktemp $(TEST_REPORTS)/XXXXXX)") -- -vet=off -timeout 20m $(TEST_FLAGS)
+# On a busy machine, the Java programs of e2e/kafka alone take over ten minutes.
+GO_TEST += $(if $(ALL),$(if $(findstring -timeout,$(TEST_FLAGS)),,-timeout 40m))
 # Most tests wait for elections and timeouts, so more run at once than there are cores.
 PARALLEL := -p 4 -parallel 4
 RACE_FLAGS := -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
