@@ -408,6 +408,8 @@ func (c *Consumer) reportGap(g *malachiv1.Gap) {
 		c.client.warn("skipping lost records", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
 	case out.Compacted:
 		c.client.warn("compaction removed unread tombstones: rebuild the consumer's state", "topic", c.topic)
+	case g.Offsets == nil: // only a lookup in Kafka partitions reports a trim without a count
+		c.client.warn("a newer record of the key may have been trimmed", "topic", c.topic, "range", out.Range)
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
 )
@@ -62,7 +63,7 @@ func (m *team) add(options ...kgo.Opt) (leave func()) {
 			records := k.PollFetches(ctx).Records()
 			for len(records) > 0 && k.CommitRecords(ctx, records...) != nil && ctx.Err() == nil {
 				m.t.Log("retrying a commit")
-				time.Sleep(100 * time.Millisecond)
+				_ = pause.For(ctx, 100*time.Millisecond)
 			}
 			m.mu.Lock()
 			m.got = append(m.got, records...)

@@ -88,5 +88,13 @@ func rewindOutdated(t *metadata.Topic, g *group.Group) *group.Group {
 			rewound.Offsets[i].Next = p.Start()
 		}
 	}
+	// A conversion moves the backlog of every partition to partition 0.
+	if p := t.Partition(0); p != nil && g.Offsets[0].Partition != 0 &&
+		slices.ContainsFunc(
+			g.Offsets,
+			func(o group.Offset) bool { return o.Next >= 0 && o.Next < p[0].Partition.Base },
+		) {
+		rewound.Offsets = slices.Insert(rewound.Offsets, 0, group.Offset{Next: p.Start()})
+	}
 	return &rewound
 }

@@ -76,7 +76,7 @@ var (
 	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
 
-	// Joins are unlimited too: a rebalance ends only when those of all members are open at once.
+	// Joins are unlimited too: a rebalance ends only when those of all members are open together.
 	// The handlers charge what they add to the metadata.
 	kafkaMember    = &rule{actions: anyOf(access.Group), needs: perItem, itemized: true, flow: unlimited}
 	seeKafkaGroups = &rule{actions: anyOf(access.View, access.Group), needs: perItem, itemized: true, listsTopics: true}

@@ -41,7 +41,7 @@ func checkNumber(t *metadata.Topic, number int32) error {
 	return nil
 }
 
-// ReadTopic is a linearizable read that fails at once on an isolated broker. It checks no grant.
+// ReadTopic is a linearizable read that fails fast on an isolated broker. It checks no grant.
 func (s *Server) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	if err := s.deps.ControlPlane.CheckContact(name); err != nil {
 		return nil, err

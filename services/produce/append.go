@@ -49,7 +49,7 @@ type Request struct {
 }
 
 // ErrConverted refuses a write whose topic has just become partitioned or elastic.
-var ErrConverted = fmt.Errorf("the topic was converted during the write: try again: %w", storage.ErrUnavailable)
+var ErrConverted = fmt.Errorf("the topic was converted during the write: retry: %w", storage.ErrUnavailable)
 
 // requirePinned returns a Request.CheckRange that accepts only one kind of range.
 func requirePinned(pinned bool) func(*metadata.Topic, *metadata.Range) error {

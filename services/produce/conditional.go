@@ -187,7 +187,7 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 
 // readLastID returns the ID of the key's last committed record. It returns "" only after it has
 // searched all that the topic retains. It ignores gaps: ReadLast reports one only for a declared
-// loss, which is final, and fails on any other unreadable data.
+// loss or a trim, which are final, and fails on any other unreadable data.
 func (c *call) readLastID(ctx context.Context) (string, error) {
 	cond := c.conditional
 	cond.readHistory = true

@@ -14,7 +14,10 @@ import (
 const LevelKafka storage.Level = 15
 
 // Limits of the metadata of one offset, and of all that a group has in a topic, in bytes.
-const MaxMetadata, MaxTotalMetadata = 4 << 10, 128 << 10
+const (
+	MaxMetadata      = 4 << 10
+	MaxTotalMetadata = 128 << 10
+)
 
 // ErrOtherKind means that Kafka and native consumers have used one group name in one topic.
 var ErrOtherKind = fmt.Errorf("a group cannot have both Kafka and native consumers in one topic: "+

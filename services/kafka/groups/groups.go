@@ -4,7 +4,7 @@
 //     applies their timeouts.
 //   - members.go serves membership, offsets.go commits, and manage.go the calls of tools.
 //
-// Offsets and generations are durable in the metadata before a client is told of them. Run
+// Offsets and generations are durable in the metadata before a client receives them. Run
 // owns the background goroutines.
 package groups
 

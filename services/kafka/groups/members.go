@@ -64,6 +64,7 @@ func (s *Service) await(
 	}
 	connected, stop := c.WhileConnected(ctx) // not for apply, whose failure affects all members
 	defer stop()
+	c.Ticket.Shrink(size) // the decoded request is not needed any more
 	if err := c.ChargeStored(connected, size); err != nil {
 		return classic.Reply{Err: err}
 	}

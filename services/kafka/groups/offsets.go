@@ -168,7 +168,8 @@ func (s *Service) fetchOffsets(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, res *kmsg.OffsetFetchResponse,
 ) error {
 	refusal := authorize(ctx, c, req.Group, access.View)
-	if refusal == nil && req.Topics == nil && req.Version >= 2 {
+	listsAll := req.Topics == nil && req.Version >= 2
+	if refusal == nil && listsAll {
 		req.Topics, refusal = s.listCommitted(ctx, req.Group)
 	}
 	res.ErrorCode = report(ctx, c, req.Group, refusal)
@@ -188,6 +189,9 @@ func (s *Service) fetchOffsets(
 			res.ErrorCode = code
 		}
 		for _, number := range req.Topics[i].Partitions {
+			if listsAll && w.topic != nil && int(number) >= w.topic.Partitions.Count {
+				continue // a conversion has removed it, and tools would fail to read its end offset
+			}
 			o := w.stored.Offsets.Find(number)
 			if !c.Ticket.ReserveResponse(entryMemory + len(o.Metadata)) {
 				return errNoMemory

@@ -119,6 +119,10 @@ func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound)
 	if !before.covers(r, seg.SealTime, seg.End.Next()) {
 		return false
 	}
+	if before.KafkaOffsets != nil && r.State != metadata.RangeSealed && seg.End == r.SealedEnd &&
+		seg.CountControls() == uint64(seg.End.Next()-seg.Base) {
+		return false // it holds only the producer table, which Prepare would write to yet another segment
+	}
 	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data
 	p.Bytes += seg.DataBytes
 	if c := seg.Compacted(); c != nil {

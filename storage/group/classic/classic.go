@@ -95,7 +95,7 @@ type Group struct {
 	nextExpiry             storage.Time // while Stable, no session ends earlier
 }
 
-// Load continues from a stored record. All sessions start anew.
+// Load continues from a stored record. All sessions restart.
 func Load(r Record, now storage.Time) *Group {
 	g := &Group{
 		stored: r, state: Empty, generation: r.Generation, protocolType: r.ProtocolType, protocol: r.Protocol,

@@ -14,8 +14,9 @@ const (
 	// MaxBytes limits the members with their subscriptions and assignments.
 	MaxBytes = 1_000_000
 	// MaxName limits the name and the type of a protocol.
-	MaxName                    = 255
-	MinSessionMS, MaxSessionMS = 1_000, 1_800_000
+	MaxName      = 255
+	MinSessionMS = 1_000
+	MaxSessionMS = 1_800_000
 	// MaxRebalanceMS replaces a longer rebalance timeout. Some clients send the largest integer.
 	MaxRebalanceMS = 86_400_000
 	MaxInstance    = 249 // bytes of the identity of a static member

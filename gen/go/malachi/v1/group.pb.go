@@ -1772,7 +1772,7 @@ type GroupPositionInfo struct {
 	Expired uint64 `protobuf:"varint,7,opt,name=expired,proto3" json:"expired,omitempty"`
 	// In a Kafka group: the partition. `lag` and `expired` then cover all its ranges.
 	KafkaPartition *int32 `protobuf:"varint,8,opt,name=kafka_partition,json=kafkaPartition,proto3,oneof" json:"kafka_partition,omitempty"`
-	// In a Kafka group: the offset as it was committed.
+	// In a Kafka group: the offset at which its consumers resume.
 	KafkaOffset   *int64 `protobuf:"varint,9,opt,name=kafka_offset,json=kafkaOffset,proto3,oneof" json:"kafka_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1398,7 +1398,7 @@ class GroupPositionInfo(Message[_GroupPositionInfoFields]):
             optional int32 kafka_partition = 8;
             ```
         kafka_offset:
-            In a Kafka group: the offset as it was committed.
+            In a Kafka group: the offset at which its consumers resume.
 
             ```proto
             optional int64 kafka_offset = 9;

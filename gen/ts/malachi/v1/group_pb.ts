@@ -1077,7 +1077,7 @@ export type GroupPositionInfo = Message<"malachi.v1.GroupPositionInfo"> & {
   kafkaPartition?: number | undefined;
 
   /**
-   * In a Kafka group: the offset as it was committed.
+   * In a Kafka group: the offset at which its consumers resume.
    *
    * @generated from field: optional int64 kafka_offset = 9;
    */

@@ -121,7 +121,7 @@ variable "clients" {
 variable "kafka" {
   type        = bool
   default     = false
-  description = "Serve Kafka clients on port 9092 of each broker. A change reaches the security group at once, and only new instances."
+  description = "Serve Kafka clients on port 9092 of each broker. A change updates the security group immediately, but configures only new instances."
 }
 
 variable "monitors" {
