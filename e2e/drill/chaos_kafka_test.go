@@ -55,6 +55,9 @@ func (x *chaos) newKafkaClient(ctx context.Context, options ...kgo.Opt) *kgo.Cli
 
 // startKafkaClients adds a Kafka producer to an elastic topic, and adds two partitioned topics.
 func (x *chaos) startKafkaClients(writing context.Context, elastic *history) {
+	x.createPolicy(oneReplicaPolicy, &v1.PolicySettings{
+		ReplicationFactor: new(int32(1)), Tiering: new(false), SegmentMaxAge: durationpb.New(time.Hour),
+	})
 	ctx := x.t.Context()
 	growing, converting := x.createPartitioned("growing", minPartitions, ""), x.createPartitioned("converting", 2, "")
 	converting.h.converts = true
@@ -171,9 +174,6 @@ func (x *chaos) convertTopic(*rand.Rand) {
 // blockPartitions kills the only replica of some partitions. One producer and one consumer use all
 // partitions of that topic, and must make progress in the others.
 func (x *chaos) blockPartitions(at target) func() {
-	x.createPolicy(oneReplicaPolicy, &v1.PolicySettings{
-		ReplicationFactor: new(int32(1)), Tiering: new(false), SegmentMaxAge: durationpb.New(time.Hour),
-	})
 	const partitions = 16 // so that blocked and healthy ones share a leader
 	o := x.createPartitioned(fmt.Sprint("blocked-", x.moves), partitions, oneReplicaPolicy)
 	h := o.h
