@@ -164,12 +164,13 @@ func TestDataLossIsLoggedByDefault(t *testing.T) {
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
 	defer slog.SetDefault(before)
 	c := &Consumer{client: &Client{}, topic: "orders"}
-	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED})
+	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED, Offsets: new(uint64(5))})
 	if log.Len() > 0 {
 		t.Errorf("reported retention: %s", &log)
 	}
 	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_LOST, Range: "3"})
-	if !strings.Contains(log.String(), "topic=orders range=3") {
+	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED, Range: "3"}) // of a lookup in Kafka partitions
+	if strings.Count(log.String(), "topic=orders range=3") != 2 {
 		t.Errorf("reported: %q", &log)
 	}
 }

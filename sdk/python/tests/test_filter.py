@@ -117,6 +117,15 @@ def test_get_reports_lost_records(serve: Serve, caplog: pytest.LogCaptureFixture
     assert caplog.messages.count("skipping lost records in range r") == 1
 
 
+def test_get_reports_a_trimmed_partition(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    trimmed = ReadLastResponse(gaps=[Gap(kind=Gap.Kind.TRIMMED, range="r")], scanned_bytes=1)
+    with Client(serve_pages(serve, trimmed, trimmed).url) as client:
+        client.get("t", "k")
+        with pytest.raises(MalachiError, match="DATA_TRIMMED"):
+            client.get("t", "k", fail_on_gap=True)
+    assert caplog.messages.count("a newer record of the key may have been trimmed from range r") == 1
+
+
 def test_bad_keys_and_filters_are_refused(serve: Serve) -> None:
     with Client(serve_pages(serve).url) as client:
         calls: list[tuple[Any, dict[str, Any]]] = [

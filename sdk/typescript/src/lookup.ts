@@ -32,6 +32,10 @@ export async function findLast(
       const message = `the key's last record may be among the lost records of range ${lost.range}`;
       throw new MalachiError(Code.DataLoss, `${message}: omit failOnGap to skip them`, { reason: Reason.DATA_LOST });
     }
+    if (failOnGap && page.gaps.some(({ kind }) => kind === Gap_Kind.TRIMMED)) {
+      const message = "the key's last record may have been trimmed: omit failOnGap to get an older one";
+      throw new MalachiError(Code.DataLoss, message, { reason: Reason.DATA_TRIMMED });
+    }
     const record = matcher.openPage(page, options, connection.logger).at(-1);
     if (record || !page.hasOlder) return record;
     if (page.startCursor === before) {

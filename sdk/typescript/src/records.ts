@@ -65,6 +65,9 @@ export function openPage(
     else if (gap.kind === Gap_Kind.LOST) logger.warn(`skipping lost records in range ${gap.range}`);
     else if (gap.kind === Gap_Kind.COMPACTED) {
       logger.warn("compaction removed unread tombstones: rebuild the consumer's state");
+    } else if (gap.offsets === undefined) {
+      // Only a lookup in Kafka partitions reports such a trim.
+      logger.warn(`a newer record of the key may have been trimmed from range ${gap.range}`);
     }
   }
   return decodeRecords(page, keepExactTimes);

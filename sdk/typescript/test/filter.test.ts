@@ -104,3 +104,11 @@ test("get reports lost records", async () => {
   await assert.rejects(client.get("t", "k", { failOnGap: true }), { reason: Reason.DATA_LOST });
   assert.deepEqual(warnings, ["malachi: skipping lost records in range r", "r"]);
 });
+
+test("get reports a trimmed partition", async () => {
+  const trimmed = () => last({ gaps: [{ kind: Gap_Kind.TRIMMED, range: "r" }], scannedBytes: 1n });
+  const { client, warnings } = serve(trimmed(), trimmed());
+  await client.get("t", "k");
+  await assert.rejects(client.get("t", "k", { failOnGap: true }), { reason: Reason.DATA_TRIMMED });
+  assert.deepEqual(warnings, ["malachi: a newer record of the key may have been trimmed from range r"]);
+});

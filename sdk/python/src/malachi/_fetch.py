@@ -48,6 +48,8 @@ async def open_page(
             logger.warning("skipping lost records in range %s", gap.range)
         elif gap.kind == Gap.Kind.COMPACTED:
             logger.warning("compaction removed unread tombstones: rebuild the consumer's state")
+        elif not gap.has_field("offsets"):  # only a lookup in Kafka partitions reports such a trim
+            logger.warning("a newer record of the key may have been trimmed from range %s", gap.range)
     records = [Record(record) for record in page.records]
     if filter and not page.has_field("scanned_bytes"):  # older brokers ignore the filter
         return [record for record in records if filter._matches(record)]
@@ -69,6 +71,9 @@ async def find_last(
         if fail_on_gap and (lost := [gap.range for gap in page.gaps if gap.kind == Gap.Kind.LOST]):
             message = f"the key's last record may be among the lost records of range {lost[0]}"
             raise MalachiError(Code.DATA_LOSS, f"{message}: omit fail_on_gap to skip them", reason=Reason.DATA_LOST)
+        if fail_on_gap and any(gap.kind == Gap.Kind.TRIMMED for gap in page.gaps):
+            message = "the key's last record may have been trimmed: omit fail_on_gap to get an older one"
+            raise MalachiError(Code.DATA_LOSS, message, reason=Reason.DATA_TRIMMED)
         if records := await open_page(connection.runtime, page, on_gap, by_key):
             return records[-1]
         if not page.has_older:
