@@ -123,10 +123,18 @@ var errNoPartitions = fmt.Errorf("the topic is elastic, because the broker is to
 // topicTable renders one row per topic.
 func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("NAME", "RANGES", "CREATED", "PROTECTED", "POLICY", "VERSION", "LABELS", "UID")
+		header := []any{"NAME", "RANGES", "CREATED", "PROTECTED", "POLICY", "VERSION", "LABELS", "UID"}
+		if slices.ContainsFunc(topics, func(t *v1.Topic) bool { return t.GetKafkaPartitions() > 0 }) {
+			header = append(header, "PARTITIONED")
+		}
+		row(header...)
 		for _, t := range topics {
-			row(t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), t.GetCreateTime(),
-				t.GetDeletionProtection(), t.GetPolicy(), t.GetMetaVersion(), t.GetLabels(), t.GetUid())
+			cells := []any{
+				t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), t.GetCreateTime(),
+				t.GetDeletionProtection(), t.GetPolicy(), t.GetMetaVersion(), t.GetLabels(), t.GetUid(),
+				t.GetKafkaPartitions() > 0,
+			}
+			row(cells[:len(header)]...)
 		}
 	}
 }
@@ -218,8 +226,9 @@ keep running, and per-key order is preserved. Repeat an interrupted command to
 resume it.
 
 --kafka-partitions converts the topic so that Kafka consumers can read it, or
-adds partitions. Its earlier records are in partition 0. 0 makes the topic
-elastic again, which invalidates all Kafka offsets.`,
+adds partitions. Its earlier records are in partition 0. A value of 0 makes the
+topic elastic again. That invalidates all Kafka offsets, and needs confirmation
+or --yes.`,
 		Example: `  malachi topic update orders --ranges 8
   malachi topic update orders --label team=shop --unset-label owner
   malachi topic update orders --deletion-protection=false`,
@@ -232,6 +241,7 @@ elastic again, which invalidates all Kafka offsets.`,
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
 	fl.Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
+	yes := fl.BoolP("yes", "y", false, "skip the confirmation of --kafka-partitions 0")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, err := parseLabels(labels)
@@ -247,10 +257,15 @@ elastic again, which invalidates all Kafka offsets.`,
 		}
 		if fl.Changed("kafka-partitions") {
 			req.KafkaPartitions = &partitions
+			if err := flags.Confirm(cmd.Context(), std, *yes || partitions != 0,
+				"Make topic "+args[0]+" elastic? Its Kafka consumers will fail, and lose their offsets."); err != nil {
+				return err
+			}
 		}
 		resizes := req.Ranges != nil || req.KafkaPartitions != nil
 		if !resizes && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
-			return exit.Usage("nothing to change: pass --ranges, --label, --unset-label or --deletion-protection")
+			return exit.Usage("nothing to change: pass --ranges, --kafka-partitions, " +
+				"--label, --unset-label or --deletion-protection")
 		}
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {

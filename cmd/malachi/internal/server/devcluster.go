@@ -31,6 +31,7 @@ type devNode struct {
 	number                      int
 	dataDir, config, ready, log string
 	api, ops, rpc, raft, gossip string
+	kafka                       string
 	cmd                         *exec.Cmd
 	exited                      chan struct{}
 	err                         error
@@ -103,6 +104,7 @@ func runDevCluster(ctx context.Context, f devFlags, std terminal.Streams) error 
 			return fmt.Errorf("write ready file: %w", err)
 		}
 	}
+	f.kafka = nodes[0].kafka
 	greetCluster(ready, f, std)
 	return watchNodes(ctx, nodes, f, std)
 }
@@ -148,6 +150,7 @@ func planNodes(f devFlags) ([]*devNode, error) {
 			if err != nil {
 				return nil, err
 			}
+			n.kafka = addr
 			text += "kafka: " + strconv.Quote(addr) + "\n"
 		}
 		if n.zone != "" {
@@ -312,6 +315,9 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	terminal.Say(std.Err, "To use the cluster:\n\n  export MALACHI_SERVER=%s", strings.Join(servers, ","))
 	terminal.Say(std.Err, "  %s topic create greetings --ranges 4\n  echo hello | %s "+
 		"produce greetings\n  %s consume greetings --exit-at-end\n", m, m, m)
+	if f.kafka != "" {
+		terminal.Say(std.Err, "Kafka clients connect to %s.\n", f.kafka)
+	}
 	terminal.Say(std.Err, "Console: %s/  Stop all with Ctrl-C.", ready[0].API)
 }
 
