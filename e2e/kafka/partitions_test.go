@@ -165,6 +165,11 @@ func TestProducerIsRememberedAfterAllItsRecordsAreDeleted(t *testing.T) {
 		end := c.findOffset("t", 0, latest)
 		a.wantTrim("t", 0, end, end, nil)
 		c.roll("t")
+		saved := c.findOffset("t", 0, latest)
+		a.wantTrim("t", 0, saved, end, nil)
+		if now := c.findOffset("t", 0, latest); now != saved {
+			t.Errorf("purging an idle partition moved its end from %d to %d", saved, now)
+		}
 		check(t, c.dial(0).produce(sent))
 		c.wantCount("t", 0)
 	}
@@ -201,8 +206,14 @@ func TestGroupKeepsItsBacklogThroughConversions(t *testing.T) {
 	c.send(spread("t", 0, 100, 2)...)
 	w := c.dial(c.findCoordinator())
 	check(t, w.commit("g", "t", place{0, 10}, "note"))
+	check(t, w.commit("second", "t", place{1, 10}, ""))
 	c.repartition("t", 0)
 	c.repartition("t", 1)
+	all := w.call(&kmsg.OffsetFetchRequest{Version: 5, Group: "second"}).(*kmsg.OffsetFetchResponse).Topics
+	if len(all) != 1 || len(all[0].Partitions) != 1 || all[0].Partitions[0].Offset != c.findOffset("t", 0, earliest) {
+		t.Errorf("got %+v, want only the start of partition 0", all)
+	}
+	check(t, w.deleteGroup("second"))
 	w.wantCommitted("g", "t", c.findOffset("t", 0, earliest), "note", nil)
 	c.wantLag(100)
 	c.add(kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd()))
@@ -404,4 +415,24 @@ func TestConsumerNeedsTheReadGrant(t *testing.T) {
 	if listed := w.call(&kmsg.MetadataRequest{Version: 8}).(*kmsg.MetadataResponse).Topics; len(listed) != 2 {
 		t.Errorf("listed %+v", listed)
 	}
+}
+
+func TestMonitorSeesEndOffsetsButSearchesNoRecords(t *testing.T) {
+	inv.Covers(t, "INV-W6")
+	t.Parallel()
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	monitor := c.addUser(&v1.User{Name: "monitor", Grants: &v1.Grants{Cluster: v1.ClusterRole_VIEW}})
+	tenant := c.addUser(&v1.User{Name: "tenant", Grants: &v1.Grants{Manage: []string{"other"}}})
+	ask := func(key string, millis int64) error {
+		w, _ := c.signIn(key)
+		res := w.call(&kmsg.ListOffsetsRequest{Version: 2, Topics: []kmsg.ListOffsetsRequestTopic{
+			{Topic: "t", Partitions: []kmsg.ListOffsetsRequestTopicPartition{{Timestamp: millis}}},
+		}})
+		return kerr.ErrorForCode(res.(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0].ErrorCode)
+	}
+	check(t, ask(monitor, earliest))
+	check(t, ask(monitor, latest))
+	wantError(t, ask(monitor, 0), kerr.TopicAuthorizationFailed)
+	wantError(t, ask(tenant, latest), kerr.TopicAuthorizationFailed)
 }

@@ -197,7 +197,7 @@ var rules = map[string]*rule{
 	"kafka/InitProducerID":   {actions: anyOf(access.Write), needs: perItem, itemized: true},
 	"kafka/Produce":          {actions: anyOf(access.Write), needs: perItem, itemized: true, flow: writes},
 	"kafka/Fetch":            {actions: read.actions, needs: perItem, itemized: true, flow: reads},
-	"kafka/ListOffsets":      {actions: read.actions, needs: perItem, itemized: true, flow: reads},
+	"kafka/ListOffsets":      {actions: onAnyTopicGrant, needs: perItem, itemized: true, flow: reads},
 
 	"kafka/FindCoordinator": {actions: append(anyOf(access.Group), onAnyTopicGrant...), needs: perItem, itemized: true},
 	"kafka/JoinGroup":       kafkaMember,

@@ -95,10 +95,12 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 
 // logEnd logs why a connection ends, unless that is routine.
 func (c *conn) logEnd(ctx context.Context, err error) {
-	_, network := errors.AsType[*net.OpError](err)
+	failure, network := errors.AsType[*net.OpError](err)
 	_, denied := errors.AsType[*access.Denial](err)
 	message := "closed a Kafka connection"
 	switch {
+	case network && failure.Op == "remote error": // a TLS alert
+		message += " whose client rejected TLS: check its truststore and the certificate's names"
 	case err == nil, network, errors.Is(err, errHangUp), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
 		c.server.draining.Err() != nil:
 		return

@@ -74,7 +74,7 @@ type Server struct {
 	nodes       atomic.Pointer[Nodes]
 	connections atomic.Int64
 	jumps       atomic.Uint64
-	warnedAt    sync.Map // message -> time.Time
+	warnings    warnings
 	blocked     sync.Map // the set of partitionID that writes do not wait for
 
 	draining   context.Context
@@ -145,14 +145,4 @@ func (s *Server) Jumps() uint64 {
 		return 0
 	}
 	return s.jumps.Load()
-}
-
-// warn logs a constant message as a warning once a minute, and otherwise at the debug level.
-func (s *Server) warn(ctx context.Context, message string, args ...any) {
-	level := slog.LevelDebug
-	if last, ok := s.warnedAt.Load(message); !ok || time.Since(last.(time.Time)) >= time.Minute {
-		s.warnedAt.Store(message, time.Now())
-		level = slog.LevelWarn
-	}
-	s.deps.Logger.Log(ctx, level, message, args...)
 }

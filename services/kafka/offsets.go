@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"math"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -81,7 +82,11 @@ func (s *Server) prepareLookups(
 	ctx context.Context, c *Call, req *kmsg.ListOffsetsRequest, res *kmsg.ListOffsetsResponse,
 ) (lookups []*lookup) {
 	for _, topic := range req.Topics {
-		t, err := c.FindTopic(ctx, topic.Topic, access.Read)
+		actions := []access.Action{access.Read, access.Write, access.Manage, access.View} // as for DescribeTopic
+		if slices.ContainsFunc(topic.Partitions, readsRecords) {
+			actions = actions[:1]
+		}
+		t, err := c.FindTopic(ctx, topic.Topic, actions...)
 		if err = cmp.Or(c.CheckServing(), err); err == nil {
 			t, err = s.ReadTopic(ctx, topic.Topic)
 		}
@@ -95,6 +100,8 @@ func (s *Server) prepareLookups(
 	}
 	return lookups
 }
+
+func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool { return p.Timestamp >= 0 }
 
 func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	p, err := FindPartition(l.topic, l.response.Partition)

@@ -100,8 +100,12 @@ func isTransient(err error) bool {
 func (c *Call) reportRead(ctx context.Context, topic string, err, elastic error) int16 {
 	switch {
 	case errors.Is(err, ErrElastic):
+		count := 1
+		if t, ok := c.conn.server.deps.ControlPlane.CachedTopic(topic); ok {
+			count = len(t.Owners())
+		}
 		c.Warn(ctx, "a Kafka consumer cannot read an elastic topic", "topic", topic,
-			"convert_with", "malachi topic update "+topic+" --kafka-partitions 1")
+			"convert_with", fmt.Sprintf("malachi topic update %s --kafka-partitions %d", topic, count))
 		err = elastic
 	case isTransient(err): // the Java consumer fails on most other codes
 		err = kerr.NotLeaderForPartition

@@ -119,7 +119,8 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
   const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
   const conversion = (
     <>
-      None. For Kafka consumers, run <code>malachi topic update {topic.name} --kafka-partitions 1</code>
+      None. For Kafka consumers, run{" "}
+      <code>{`malachi topic update ${topic.name} --kafka-partitions ${topic.activeRanges || 1}`}</code>
     </>
   );
   const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [

@@ -46,7 +46,7 @@ func (s service) describeConfigs(
 func (s service) readConfigs(
 	ctx context.Context, c *kafka.Call, asked kmsg.DescribeConfigsRequestResource,
 ) ([]config, error) {
-	actions := []access.Action{access.View, access.Manage}
+	actions := []access.Action{access.Manage, access.View}
 	if asked.ResourceType == kmsg.ConfigResourceTypeBroker {
 		if err := c.Ticket.Require(ctx, access.Need{Actions: actions, AnyName: true}); err != nil {
 			return nil, err

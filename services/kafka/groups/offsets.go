@@ -188,10 +188,14 @@ func (s *Service) fetchOffsets(
 		if code != 0 && code != kerr.TopicAuthorizationFailed.Code { // clients expect no other in a partition
 			res.ErrorCode = code
 		}
-		for _, number := range req.Topics[i].Partitions {
-			if listsAll && w.topic != nil && int(number) >= w.topic.Partitions.Count {
-				continue // a conversion has removed it, and tools would fail to read its end offset
+		numbers := req.Topics[i].Partitions
+		for _, o := range w.stored.Offsets {
+			// Tools would fail to read the end of a partition that a conversion has removed.
+			if listsAll && int(o.Partition) < w.topic.Partitions.Count {
+				numbers = append(numbers, o.Partition)
 			}
+		}
+		for _, number := range numbers {
 			o := w.stored.Offsets.Find(number)
 			if !c.Ticket.ReserveResponse(entryMemory + len(o.Metadata)) {
 				return errNoMemory
@@ -205,20 +209,16 @@ func (s *Service) fetchOffsets(
 	return nil
 }
 
-// listCommitted returns the partitions in which a group has offsets that the caller may see.
+// listCommitted returns the topics in which a group has offsets that the caller may see.
 func (s *Service) listCommitted(ctx context.Context, name string) (topics []kmsg.OffsetFetchRequestTopic, _ error) {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return nil, err
 	}
 	visible := admission.ListFilter(ctx)
-	for topic, offsets := range all.KafkaOffsetsOf(name) {
+	for topic := range all.KafkaOffsetsOf(name) {
 		if visible(topic, name) {
-			t := kmsg.OffsetFetchRequestTopic{Topic: topic}
-			for _, o := range offsets {
-				t.Partitions = append(t.Partitions, o.Partition)
-			}
-			topics = append(topics, t)
+			topics = append(topics, kmsg.OffsetFetchRequestTopic{Topic: topic})
 		}
 	}
 	return topics, nil
