@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"time"
 
@@ -118,7 +119,7 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 		// It resends them in order on a new connection. Without acks, only this signals a failure.
 		c.hangUp = c.hangUp || w.idempotent || c.silent
 		c.Warn(ctx, "a batch of a Kafka producer failed",
-			"topic", access.Quote(w.topic), "error", *w.response.ErrorMessage)
+			"topic", fmt.Sprintf("%.300s", access.Redact(w.topic)), "error", *w.response.ErrorMessage)
 	}
 	return nil
 }

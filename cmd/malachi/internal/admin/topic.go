@@ -90,7 +90,10 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if ranges < 1 || ranges&(ranges-1) != 0 { // the API treats 0 as unset, and its error names no flag
-			return exit.Usage("--ranges %d: want a power of two, 1 to 256", ranges)
+			return exit.Usage(
+				"--ranges %d: want a power of two, 1 to 256; for Kafka consumers, use --kafka-partitions",
+				ranges,
+			)
 		}
 		req := &v1.CreateTopicRequest{
 			Name:               args[0],
