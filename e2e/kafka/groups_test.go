@@ -190,7 +190,9 @@ func TestOperatorsManageAKafkaGroup(t *testing.T) {
 	}
 	wantText(t, c.resetGroup("g", fromEarliest), "stop them first")
 	_, err := c.native.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{Topic: "t", Group: "g"})
-	wantText(t, err, "stop them first")
+	if wantText(t, err, "stop them first"); strings.Contains(err.Error(), "force") {
+		t.Fatal(err)
+	}
 	wantError(t, w.deleteGroup("g"), kerr.NonEmptyGroup)
 	wantError(t, w.commit("g", "t", place{}, ""), kerr.UnknownMemberID)
 	leave()
@@ -239,7 +241,9 @@ func TestBadGroupRequestsChangeNothing(t *testing.T) {
 	w.wantCommitted("native", "t", -1, "", kerr.InconsistentGroupProtocol)
 	wantError(t, w.deleteGroup("native"), kerr.GroupIDNotFound)
 	c.repartition("t", 0)
-	c.wantLag(0)
+	if g := c.describeGroup(); g.Lag != nil || !g.GetKafka() || len(g.GetPositions()) > 0 {
+		t.Fatalf("got %v, want an unknown lag", g)
+	}
 }
 
 func TestGroupResumesAfterARestore(t *testing.T) {

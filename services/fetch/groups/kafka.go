@@ -10,14 +10,47 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
+// findUncommitted returns a Kafka group without commits if members of that name are assigned
+// partitions of t, or else nil. A subscription does not count, because it needs no grant on t.
+func (s *Service) findUncommitted(ctx context.Context, t *metadata.Topic, name string) (g *group.Group, _ error) {
+	if t.Partitions.Count == 0 {
+		return g, nil
+	}
+	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
+	if slices.ContainsFunc(record.ListConsumers(t.Name), func(c classic.Consumer) bool {
+		return len(c.Partitions) > 0
+	}) {
+		g = &group.Group{Offsets: group.Offsets{{Next: -1}}}
+	}
+	return g, err
+}
+
+// checkUnassigned fails if findUncommitted finds a group.
+func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name string) error {
+	g, err := s.findUncommitted(ctx, t, name)
+	if g != nil {
+		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
+			"stop them and use kafka-consumer-groups.sh, because `malachi group reset` would create a native group")
+	}
+	return err
+}
+
+// membersError is group.ErrMembers without its advice to use force.
+type membersError string
+
+func (e membersError) Error() string { return string(e) }
+
+func (membersError) Unwrap() error { return group.ErrMembers }
+
 // present returns a group for display. A Kafka group gets the members of its last rebalance, and a
-// position for each partition that it has committed. These need not form a frontier.
+// position for each partition that it reads, at the start if it has no commit there. The positions
+// need not form a frontier.
 func (s *Service) present(t *metadata.Topic, name string, g *group.Group) *group.Group {
 	if !g.IsKafka() {
 		return g
@@ -36,13 +69,26 @@ func (s *Service) present(t *metadata.Topic, name string, g *group.Group) *group
 			owners[number] = m.ID
 		}
 	}
-	for _, o := range g.Offsets {
-		if p := t.Partition(o.Partition); p != nil && o.Next >= 0 {
-			r, at := p.Locate(o.Next)
-			shown.Positions = append(shown.Positions, group.Position{
-				Position: frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at}, Owner: owners[o.Partition],
-			})
+	// The lag must not drop while the members restart or rebalance.
+	readsAll := record.Generation != 0 && (len(owners) == 0 || record.Unassigned)
+	var starts group.Offsets
+	for number := range int32(t.Partitions.Count) {
+		o := g.Offsets.Find(number)
+		if o.Next < 0 && !readsAll && owners[number].IsZero() {
+			continue
 		}
+		p := t.Partition(number)
+		if o.Next < 0 {
+			o.Next = p.Start()
+		}
+		starts = append(starts, o)
+		r, at := p.Locate(o.Next)
+		shown.Positions = append(shown.Positions, group.Position{
+			Position: frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at}, Owner: owners[number],
+		})
+	}
+	if len(starts) > 0 { // without offsets, it would look like a native group
+		shown.Offsets = starts
 	}
 	return &shown
 }
@@ -52,6 +98,9 @@ func (s *Service) present(t *metadata.Topic, name string, g *group.Group) *group
 func (s *Service) measureGroup(ctx context.Context, t *metadata.Topic, g *group.Group) *lagReport {
 	if !g.IsKafka() {
 		return s.measureLag(ctx, t, committedFrontier(t, g))
+	}
+	if t.Partitions.Count == 0 { // the offsets have no meaning in an elastic topic
+		return &lagReport{total: fetch.Backlog{Incomplete: true}}
 	}
 	lag := s.measureRanges(ctx, t, func(r *metadata.Range) (storage.Offset, bool) {
 		return t.FindUncommitted(r, g.Offsets)
@@ -75,10 +124,7 @@ func (s *Service) measureGroup(ctx context.Context, t *metadata.Topic, g *group.
 func (s *Service) checkStopped(ctx context.Context, topic, name string) error {
 	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
 	if err == nil && len(record.ListConsumers(topic)) > 0 {
-		return &rpc.Error{
-			Reason: v1.Reason_GROUP_HAS_MEMBERS, Cause: group.ErrMembers,
-			Text: "group " + name + " has Kafka consumers, which cannot be evicted: stop them first",
-		}
+		return membersError("group " + name + " has Kafka consumers, which cannot be evicted: stop them first")
 	}
 	return err
 }

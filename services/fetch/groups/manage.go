@@ -34,11 +34,15 @@ func committedFrontier(t *metadata.Topic, g *group.Group) frontier.Frontier {
 func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
+		g, err = s.findUncommitted(ctx, t, req.GetGroup())
+	}
+	if err == nil && g == nil {
 		err = groupNotFoundError(req.GetTopic(), req.GetGroup())
 	}
 	if err != nil {
 		return nil, err
 	}
+	committed := g.Offsets
 	g = s.present(t, req.GetGroup(), g)
 	out := &v1.DescribeGroupResponse{
 		Topic:      t.Name,
@@ -72,7 +76,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 			NextMember: p.Next.String(),
 		}
 		if g.IsKafka() {
-			o := g.Offsets.Find(t.Range(p.Range).Partition.Number)
+			o := committed.Find(t.Range(p.Range).Partition.Number)
 			info.KafkaPartition, info.KafkaOffset = &o.Partition, &o.Next
 		}
 		info.Lag = encodeLag(lag.ranges[p.Range])
@@ -143,8 +147,13 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 func (s *Service) planReset(
 	ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.ResetGroupRequest,
 ) (group.Change, *lagReport, error) {
-	if s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: req.GetGroup()}).IsKafka() {
+	switch g := s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: req.GetGroup()}); {
+	case g.IsKafka():
 		return s.planKafkaReset(ctx, t, f, req)
+	case g == nil:
+		if err := s.checkUnassigned(ctx, t, req.GetGroup()); err != nil {
+			return group.Change{}, nil, err
+		}
 	}
 	return group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()}, s.measureLag(ctx, t, f), nil
 }

@@ -152,6 +152,10 @@ func (s *Service) sync(
 		in.Assignments[a.MemberID] = string(a.MemberAssignment)
 	}
 	*req = kmsg.SyncGroupRequest{Group: req.Group} // frees the rest for the wait
+	if err := authorizeAssignments(ctx, c, req.Group, in.Assignments); err != nil {
+		res.ErrorCode = report(ctx, c, req.Group, err)
+		return nil
+	}
 	r := s.await(ctx, c, req.Group, in.Caller, size,
 		func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
 	if !c.Ticket.ReserveResponse(2 * len(r.Assignment)) {

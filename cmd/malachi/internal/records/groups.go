@@ -128,6 +128,9 @@ func memberText(g *v1.DescribeGroupResponse, id string) string {
 
 func lagText(g *v1.DescribeGroupResponse) string {
 	switch {
+	case g.Lag == nil && g.GetKafka() && len(g.GetPositions()) == 0:
+		return "the lag is unknown because Kafka consumers cannot read an elastic topic: " +
+			"convert it with `malachi topic update --kafka-partitions`, or delete the group"
 	case g.Lag == nil:
 		return "the lag is unknown because a range is unreachable"
 	case g.GetLag() == 0:
@@ -145,6 +148,12 @@ const stallWarning = 10 * time.Second
 func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	if n := g.GetExpired(); n > 0 {
 		out = append(out, terminal.Count(n, "record")+" expired: deleted by retention before the group committed them")
+	}
+	if slices.ContainsFunc(g.GetPositions(), func(p *v1.GroupPositionInfo) bool {
+		return p.GetKafkaOffset() < 0 && p.GetLag() > 0
+	}) {
+		out = append(out, "a partition with offset -1 has no commit, so all its records count as lag, "+
+			"including those that auto.offset.reset=latest skips")
 	}
 	for _, m := range g.GetMembers() {
 		if stall := time.Duration(m.GetStalledMs()) * time.Millisecond; stall >= stallWarning {

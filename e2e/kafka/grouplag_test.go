@@ -1,0 +1,70 @@
+package kafka
+
+import (
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+func TestPartitionsWithoutACommitHaveLag(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 2)
+	c.send(spread("t", 0, 100, 2)...)
+	w := c.dial(0)
+	check(t, w.commit("g", "t", place{}, ""))
+	c.wantLag(50) // it has never had members
+	check(t, w.deleteGroup("g"))
+
+	k := c.connect(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.DisableAutoCommit())
+	records := c.poll(k, 100)
+	if g := c.describeGroup(); g.GetLag() != 100 || g.GetPositions()[1].GetKafkaOffset() != -1 {
+		t.Fatalf("before the first commit: %v", g)
+	}
+	wantText(t, c.resetGroup("g", fromEarliest), "group g has Kafka consumers but no")
+	check(t, k.CommitRecords(t.Context(), records[0]))
+	c.wantLag(99)
+	testwait.Until(t, "the metrics have the lag", func() bool {
+		return c.readMetric(`group_lag_records.*group="g"`) == 99
+	})
+	k.LeaveGroup()
+	c.awaitMembers(0)
+	c.wantLag(99)
+}
+
+func TestMembershipDoesNotReachAnotherTenantsTopic(t *testing.T) {
+	t.Parallel()
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	w, _ := c.signIn(c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Group: []string{"g"}}}))
+	subscription := kmsg.ConsumerMemberMetadata{Topics: []string{"t"}}
+	joined := w.call(&kmsg.JoinGroupRequest{
+		Group: "g", SessionTimeoutMillis: 600_000, ProtocolType: "consumer",
+		Protocols: []kmsg.JoinGroupRequestProtocol{{Name: "range", Metadata: subscription.AppendTo(nil)}},
+	}).(*kmsg.JoinGroupResponse)
+	assign := func(partitions ...int32) error {
+		a := kmsg.ConsumerMemberAssignment{
+			Topics: []kmsg.ConsumerMemberAssignmentTopic{{Topic: "t", Partitions: partitions}},
+		}
+		return kerr.ErrorForCode(w.call(&kmsg.SyncGroupRequest{
+			Group: "g", Generation: joined.Generation, MemberID: joined.MemberID,
+			GroupAssignment: []kmsg.SyncGroupRequestGroupAssignment{
+				{MemberID: joined.MemberID, MemberAssignment: a.AppendTo(nil)},
+			},
+		}).(*kmsg.SyncGroupResponse).ErrorCode)
+	}
+	wantError(t, assign(0), kerr.GroupAuthorizationFailed)
+	check(t, assign())
+	_, err := c.native.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "t", Group: "g"})
+	wantText(t, err, "no such")
+	check(t, c.resetGroup("g", fromEarliest))
+	if g := c.describeGroup(); g.GetKafka() || len(g.GetMembers()) > 0 {
+		t.Fatalf("got %v, want an empty native group", g)
+	}
+}
