@@ -28,11 +28,23 @@ func TestPartitionsWithoutACommitHaveLag(t *testing.T) {
 		t.Fatalf("before the first commit: %v", g)
 	}
 	wantText(t, c.resetGroup("g", fromEarliest), "group g has Kafka consumers but no")
+	c.wantLag(100)
+	testwait.Until(t, "the metrics have the lag", func() bool {
+		return c.readMetric(`group_lag_records.*group="g"`) == 100
+	})
+	check(t, w.commit("h", "t", place{}, ""))
+	for _, topic := range []string{"", "t"} {
+		req := &v1.ListGroupsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: 1}}
+		for _, want := range []string{"g", "h"} {
+			page := testcluster.Call(t, c.native.Groups().ListGroups, req)
+			if len(page.GetGroups()) != 1 || page.GetGroups()[0].GetName() != want {
+				t.Fatalf("got %v, want the group %s", page, want)
+			}
+			req.Page.PageToken = page.GetNextPageToken()
+		}
+	}
 	check(t, k.CommitRecords(t.Context(), records[0]))
 	c.wantLag(99)
-	testwait.Until(t, "the metrics have the lag", func() bool {
-		return c.readMetric(`group_lag_records.*group="g"`) == 99
-	})
 	k.LeaveGroup()
 	c.awaitMembers(0)
 	c.wantLag(99)

@@ -45,6 +45,9 @@ type Records interface {
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
 	ReadKafkaGroup(ctx context.Context, name string) (classic.Record, error)
 	CachedKafkaGroup(name string) classic.Record
+	CachedKafkaGroups(yield func(string, classic.Record) bool)
+	CachedTopic(name string) (*metadata.Topic, bool)
+	VnodeOfTopic(uid storage.TopicUID) (uint32, bool)
 }
 
 // Deps are the service's collaborators.

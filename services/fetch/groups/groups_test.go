@@ -299,3 +299,7 @@ func TestStuckBrokerIsAskedOnce(t *testing.T) {
 		}
 	})
 }
+
+func (*cluster) CachedKafkaGroups(func(string, classic.Record) bool) {}
+
+func (*cluster) VnodeOfTopic(storage.TopicUID) (uint32, bool) { return 0, true }

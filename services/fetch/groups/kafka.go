@@ -13,33 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
 )
-
-// findUncommitted returns a Kafka group without commits if members of that name are assigned
-// partitions of t, or else nil. A subscription does not count, because it needs no grant on t.
-func (s *Service) findUncommitted(ctx context.Context, t *metadata.Topic, name string) (g *group.Group, _ error) {
-	if t.Partitions.Count == 0 {
-		return g, nil
-	}
-	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
-	if slices.ContainsFunc(record.ListConsumers(t.Name), func(c classic.Consumer) bool {
-		return len(c.Partitions) > 0
-	}) {
-		g = &group.Group{Offsets: group.Offsets{{Next: -1}}}
-	}
-	return g, err
-}
-
-// checkUnassigned fails if findUncommitted finds a group.
-func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name string) error {
-	g, err := s.findUncommitted(ctx, t, name)
-	if g != nil {
-		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
-			"stop them and use kafka-consumer-groups.sh, because `malachi group reset` would create a native group")
-	}
-	return err
-}
 
 // membersError is group.ErrMembers without its advice to use force.
 type membersError string

@@ -87,11 +87,16 @@ func (s *Service) measureAllLags(
 			})
 		}
 	}
+	for _, g := range s.listUncommitted() {
+		if v, ok := s.deps.Records.VnodeOfTopic(g.Topic.UID); ok && s.deps.Records.Leader(v) {
+			all = append(all, g)
+		}
+	}
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
 	for _, g := range all {
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
 		lag := s.measureGroup(ctx, g.Topic, s.present(g.Topic, g.Name, g.Group))
-		if lag.total.Incomplete {
+		if lag.total.Incomplete || seen[id] != nil { // a deletion can put a group in both lists
 			continue
 		}
 		age, err := s.measureAge(ctx, g.Topic, lag, before[id])

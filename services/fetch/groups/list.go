@@ -1,6 +1,7 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -40,6 +41,9 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	if err != nil {
 		return nil, err
 	}
+	if groups = s.addUncommitted(ctx, req, after, groups); len(groups) > size {
+		groups, more = groups[:size], true
+	}
 	out := &v1.ListGroupsResponse{}
 	for i := range groups {
 		g := &groups[i]
@@ -60,6 +64,28 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 		s.addLags(ctx, groups, out.GetGroups())
 	}
 	return out, nil
+}
+
+// addUncommitted merges the matching Kafka groups without a commit into a page.
+func (s *Service) addUncommitted(
+	ctx context.Context, req *v1.ListGroupsRequest, after string, page []controlplane.NamedGroup,
+) []controlplane.NamedGroup {
+	afterTopic, visible := req.GetTopic(), admission.ListFilter(ctx)
+	if afterTopic == "" {
+		afterTopic, after, _ = strings.Cut(after, "/")
+	}
+	compare := func(a, b controlplane.NamedGroup) int {
+		return cmp.Or(strings.Compare(a.Topic.Name, b.Topic.Name), strings.Compare(a.Name, b.Name))
+	}
+	last := controlplane.NamedGroup{Name: after, Topic: &metadata.Topic{Name: afterTopic}}
+	for _, g := range s.listUncommitted() {
+		if (req.GetTopic() == "" || req.GetTopic() == g.Topic.Name) && strings.HasPrefix(g.Name, req.GetPrefix()) &&
+			compare(g, last) > 0 && visible(g.Topic.Name, g.Name) {
+			page = append(page, g)
+		}
+	}
+	slices.SortStableFunc(page, compare)
+	return slices.CompactFunc(page, func(a, b controlplane.NamedGroup) bool { return compare(a, b) == 0 })
 }
 
 // readTopicGroups is Records.ReadGroups for the groups that the caller may see.

@@ -50,6 +50,9 @@ func (s *Service) sampleProgress() {
 			return true
 		})
 	}
+	for _, g := range s.listUncommitted() {
+		s.progress.sampleGroup(s.present(g.Topic, g.Name, g.Group), now, samples)
+	}
 	s.progress.members.Store(&samples)
 }
 

@@ -1,0 +1,90 @@
+package groups
+
+import (
+	"context"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+// newUncommitted stands for a Kafka group that its topic does not store yet.
+func newUncommitted() *group.Group { return &group.Group{Offsets: group.Offsets{{Next: -1}}} }
+
+// findUncommitted returns a Kafka group without commits if members of that name are assigned
+// partitions of t, or else nil. A subscription does not count, because it needs no grant on t.
+func (s *Service) findUncommitted(ctx context.Context, t *metadata.Topic, name string) (g *group.Group, _ error) {
+	if t.Partitions.Count == 0 {
+		return g, nil
+	}
+	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
+	if slices.ContainsFunc(record.ListConsumers(t.Name), func(c classic.Consumer) bool {
+		return len(c.Partitions) > 0
+	}) {
+		g = newUncommitted()
+	}
+	return g, err
+}
+
+// checkUnassigned fails if findUncommitted finds a group.
+func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name string) error {
+	g, err := s.findUncommitted(ctx, t, name)
+	if g != nil {
+		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
+			"stop them and use kafka-consumer-groups.sh, because `malachi group reset` would create a native group")
+	}
+	return err
+}
+
+// listUncommitted is findUncommitted for all groups and topics, from the cache.
+func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
+	seen := map[metadata.GroupID]bool{}
+	for name, record := range s.deps.Records.CachedKafkaGroups {
+		if record.ProtocolType != classic.ConsumerType {
+			continue
+		}
+		var topics []string
+		for _, m := range record.Members {
+			topics = append(topics, ListAssignedTopics(m.Assignment)...)
+		}
+		for _, topic := range topics {
+			t, ok := s.deps.Records.CachedTopic(topic)
+			if !ok || t.Partitions.Count == 0 {
+				continue
+			}
+			if id := (metadata.GroupID{Topic: t.UID, Name: name}); !seen[id] && s.deps.Records.CachedGroup(id) == nil {
+				seen[id] = true
+				out = append(out, controlplane.NamedGroup{Name: name, Topic: t, Group: newUncommitted()})
+			}
+		}
+	}
+	return out
+}
+
+// ListAssignedTopics reads as much of a consumer's assignment as is well-formed, as
+// classic.Record.ListConsumers does.
+func ListAssignedTopics(rest string) (topics []string) {
+	take := func(n int64) (s string) {
+		if n > int64(len(rest)) {
+			rest, n = "", 0
+		}
+		s, rest = rest[:n], rest[n:]
+		return s
+	}
+	takeNumber := func(size int64) (n int64) {
+		for _, b := range []byte(take(size)) {
+			n = n<<8 | int64(b)
+		}
+		return n
+	}
+	take(2) // the version
+	for n := takeNumber(4); n > 0 && rest != ""; n-- {
+		topic := take(takeNumber(2))
+		if take(4*takeNumber(4)) != "" && metadata.ValidTopicName(topic) == nil {
+			topics = append(topics, topic)
+		}
+	}
+	return topics
+}
