@@ -212,12 +212,12 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		return err
 	}
 	defer s.Quit()
-	out := newRecordWriter(std.Out, chooseBufferSize(std.Out, f.group != ""))
+	out := terminal.NewRecordWriter(std.Out, terminal.ChooseBufferSize(std.Out, f.group != ""))
 	as.session = s
 	as.std = std
 	as.cursors = cursors
-	as.write = func(_ *client.Record, line []byte) error { return out.write(line) }
-	as.flush = out.flushNow
+	as.write = func(_ *client.Record, line []byte) error { return out.Write(line) }
+	as.flush = out.FlushNow
 	sorted := merger{memory: mergeMemory}
 	defer sorted.close()
 	if f.merge.Value != "" {
@@ -238,14 +238,14 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	var n int64
 	if f.merge.Value != "" {
 		if err == nil {
-			err = sorted.writeTo(out.write)
+			err = sorted.writeTo(out.Write)
 		}
 		if err != nil {
 			readers = nil      // their cursors are past unwritten records
 			n = sorted.written // a group writes before each commit
 		}
 	}
-	if werr := out.flush(); werr != nil {
+	if werr := out.Flush(); werr != nil {
 		return werr // do not report a cursor past unwritten records
 	}
 	damaged := 0
@@ -262,7 +262,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		}
 	}
 	switch {
-	case errors.As(err, new(*writeError)):
+	case errors.As(err, new(*terminal.WriteError)):
 		return err
 	case ctx.Err() != nil && f.count == 0 && !f.hasFixedEnd(): // Ctrl-C is the normal way to stop following
 	case ctx.Err() != nil && err != nil:
@@ -277,7 +277,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 }
 
 // sortOutput redirects the records of a reader into sorted, for --merge.
-func sortOutput(as *reader, f consumeFlags, sorted *merger, out *recordWriter) {
+func sortOutput(as *reader, f consumeFlags, sorted *merger, out *terminal.RecordWriter) {
 	as.write = func(r *client.Record, line []byte) error {
 		if f.merge.Value == "arrival" {
 			return sorted.add(r.AppendTime, line)
@@ -287,10 +287,10 @@ func sortOutput(as *reader, f consumeFlags, sorted *merger, out *recordWriter) {
 	as.cursors = nil   // save cursors only after the sorted output is written
 	if f.group != "" { // only written records may be committed
 		as.flush = func() error {
-			if err := sorted.writeTo(out.write); err != nil {
+			if err := sorted.writeTo(out.Write); err != nil {
 				return err
 			}
-			return out.flushNow()
+			return out.FlushNow()
 		}
 	}
 }

@@ -120,7 +120,7 @@ type finder struct {
 	hideTombstones bool
 
 	last     client.Record // the last one found
-	out      *recordWriter
+	out      *terminal.RecordWriter
 	progress string // how far the search has come
 	shown    bool   // the progress line is on the terminal
 }
@@ -142,12 +142,12 @@ func (f *finder) run(
 	if err := s.Check(ctx, f.topic, session.CallTimeout); err != nil {
 		return 0, err
 	}
-	f.out = newRecordWriter(f.std.Out, chooseBufferSize(f.std.Out, false))
+	f.out = terminal.NewRecordWriter(f.std.Out, terminal.ChooseBufferSize(f.std.Out, false))
 	defer f.clearProgress()
 	var line []byte
 	for r, err := range find(ctx, s.Client) {
 		if f.clearProgress(); err != nil {
-			_ = f.out.flush() // the failed search is the more useful error
+			_ = f.out.Flush() // the failed search is the more useful error
 			return n, f.explainFailure(ctx, s, cmd.Name(), err)
 		}
 		n++
@@ -155,13 +155,13 @@ func (f *finder) run(
 			continue
 		}
 		if line, err = format(line[:0], f.topic, &r); err == nil {
-			err = f.out.write(line)
+			err = f.out.Write(line)
 		}
 		if err != nil {
 			return n, err
 		}
 	}
-	return n, f.out.flush()
+	return n, f.out.Flush()
 }
 
 func (f *finder) search(
@@ -192,7 +192,7 @@ func (f *finder) showProgress(reached time.Time, scanned int64) {
 	f.progress = fmt.Sprintf("searched %s, back to %s",
 		terminal.Size(uint64(scanned)), reached.Local().Format(time.RFC3339))
 	if f.shown = terminal.Is(f.std.Err); f.shown {
-		f.out.recordError(f.out.flushNow()) // records must not follow on the same line
+		f.out.KeepError(f.out.FlushNow()) // records must not follow on the same line
 		_, _ = io.WriteString(f.std.Err, terminal.ClearLine+f.progress)
 	}
 }

@@ -1,4 +1,4 @@
-package records
+package terminal
 
 import (
 	"errors"
@@ -7,12 +7,12 @@ import (
 
 // Otherwise the cursor would advance past an unwritten record.
 func TestRecordWriterReportsWriteErrors(t *testing.T) {
-	w := newRecordWriter(brokenWriter{}, 256<<10)
-	if err := w.write([]byte("x")); err != nil {
+	w := NewRecordWriter(brokenWriter{}, 256<<10)
+	if err := w.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
-	var we *writeError
-	if err := w.flush(); !errors.As(err, &we) {
+	var we *WriteError
+	if err := w.Flush(); !errors.As(err, &we) {
 		t.Errorf("got %v", err)
 	}
 }
