@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/internal/assignment"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
@@ -47,7 +48,7 @@ func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 		}
 		var topics []string
 		for _, m := range record.Members {
-			topics = append(topics, ListAssignedTopics(m.Assignment)...)
+			topics = append(topics, assignment.ListTopics(m.Assignment)...)
 		}
 		for _, topic := range topics {
 			t, ok := s.deps.Records.CachedTopic(topic)
@@ -61,30 +62,4 @@ func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 		}
 	}
 	return out
-}
-
-// ListAssignedTopics reads as much of a consumer's assignment as is well-formed, as
-// classic.Record.ListConsumers does.
-func ListAssignedTopics(rest string) (topics []string) {
-	take := func(n int64) (s string) {
-		if n > int64(len(rest)) {
-			rest, n = "", 0
-		}
-		s, rest = rest[:n], rest[n:]
-		return s
-	}
-	takeNumber := func(size int64) (n int64) {
-		for _, b := range []byte(take(size)) {
-			n = n<<8 | int64(b)
-		}
-		return n
-	}
-	take(2) // the version
-	for n := takeNumber(4); n > 0 && rest != ""; n-- {
-		topic := take(takeNumber(2))
-		if take(4*takeNumber(4)) != "" && metadata.ValidTopicName(topic) == nil {
-			topics = append(topics, topic)
-		}
-	}
-	return topics
 }

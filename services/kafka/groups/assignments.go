@@ -7,15 +7,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/malachilog/malachi/services/access"
-	native "github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/internal/assignment"
 	"github.com/malachilog/malachi/services/kafka"
 )
 
 // authorizeAssignments checks that a leader may commit in each topic that it assigns, because an
 // assignment makes the group appear in that topic.
 func authorizeAssignments(ctx context.Context, c *kafka.Call, name string, assignments map[string]string) error {
-	for _, assignment := range assignments {
-		for _, topic := range native.ListAssignedTopics(assignment) {
+	for _, encoded := range assignments {
+		for _, topic := range assignment.ListTopics(encoded) {
 			err := authorizeOffsets(ctx, c, topic, name, access.Manage)
 			if denial, ok := errors.AsType[*access.Denial](err); ok { // clients expect no topic error here
 				return kafka.Fail(kerr.GroupAuthorizationFailed, "%s", denial.Text)

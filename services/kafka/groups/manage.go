@@ -55,8 +55,8 @@ func (s *Service) listGroups(
 	return nil
 }
 
-// collectCoordinated returns the stored memberships of this broker's groups that the caller may see.
-// That of a group with only offsets is zero.
+// collectCoordinated returns the stored memberships of this broker's groups that the caller may
+// see. That of a group with only offsets is zero.
 func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[string]classic.Record, error) {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
