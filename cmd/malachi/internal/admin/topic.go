@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/cmd/malachi/internal/vnodes"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
@@ -34,7 +35,7 @@ const listPage = 1000
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{
 		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
-		newCluster(std), newBroker(std), newRange(std), newVnode(std),
+		newCluster(std), newBroker(std), newRange(std), vnodes.Command(std),
 	}
 }
 
@@ -139,6 +140,17 @@ func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 			}
 			row(cells[:len(header)]...)
 		}
+	}
+}
+
+// topicTableWithVnode is topicTable with one more column.
+func topicTableWithVnode(resp *v1.DescribeTopicResponse) func(row func(...any)) {
+	return func(row func(...any)) {
+		last := "VNODE"
+		topicTable(resp.GetTopic())(func(cells ...any) {
+			row(append(cells, last)...)
+			last = vnodes.FormatID(resp.Vnode)
+		})
 	}
 }
 

@@ -1,4 +1,5 @@
-package admin
+// Package vnodes implements the commands for metadata shards.
+package vnodes
 
 import (
 	"context"
@@ -19,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -29,7 +31,11 @@ const (
 	splitCallAttempts = 3
 )
 
-func newVnode(std terminal.Streams) *cobra.Command {
+// api has the methods of AdminService, for session.Call.
+type api = malachiv1connect.AdminServiceClient
+
+// Command returns `malachi vnode`.
+func Command(std terminal.Streams) *cobra.Command {
 	return flags.Group("vnode", "List and split vnodes (metadata shards)",
 		newVnodeList(std), newVnodeSplit(std), newVnodeAdd(std), newVnodeCancel(std))
 }
@@ -39,27 +45,17 @@ func vnodeTable(vnodes ...*v1.Vnode) func(row func(...any)) {
 		row("VNODE", "STATE", "FIRST HASH", "TOKEN", "TOPICS", "LEADER", "SPLIT FROM", "WAITS FOR")
 		for _, v := range vnodes {
 			row(v.GetId(), strings.ToLower(v.GetState().String()), v.GetFirstHash(), v.GetToken(), v.GetTopics(),
-				v.GetLeader(), formatVnodeID(v.Source), v.GetWaits())
+				v.GetLeader(), FormatID(v.Source), v.GetWaits())
 		}
 	}
 }
 
-func formatVnodeID(id *int32) string {
+// FormatID returns "" for a missing ID.
+func FormatID(id *int32) string {
 	if id == nil {
 		return ""
 	}
 	return fmt.Sprint(*id)
-}
-
-// topicTableWithVnode is topicTable with one more column.
-func topicTableWithVnode(resp *v1.DescribeTopicResponse) func(row func(...any)) {
-	return func(row func(...any)) {
-		last := "VNODE"
-		topicTable(resp.GetTopic())(func(cells ...any) {
-			row(append(cells, last)...)
-			last = formatVnodeID(resp.Vnode)
-		})
-	}
 }
 
 func newVnodeList(std terminal.Streams) *cobra.Command {
