@@ -85,7 +85,7 @@ var shared = []string{
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact", "services/fetch", "services/internal/assignment",
+	"services/tier/compact", "services/fetch",
 }
 
 func violations(all []pkg) (out []string) {

@@ -7,8 +7,8 @@ import (
 
 // The sizes in this file decide the outcomes of commands, so a change needs a new feature level.
 const (
-	// KafkaEntryBytes counts for a group's membership, and for each of its topics. It is high enough
-	// that Kafka groups cannot use up rules.maxGroups, which they share with native groups.
+	// KafkaEntryBytes counts for a group's membership, and for each of its topics. It is high
+	// enough that Kafka groups cannot use up rules.maxGroups, which they share with native groups.
 	KafkaEntryBytes = 2 << 10
 	// KafkaOffsetBytes counts for a committed offset, without its metadata.
 	KafkaOffsetBytes = 32

@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"iter"
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -100,15 +99,14 @@ func (c *Catalog) KafkaGroupTopics(yield func(name, topic string) bool) {
 	}
 }
 
-// KafkaOffsetsOf yields the committed offsets of one Kafka group, by topic name.
-func (c *Catalog) KafkaOffsetsOf(name string) iter.Seq2[string, group.Offsets] {
-	return func(yield func(string, group.Offsets) bool) {
-		for t, v := range c.TopicsWithGroups() {
-			if g := v.Group(GroupID{t.UID, name}); g.IsKafka() && !yield(t.Name, g.Offsets) {
-				return
-			}
+// TopicsOfKafkaGroup returns the topics in which one Kafka group has committed offsets.
+func (c *Catalog) TopicsOfKafkaGroup(name string) (topics []string) {
+	for t, v := range c.TopicsWithGroups() {
+		if v.Group(GroupID{t.UID, name}).IsKafka() {
+			topics = append(topics, t.Name)
 		}
 	}
+	return topics
 }
 
 // FindUncommitted returns the first offset of a range that a Kafka group has not committed. It

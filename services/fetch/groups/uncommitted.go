@@ -6,7 +6,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/internal/assignment"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
@@ -48,7 +47,9 @@ func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 		}
 		var topics []string
 		for _, m := range record.Members {
-			topics = append(topics, assignment.ListTopics(m.Assignment)...)
+			for topic := range classic.Assigned(m.Assignment) {
+				topics = append(topics, topic)
+			}
 		}
 		for _, topic := range topics {
 			t, ok := s.deps.Records.CachedTopic(topic)

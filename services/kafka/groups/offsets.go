@@ -216,7 +216,7 @@ func (s *Service) listCommitted(ctx context.Context, name string) (topics []kmsg
 		return nil, err
 	}
 	visible := admission.ListFilter(ctx)
-	for topic := range all.KafkaOffsetsOf(name) {
+	for _, topic := range all.TopicsOfKafkaGroup(name) {
 		if visible(topic, name) {
 			topics = append(topics, kmsg.OffsetFetchRequestTopic{Topic: topic})
 		}

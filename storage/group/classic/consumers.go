@@ -1,5 +1,7 @@
 package classic
 
+import "iter"
+
 // ConsumerType is the protocol type of ordinary consumers.
 const ConsumerType = "consumer"
 
@@ -35,14 +37,24 @@ func maySubscribe(subscription, topic string) bool {
 	return in.short
 }
 
-// listAssigned does the same for an assignment.
+// Assigned yields each topic in the well-formed start of a consumer's assignment, with its encoded
+// partitions. It omits topics without any.
+func Assigned(assignment string) iter.Seq2[string, string] {
+	return func(yield func(topic, partitions string) bool) {
+		in := reader{rest: assignment}
+		in.take(2) // the version
+		for n := in.takeNumber(4); n > 0 && !in.short; n-- {
+			topic := in.take(in.takeNumber(2))
+			if partitions := in.take(4 * in.takeNumber(4)); partitions != "" && !yield(topic, partitions) {
+				return
+			}
+		}
+	}
+}
+
 func listAssigned(assignment, topic string) (partitions []int32) {
-	in := reader{rest: assignment}
-	in.take(2)
-	for n := in.takeNumber(4); n > 0 && !in.short; n-- {
-		name := in.take(in.takeNumber(2))
-		numbers := reader{rest: in.take(4 * in.takeNumber(4))}
-		for name == topic && numbers.rest != "" {
+	for name, encoded := range Assigned(assignment) {
+		for numbers := (reader{rest: encoded}); name == topic && numbers.rest != ""; {
 			partitions = append(partitions, int32(numbers.takeNumber(4)))
 		}
 	}

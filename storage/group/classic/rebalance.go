@@ -20,8 +20,8 @@ type Join struct {
 	ProtocolType string
 	// NewID is the unique ID that such a member gets.
 	NewID string
-	// ConfirmsID means that the client understands ErrIDRequired. A lost reply then leaves no member
-	// behind for the others to wait for.
+	// ConfirmsID means that the client understands ErrIDRequired. A lost reply then leaves no
+	// member behind for the others to wait for.
 	ConfirmsID bool
 	// SkipsAssignment means that the client understands Reply.Assigned.
 	SkipsAssignment bool
