@@ -14,8 +14,11 @@ import (
 
 // authorizeAssignments checks that a leader may commit in each topic that it assigns, because an
 // assignment makes the group appear in that topic.
-func authorizeAssignments(ctx context.Context, c *kafka.Call, name string, assignments map[string]string) error {
-	for _, encoded := range assignments {
+func authorizeAssignments(ctx context.Context, c *kafka.Call, name string, in classic.Sync) error {
+	if in.ProtocolType != "" && in.ProtocolType != classic.ConsumerType { // Sync verifies the type
+		return nil
+	}
+	for _, encoded := range in.Assignments {
 		for topic := range classic.Assigned(encoded) {
 			if metadata.ValidTopicName(topic) != nil { // as in the assignments of other protocols
 				continue

@@ -152,7 +152,7 @@ func (s *Service) sync(
 		in.Assignments[a.MemberID] = string(a.MemberAssignment)
 	}
 	*req = kmsg.SyncGroupRequest{Group: req.Group} // frees the rest for the wait
-	if err := authorizeAssignments(ctx, c, req.Group, in.Assignments); err != nil {
+	if err := authorizeAssignments(ctx, c, req.Group, in); err != nil {
 		res.ErrorCode = report(ctx, c, req.Group, err)
 		return nil
 	}

@@ -81,7 +81,7 @@ type session struct {
 // Group is a group at its coordinator. It is for one goroutine. Call Flush after each other method,
 // before acting on its result. Times are from a monotonic clock.
 type Group struct {
-	stored  Record
+	stamp   uint64 // of the stored record
 	unsaved *Record
 	outbox  []delivery
 
@@ -98,7 +98,7 @@ type Group struct {
 // Load continues from a stored record. All sessions restart.
 func Load(r Record, now storage.Time) *Group {
 	g := &Group{
-		stored: r, state: Empty, generation: r.Generation, protocolType: r.ProtocolType, protocol: r.Protocol,
+		stamp: r.Stamp, state: Empty, generation: r.Generation, protocolType: r.ProtocolType, protocol: r.Protocol,
 		offered: map[string]storage.Time{},
 	}
 	for _, m := range r.Members {
@@ -119,12 +119,11 @@ type Store func(expect uint64, r Record) (stamp uint64, _ error)
 // method to call is Close.
 func (g *Group) Flush(store Store) error {
 	if g.unsaved != nil {
-		stamp, err := store(g.stored.Stamp, *g.unsaved)
+		stamp, err := store(g.stamp, *g.unsaved)
 		if err != nil {
 			return err
 		}
-		g.stored, g.unsaved = *g.unsaved, nil
-		g.stored.Stamp = stamp
+		g.stamp, g.unsaved = stamp, nil
 	}
 	for _, d := range g.outbox {
 		d.to(d.reply)
@@ -147,7 +146,7 @@ func (g *Group) Close() {
 }
 
 // Stamp identifies the record that the group has loaded or stored last.
-func (g *Group) Stamp() uint64 { return g.stored.Stamp }
+func (g *Group) Stamp() uint64 { return g.stamp }
 
 // State returns the current phase.
 func (g *Group) State() State { return g.state }
@@ -251,7 +250,7 @@ func (g *Group) Delete() error {
 	if g.state != Empty {
 		return ErrNotEmpty
 	}
-	if g.stored.Stamp != 0 {
+	if g.stamp != 0 {
 		g.unsaved = &Record{}
 	}
 	return nil

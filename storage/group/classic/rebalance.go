@@ -46,7 +46,6 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	was := m.Member
 	if isNew {
 		g.answer(m, Reply{Err: ErrFenced}, now)
-		g.storeInstance(j.Instance, j.ID)
 	}
 	j.Instance, j.Assignment = was.Instance, was.Assignment
 	j.RebalanceMS = min(j.RebalanceMS, MaxRebalanceMS)
@@ -61,6 +60,7 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	}
 	reply := g.describeGeneration(m)
 	if isNew {
+		// Otherwise the next coordinator would fence the new ID, which is fatal for a client.
 		g.unsaved = new(g.Describe())
 		if m == g.members[0] && !j.SkipsAssignment { // as a follower, it computes no assignment
 			reply.Leader, reply.Members, reply.Assigned = was.ID, nil, false
@@ -107,17 +107,6 @@ func (g *Group) addMember(j Join, now storage.Time) *session {
 	m := &session{Member: j.Member}
 	g.members = append(g.members, m)
 	return m
-}
-
-// storeInstance records the new ID of a static member, even during a rebalance. Otherwise the next
-// coordinator would fence it, which is fatal for a client.
-func (g *Group) storeInstance(instance, id string) {
-	i := slices.IndexFunc(g.stored.Members, func(m Member) bool { return m.Instance == instance })
-	if instance != "" && i >= 0 {
-		g.unsaved = new(g.stored)
-		g.unsaved.Members = slices.Clone(g.stored.Members)
-		g.unsaved.Members[i].ID = id
-	}
 }
 
 // needsRebalance reports whether the current generation cannot answer a member's join.
