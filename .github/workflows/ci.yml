@@ -20,7 +20,7 @@ jobs:
   check:
     name: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || 'gate' }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 180
     # The checks install Debian packages. They mount small disks and create network namespaces.
     container:
       image: node:20-bookworm
