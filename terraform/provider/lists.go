@@ -47,6 +47,8 @@ var lists = []list{
 			"initial_ranges":      "Number of ranges at creation.",
 			"policy":              "Name of the topic's policy.",
 			"active_ranges":       "Number of ranges that accept writes.",
+			"kafka_partitions":    "Number of Kafka partitions, or 0 for an elastic topic.",
+			"overrides":           "Settings that replace those of the policy, such as `retention.ms`.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
