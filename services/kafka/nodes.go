@@ -18,6 +18,9 @@ const nodesMaxAge = 250 * time.Millisecond
 
 // Nodes is a view of the live brokers that have a Kafka listener. It is read-only, and includes
 // this broker.
+//
+// A broker without a metadata quorum may be the isolated one. Clients forget the brokers that it
+// omits, so it lists the absent ones too. If those are at least half, it makes them the leaders.
 type Nodes struct {
 	Brokers []kmsg.MetadataResponseBroker
 
@@ -31,7 +34,8 @@ func (s *Server) Nodes() *Nodes {
 		return n
 	}
 	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
-	var all []storage.BrokerID
+	isolated := s.deps.ControlPlane.CheckContact("") != nil // any shard will do
+	var present, absent []storage.BrokerID
 	for _, b := range s.deps.Brokers() {
 		registered, _ := state.Broker(b.ID)
 		address := registered.Addresses["kafka"]
@@ -40,26 +44,29 @@ func (s *Server) Nodes() *Nodes {
 		}
 		host, port, _ := net.SplitHostPort(address)
 		number, err := strconv.ParseUint(port, 10, 16)
-		if err != nil || b.Absent {
+		if err != nil || b.Absent && !isolated {
 			continue
 		}
 		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
 		if zone := b.Attributes["zone"]; zone != "" {
 			node.Rack = &zone
 		}
-		n.Brokers, all = append(n.Brokers, node), append(all, b.ID)
-		if !b.Draining && !b.Degraded {
+		if n.Brokers = append(n.Brokers, node); b.Absent {
+			absent = append(absent, b.ID)
+		} else if present = append(present, b.ID); !b.Draining && !b.Degraded {
 			n.leaders = append(n.leaders, b.ID)
 		}
 	}
-	if n.leaders == nil {
-		n.leaders = all
+	if len(absent) >= len(present) {
+		n.leaders = absent
+	} else if n.leaders == nil {
+		n.leaders = present
 	}
 	s.nodes.Store(n)
 	return n
 }
 
-// Find returns the address of a broker, unless it is offline or has no listener.
+// Find returns the address of a broker, if it is in the view.
 func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
 	for _, b := range n.Brokers {
 		if b.NodeID == id.NodeID() {
@@ -79,7 +86,7 @@ func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID
 // broker serves all partitions, so brokers need not agree on the leaders.
 func (c *Call) CheckServing() error {
 	if s := c.conn.server; c.Ticket.CheckHealth() != nil || !slices.Contains(s.Nodes().leaders, s.cfg.Self) {
-		return Fail(kerr.NotLeaderForPartition, "this broker is degraded or draining: use another one")
+		return Fail(kerr.NotLeaderForPartition, "this broker is degraded, draining or isolated: use another one")
 	}
 	return nil
 }
