@@ -161,7 +161,16 @@ func (p *primary) checkSequence(
 	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
 	case producers.OutOfOrder:
-		return false, fmt.Errorf("sequence %d: %w, or skipped one", uint32(h.Sequence), storage.ErrStaleSequence)
+		refusal := fmt.Errorf("sequence %d: %w, or skipped one", uint32(h.Sequence), storage.ErrStaleSequence)
+		if !p.s.work.Start(func(ctx context.Context) {
+			if err := p.s.Contact(ctx, p.id); err != nil { // a successor may have the missing batches
+				refusal = fmt.Errorf("%s: %w", storage.Text(err), storage.ErrUnavailable)
+			}
+			done(wire.Appended{}, refusal)
+		}) {
+			return false, storage.ErrClosed
+		}
+		return false, nil
 	case producers.Stale:
 		return false, fmt.Errorf("sequence %d: %w, or written a newer batch", h.Sequence, storage.ErrStaleSequence)
 	case producers.Fenced:

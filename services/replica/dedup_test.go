@@ -161,7 +161,8 @@ func (s *stream) send(c *cluster, from storage.BrokerID, seg *metadata.Segment, 
 			c.t.Fatal(err)
 		}
 	}
-	raw, err := b.Build(nil, batch.Options{Producer: s.id, Sequence: number})
+	pinned := s.id == kafkaProducer
+	raw, err := b.Build(nil, batch.Options{Producer: s.id, Sequence: number, Kafka: pinned, Pinned: pinned})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -506,4 +507,26 @@ func TestOtherRecordsUnderAUsedSequenceAreRefused(t *testing.T) {
 	}
 	h.must(&metadata.AdvanceStart{TopicName: "t", Topic: id.Range.Topic, Range: id.Range, Start: 1, Time: h.now})
 	mustRefuse("deleted", <-other.send(c, 1, seg, 0), true)
+}
+
+// kafkaProducer is the ID of a stream that writes to a Kafka partition.
+var kafkaProducer = storage.ProducerID{15: 0xff}
+
+func TestOnlyAPrimaryWithAQuorumReportsASequenceGap(t *testing.T) {
+	inv.Covers(t, "INV-W4")
+	c := newCluster(t, 3, Config{})
+	seg := c.open(2, 1, 2, 3)
+	s := &stream{kafkaProducer, []string{"k"}}
+	s.must(c, seg, 0)
+	if o := <-s.send(c, 2, seg, 2); !errors.Is(o.err, storage.ErrStaleSequence) {
+		t.Errorf("with a quorum: %v", o.err)
+	}
+	for _, follower := range c.brokers[1:] { // the next segment may now have sequence 1
+		if _, err := follower.Fence(t.Context(), seg.ID, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if o := <-s.send(c, 1, seg, 2); !errors.Is(o.err, storage.ErrUnavailable) {
+		t.Errorf("after it was deposed: %v", o.err)
+	}
 }
