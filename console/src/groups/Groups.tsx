@@ -28,7 +28,8 @@ const columns: Column<GroupSummary>[] = [
     sort: (g) => g.name,
     cell: (g) => (
       <div className="name">
-        <Link href={`/groups/${g.topic}/${g.name}`}>{g.name}</Link> {g.kafka && <Badge>Kafka</Badge>}{" "}
+        <Link href={`/groups/${g.topic}/${g.name}`}>{g.name}</Link> {g.kafka && <Badge>Kafka</Badge>}
+        {g.kafka && " "}
         {g.members > 0 && (g.lagMs ?? 0) >= stuckAfterMs && <StuckBadge group={g} />}
       </div>
     ),
