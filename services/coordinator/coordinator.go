@@ -37,6 +37,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
+	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // Config of a Coordinator.
@@ -118,7 +119,7 @@ type Replicas interface {
 // Local reports on the segments that this broker is the primary of.
 type Local interface {
 	Serving() []replica.Load
-	Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic
+	Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume
 	Full() <-chan struct{}
 }
 

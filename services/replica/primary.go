@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // maxWaiterAge limits how long an append waits for its outcome. It exceeds the deadline of any
@@ -38,7 +39,7 @@ type primary struct {
 	feeds      []*feed      // one per follower
 	last       storage.Time // append time of the newest batch
 	bytes      int64        // of data, appended since the open
-	meter      meter
+	meter      traffic.Meter
 	maxBytes   int64 // SegmentMaxBytes, as of maxBytesAt
 	maxBytesAt time.Time
 	// inflight is the number of uncommitted bytes. waiters holds those appends, ordered by end.
@@ -94,7 +95,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		quorum:  o.Quorum,
 		last:    h.CreateTime,
 		bytes:   int64(len(o.Header)),
-		meter:   newMeter(h.Slice),
+		meter:   traffic.NewMeter(h.Slice),
 		dedup:   dedupState{brokerInflight: &s.inflight},
 	}
 	for _, b := range o.Set {
@@ -218,7 +219,7 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	p.dedup.table.Record(p.id.Range, &h)
 	p.checks.Record(a.check, &h, b)
 	p.dedup.sinceTable += int64(len(b))
-	p.meter.countBatch(&h, b)
+	p.meter.CountBatch(&h, b)
 	p.addBytes(int64(len(b))) // exclude tables, which can be larger than a small segment
 	return nil
 }

@@ -33,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // drainExpiry is how long a drain holds if no fence follows.
@@ -149,7 +150,7 @@ type Service struct {
 	rejoining   map[storage.SegmentID]bool
 	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // watchers of segments that are not open yet
 	busy        map[storage.RangeID]bool                           // see Traffic
-	pastTraffic map[storage.RangeID]Traffic                        // of segments that are not served any more
+	pastTraffic map[storage.RangeID]traffic.Volume                 // of segments that are not served any more
 }
 
 // New returns the service. It does no I/O.
@@ -182,7 +183,7 @@ func New(cfg Config, deps Deps) *Service {
 		rejoining:           map[storage.SegmentID]bool{},
 		expected:            map[storage.SegmentID]map[chan<- struct{}]struct{}{},
 		followerBufferBytes: cfg.MaxLag,
-		pastTraffic:         map[storage.RangeID]Traffic{},
+		pastTraffic:         map[storage.RangeID]traffic.Volume{},
 		opening:             map[storage.SegmentID]bool{},
 	}
 	s.history = history.New(history.Config{
@@ -351,7 +352,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.primaries[h.ID] == nil {
-		p.meter.wanted = s.busy[h.ID.Range]
+		p.meter.WantsSample = s.busy[h.ID.Range]
 		s.primaries[h.ID] = p
 		delete(s.opening, h.ID)
 		s.notifyOpened(h.ID)

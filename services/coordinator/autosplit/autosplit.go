@@ -9,14 +9,14 @@ import (
 	"context"
 	"time"
 
-	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // Deps are the collaborators of a Splitter.
 type Deps struct {
 	// Traffic returns the traffic per range since the last call. See replica.Service.Traffic.
-	Traffic func(busy map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic
+	Traffic func(busy map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume
 	// Rates returns the split thresholds of a topic.
 	Rates func(storage.TopicUID) Rates
 	// Split requests the split of a range. It must not block.

@@ -3,7 +3,7 @@ package autosplit
 import (
 	"time"
 
-	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/storage/traffic"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -29,25 +29,25 @@ type history struct {
 
 // sample is the traffic over a duration.
 type sample struct {
-	replica.Traffic
+	traffic.Volume
 	took time.Duration
 }
 
-func (p sample) plus(t replica.Traffic, took time.Duration) sample {
+func (p sample) plus(t traffic.Volume, took time.Duration) sample {
 	return sample{p.Plus(t), p.took + took}
 }
 
 // addSample adds traffic to the history. over means that the observation has ended. split means
 // that the range was busy throughout and its halves would share the load.
-func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rates) (split, over bool) {
+func (h *history) addSample(t traffic.Volume, took, after time.Duration, r Rates) (split, over bool) {
 	h.last = h.last.plus(t, took)
 	if h.last.took < after/windows {
 		return false, false
 	}
-	if !r.exceededBy(h.last.Traffic, h.last.took) {
+	if !r.exceededBy(h.last.Volume, h.last.took) {
 		return false, true
 	}
-	h.whole, h.last = h.whole.plus(h.last.Traffic, h.last.took), sample{}
+	h.whole, h.last = h.whole.plus(h.last.Volume, h.last.took), sample{}
 	if h.busy++; h.busy < windows {
 		return false, false
 	}
@@ -57,7 +57,7 @@ func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rate
 }
 
 // exceededBy reports whether the traffic is above either threshold.
-func (r Rates) exceededBy(t replica.Traffic, took time.Duration) bool {
+func (r Rates) exceededBy(t traffic.Volume, took time.Duration) bool {
 	return exceedsRate(r.Bytes, t.Bytes, took) || exceedsRate(r.Records, t.Records, took)
 }
 

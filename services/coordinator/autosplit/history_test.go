@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/traffic"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -42,19 +42,19 @@ func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 	} {
 		for name, rates := range map[string]Rates{"bytes": {Bytes: c.rate}, "records": {Records: c.rate}} {
 			splits := 0
-			var now replica.Traffic
+			var now traffic.Volume
 			g := New(time.Minute, Deps{
-				Traffic: func(map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic {
-					if now == (replica.Traffic{}) {
+				Traffic: func(map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume {
+					if now == (traffic.Volume{}) {
 						return nil
 					}
-					return map[storage.RangeID]replica.Traffic{id: now}
+					return map[storage.RangeID]traffic.Volume{id: now}
 				},
 				Rates: func(storage.TopicUID) Rates { return rates }, Split: func(storage.RangeID) { splits++ },
 			})
 			for _, s := range c.of {
-				if now = (replica.Traffic{Bytes: [2]uint64{s.low, s.upper}}); name == "records" {
-					now = replica.Traffic{Records: now.Bytes}
+				if now = (traffic.Volume{Bytes: [2]uint64{s.low, s.upper}}); name == "records" {
+					now = traffic.Volume{Records: now.Bytes}
 				}
 				for range s.seconds {
 					g.sampleTraffic(time.Second)
@@ -63,7 +63,7 @@ func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 			if splits != c.want {
 				t.Errorf("%s, counted in %s: %d splits, want %d", c.name, name, splits, c.want)
 			}
-			now = replica.Traffic{}
+			now = traffic.Volume{}
 			for range 10 {
 				g.sampleTraffic(time.Second)
 			}

@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
+	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // Test brokers. BrokerA is the coordinator by default.
@@ -563,7 +564,7 @@ func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assem
 func (w *Cluster) Serving() []replica.Load { return nil }
 
 // Traffic fakes the replica service method.
-func (w *Cluster) Traffic(map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic { return nil }
+func (w *Cluster) Traffic(map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume { return nil }
 
 // Rejoin fakes the replica service method.
 func (w *Cluster) Rejoin(context.Context, storage.SegmentID) error { return nil }
