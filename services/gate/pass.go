@@ -171,13 +171,13 @@ func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 	return p.authorize(ctx)
 }
 
-// authorizeItem decides and audits one need on its own. Sending checks those that were met again.
-// The caller holds mu.
+// authorizeItem decides and audits one need on its own. A read keeps those that were met, because
+// Sending checks them again. The caller holds mu.
 func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
 	met := p.needs
 	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
 	err := p.authorize(ctx)
-	if p.needs = met; err == nil {
+	if p.needs = met; err == nil && p.rule.flow == reads {
 		p.needs = append(met, need)
 	}
 	return err
