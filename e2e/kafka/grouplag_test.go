@@ -72,8 +72,13 @@ func TestMembershipDoesNotReachAnotherTenantsTopic(t *testing.T) {
 		}).(*kmsg.SyncGroupResponse).ErrorCode)
 	}
 	wantError(t, assign(0), kerr.GroupAuthorizationFailed)
+	reset := &v1.ResetGroupRequest{Topic: "t", Group: "g", To: &v1.ResetGroupRequest_Start{Start: fromEarliest}}
+	_, err := c.native.Groups().ResetGroup(t.Context(), reset)
+	wantText(t, err, "Kafka consumers are joining")
+	reset.Force, reset.DryRun = true, true
+	testcluster.Call(t, c.native.Groups().ResetGroup, reset)
 	check(t, assign())
-	_, err := c.native.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "t", Group: "g"})
+	_, err = c.native.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "t", Group: "g"})
 	wantText(t, err, "no such")
 	check(t, c.resetGroup("g", fromEarliest))
 	if g := c.describeGroup(); g.GetKafka() || len(g.GetMembers()) > 0 {

@@ -4,15 +4,18 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"iter"
 	"slices"
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 // membersError is group.ErrMembers without its advice to use force.
@@ -22,17 +25,38 @@ func (e membersError) Error() string { return string(e) }
 
 func (membersError) Unwrap() error { return group.ErrMembers }
 
-// present returns a group for display. A Kafka group gets the members of its last rebalance, and a
-// position for each partition that it reads, at the start if it has no commit there. The positions
-// need not form a frontier.
-func (s *Service) present(t *metadata.Topic, name string, g *group.Group) *group.Group {
-	if !g.IsKafka() {
-		return g
+// present yields each group for display, with its index, in any order. It parses the members of a
+// Kafka group once for all of its topics.
+func (s *Service) present(groups []controlplane.NamedGroup) iter.Seq2[int, *group.Group] {
+	return func(yield func(int, *group.Group) bool) {
+		indexes, topics := map[string][]int{}, map[string][]string{} // by the name of a Kafka group
+		for i, g := range groups {
+			if g.IsKafka() {
+				indexes[g.Name], topics[g.Name] = append(indexes[g.Name], i), append(topics[g.Name], g.Topic.Name)
+			} else if !yield(i, g.Group) {
+				return
+			}
+		}
+		for name := range indexes {
+			record := s.deps.Records.CachedKafkaGroup(name)
+			consumers := record.MapConsumers(topics[name]...)
+			for _, i := range indexes[name] {
+				if g := groups[i]; !yield(i, presentKafka(g.Topic, g.Group, record, consumers[g.Topic.Name])) {
+					return
+				}
+			}
+		}
 	}
-	shown, record := *g, s.deps.Records.CachedKafkaGroup(name)
+}
+
+// presentKafka gives a Kafka group the members of its last rebalance, and a position for each
+// partition that it reads, at the start if it has no commit there. The positions need not form a
+// frontier.
+func presentKafka(t *metadata.Topic, g *group.Group, record classic.Record, consumers []classic.Consumer) *group.Group {
+	shown := *g
 	shown.Generation = uint64(record.Generation)
 	owners := map[int32]group.MemberID{}
-	for _, c := range record.ListConsumers(t.Name) {
+	for _, c := range consumers {
 		sum := sha256.Sum256(append(t.UID[:], c.ID...)) // progress is tracked by ID, and per topic
 		m := group.Member{
 			ID: group.MemberID(sum[:]), Name: strings.ToValidUTF8(cmp.Or(c.Instance, c.ID), "?"),

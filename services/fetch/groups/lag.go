@@ -93,9 +93,10 @@ func (s *Service) measureAllLags(
 		}
 	}
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
-	for _, g := range all {
+	for i, shown := range s.present(all) {
+		g := all[i]
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
-		lag := s.measureGroup(ctx, g.Topic, s.present(g.Topic, g.Name, g.Group))
+		lag := s.measureGroup(ctx, g.Topic, shown)
 		if lag.total.Incomplete || seen[id] != nil { // a deletion can put a group in both lists
 			continue
 		}

@@ -45,9 +45,10 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 		groups, more = groups[:size], true
 	}
 	out := &v1.ListGroupsResponse{}
-	for i := range groups {
-		g := &groups[i]
-		g.Group = s.present(g.Topic, g.Name, g.Group)
+	for i, shown := range s.present(groups) {
+		groups[i].Group = shown
+	}
+	for _, g := range groups {
 		out.Groups = append(out.Groups, &v1.GroupSummary{
 			Topic: g.Topic.Name, Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed),
 			Kafka: g.IsKafka(),

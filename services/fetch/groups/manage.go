@@ -43,7 +43,10 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 		return nil, err
 	}
 	committed := g.Offsets
-	g = s.present(t, req.GetGroup(), g)
+	if g.IsKafka() {
+		record := s.deps.Records.CachedKafkaGroup(req.GetGroup())
+		g = presentKafka(t, g, record, record.ListConsumers(t.Name))
+	}
 	out := &v1.DescribeGroupResponse{
 		Topic:      t.Name,
 		Group:      req.GetGroup(),
@@ -151,7 +154,7 @@ func (s *Service) planReset(
 	case g.IsKafka():
 		return s.planKafkaReset(ctx, t, f, req)
 	case g == nil:
-		if err := s.checkUnassigned(ctx, t, req.GetGroup()); err != nil {
+		if err := s.checkUnassigned(ctx, t, req.GetGroup(), req.GetForce()); err != nil {
 			return group.Change{}, nil, err
 		}
 	}

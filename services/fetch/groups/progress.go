@@ -41,17 +41,17 @@ func (p *progress) sampleGroup(g *group.Group, now time.Time, samples map[group.
 
 // sampleProgress looks at all groups, because any broker may be asked about one.
 func (s *Service) sampleProgress() {
-	now, samples := s.deps.Now(), map[group.MemberID]sample{}
+	now, samples, active := s.deps.Now(), map[group.MemberID]sample{}, s.listUncommitted()
 	for _, v := range s.deps.Records.Vnodes() {
 		s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
 			if len(g.Members) > 0 || g.IsKafka() && len(s.deps.Records.CachedKafkaGroup(g.Name).Members) > 0 {
-				s.progress.sampleGroup(s.present(g.Topic, g.Name, g.Group), now, samples)
+				active = append(active, g)
 			}
 			return true
 		})
 	}
-	for _, g := range s.listUncommitted() {
-		s.progress.sampleGroup(s.present(g.Topic, g.Name, g.Group), now, samples)
+	for _, g := range s.present(active) {
+		s.progress.sampleGroup(g, now, samples)
 	}
 	s.progress.members.Store(&samples)
 }

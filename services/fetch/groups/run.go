@@ -3,8 +3,10 @@ package groups
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -25,12 +27,15 @@ func (s *Service) Run(ctx context.Context) {
 	began := time.Now()
 	tick := time.NewTicker(sessionCheckInterval)
 	defer tick.Stop()
-	sample := time.NewTicker(sampleEvery)
-	defer sample.Stop()
+	var sampler sync.WaitGroup
+	defer sampler.Wait()
+	sampler.Go(func() { // a large sample must not delay evictions
+		for pause.For(ctx, sampleEvery) == nil {
+			s.sampleProgress()
+		}
+	})
 	for {
 		select {
-		case <-sample.C:
-			s.sampleProgress()
 		case <-tick.C:
 		case <-ctx.Done():
 			return

@@ -20,20 +20,28 @@ func (s *Service) findUncommitted(ctx context.Context, t *metadata.Topic, name s
 		return g, nil
 	}
 	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
-	if slices.ContainsFunc(record.ListConsumers(t.Name), func(c classic.Consumer) bool {
-		return len(c.Partitions) > 0
-	}) {
+	if slices.ContainsFunc(record.ListConsumers(t.Name), hasPartitions) {
 		g = newUncommitted()
 	}
 	return g, err
 }
 
-// checkUnassigned fails if findUncommitted finds a group.
-func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name string) error {
-	g, err := s.findUncommitted(ctx, t, name)
-	if g != nil {
+func hasPartitions(c classic.Consumer) bool { return len(c.Partitions) > 0 }
+
+// checkUnassigned fails if findUncommitted finds a group, or may do so after a rebalance. force
+// overrides the latter, because the subscribers can belong to another tenant.
+func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name string, force bool) error {
+	if t.Partitions.Count == 0 {
+		return nil
+	}
+	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
+	switch consumers := record.ListConsumers(t.Name); {
+	case slices.ContainsFunc(consumers, hasPartitions):
 		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
 			"stop them and use kafka-consumer-groups.sh, because `malachi group reset` would create a native group")
+	case len(consumers) > 0 && record.Unassigned && !force:
+		return membersError("Kafka consumers are joining group " + name + ": stop them and use " +
+			"kafka-consumer-groups.sh, or force the reset to create a native group, which they cannot use")
 	}
 	return err
 }

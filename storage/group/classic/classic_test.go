@@ -147,3 +147,20 @@ func TestConsumersAreFoundByTopic(t *testing.T) {
 		}
 	}
 }
+
+func TestConsumersOfSeveralTopicsAreKeptApart(t *testing.T) {
+	member := func(topic, partition string) Member {
+		subscription := "\x00\x01\x00\x00\x00\x01\x00\x01" + topic
+		return Member{
+			Protocols:  []Protocol{{Metadata: subscription}},
+			Assignment: subscription + "\x00\x00\x00\x01\x00\x00\x00" + partition,
+		}
+	}
+	members := []Member{member("a", "\x01"), member("b", "\x02"), member("a", "\x03"), member("c", "\x04")}
+	got := Record{ProtocolType: ConsumerType, Members: members}.MapConsumers("a", "b", "d")
+	for topic, want := range map[string][]int32{"a": {1, 3}, "b": {2}, "c": nil, "d": nil} {
+		if !slices.EqualFunc(got[topic], want, func(c Consumer, p int32) bool { return c.Partitions[0] == p }) {
+			t.Errorf("topic %s has %v, want the partitions %v", topic, got[topic], want)
+		}
+	}
+}

@@ -13,28 +13,49 @@ type Consumer struct {
 
 // ListConsumers returns the members that may read a topic, including each one whose subscription
 // has an unknown format.
-func (r Record) ListConsumers(topic string) (out []Consumer) {
+func (r Record) ListConsumers(topic string) []Consumer { return r.MapConsumers(topic)[topic] }
+
+// MapConsumers is ListConsumers for several topics. It parses each member once.
+func (r Record) MapConsumers(topics ...string) map[string][]Consumer {
+	out := make(map[string][]Consumer, len(topics))
+	for _, topic := range topics {
+		out[topic] = nil
+	}
 	for _, m := range r.Members {
-		subscription, _ := m.FindMetadata(r.Protocol)
-		if r.ProtocolType != ConsumerType {
-			out = append(out, Consumer{Member: m})
-		} else if own := listAssigned(m.Assignment, topic); len(own) > 0 || maySubscribe(subscription, topic) {
-			out = append(out, Consumer{m, own})
+		own, known := r.parseTopics(m)
+		for i := 0; !known && i < len(topics); i++ {
+			if _, found := own[topics[i]]; !found {
+				own[topics[i]] = nil
+			}
+		}
+		for topic, partitions := range own {
+			if list, wanted := out[topic]; wanted {
+				out[topic] = append(list, Consumer{m, partitions})
+			}
 		}
 	}
 	return out
 }
 
-// maySubscribe reads the start of a subscription, which all versions share.
-func maySubscribe(subscription, topic string) bool {
+// parseTopics returns a member's partitions of each subscribed or assigned topic, and whether its
+// subscription has a known format. It reads only the start, which all versions share.
+func (r Record) parseTopics(m Member) (topics map[string][]int32, known bool) {
+	topics = map[string][]int32{}
+	if r.ProtocolType != ConsumerType {
+		return topics, false
+	}
+	subscription, _ := m.FindMetadata(r.Protocol)
 	in := reader{rest: subscription}
 	in.take(2) // the version
 	for n := in.takeNumber(4); n > 0 && !in.short; n-- {
-		if in.take(in.takeNumber(2)) == topic {
-			return true
+		topics[in.take(in.takeNumber(2))] = nil
+	}
+	for topic, encoded := range Assigned(m.Assignment) {
+		for numbers := (reader{rest: encoded}); numbers.rest != ""; {
+			topics[topic] = append(topics[topic], int32(numbers.takeNumber(4)))
 		}
 	}
-	return in.short
+	return topics, !in.short
 }
 
 // Assigned yields each topic in the well-formed start of a consumer's assignment, with its encoded
@@ -50,15 +71,6 @@ func Assigned(assignment string) iter.Seq2[string, string] {
 			}
 		}
 	}
-}
-
-func listAssigned(assignment, topic string) (partitions []int32) {
-	for name, encoded := range Assigned(assignment) {
-		for numbers := (reader{rest: encoded}); name == topic && numbers.rest != ""; {
-			partitions = append(partitions, int32(numbers.takeNumber(4)))
-		}
-	}
-	return partitions
 }
 
 type reader struct {
