@@ -63,3 +63,13 @@ func (c *Core) CheckContact(topic string) error {
 	}
 	return nil
 }
+
+// HasLostContact reports whether CheckContact fails for any metadata shard.
+func (c *Core) HasLostContact() bool {
+	for _, r := range c.routes.Load().vnodes {
+		if r.stale.Load() {
+			return true
+		}
+	}
+	return false
+}

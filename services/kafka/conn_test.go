@@ -51,6 +51,7 @@ func (noQuorum) ReadAll(context.Context) (*metadata.Catalog, error) {
 
 func (noQuorum) CachedState() *root.State                   { return &root.State{} }
 func (noQuorum) CachedTopic(string) (*metadata.Topic, bool) { return nil, false }
+func (noQuorum) HasLostContact() bool                       { return false }
 func (noQuorum) CheckContact(string) error                  { return nil }
 func (noQuorum) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return nil, storage.ErrUnavailable

@@ -90,9 +90,8 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 
 // prepareReads authorizes the topics, and adds their entries to res.
 func (f *fetchCall) prepareReads(ctx context.Context, req *kmsg.FetchRequest, res *kmsg.FetchResponse) {
-	refusal := f.CheckServing()
 	for _, topic := range req.Topics {
-		from, err := &source{name: topic.Topic}, refusal
+		from, err := &source{name: topic.Topic}, f.checkServing(topic.Topic)
 		if err == nil {
 			from.Topic, err = f.FindTopic(ctx, topic.Topic, access.Read)
 		}

@@ -47,6 +47,7 @@ type ControlPlane interface {
 	CachedState() *root.State
 	CachedTopics(vnode uint32) []*metadata.Topic
 	ReadAll(context.Context) (*metadata.Catalog, error)
+	HasLostContact() bool
 	fetch.Topics
 }
 

@@ -57,7 +57,7 @@ func (s *Server) describeTopics(
 	defer cancel()
 	nodes := s.Nodes()
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
-	res.ControllerID = nodes.Leader(storage.TopicUID{}, 0).NodeID() // any broker can act as one
+	res.ControllerID = nodes.Controller()
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
 		for _, t := range s.listPartitioned(ctx) {
 			if err := c.addTopic(res, nodes, t); err != nil {
@@ -87,6 +87,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	}
 	out := kmsg.NewMetadataResponseTopic()
 	out.Topic, out.TopicID = new(t.Name), t.UID
+	nodes = c.conn.server.viewForTopic(nodes, t.Name)
 	for i := range countShown(t) {
 		leader := []int32{nodes.Leader(t.UID, i).NodeID()}
 		out.Partitions = append(out.Partitions, kmsg.MetadataResponseTopicPartition{

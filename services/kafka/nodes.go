@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"cmp"
 	"net"
 	"slices"
 	"strconv"
@@ -19,12 +20,14 @@ const nodesMaxAge = 250 * time.Millisecond
 // Nodes is a view of the live brokers that have a Kafka listener. It is read-only, and includes
 // this broker.
 //
-// A broker without a metadata quorum may be the isolated one. Clients forget the brokers that it
-// omits, so it lists the absent ones too. If those are at least half, it makes them the leaders.
+// A broker that cannot reach a metadata shard may be the isolated one. Clients forget the brokers
+// that it omits, so it lists the absent ones too. If those are at least half of the cluster, it
+// makes them the leaders of that shard's topics.
 type Nodes struct {
 	Brokers []kmsg.MetadataResponseBroker
 
 	leaders []storage.BrokerID // the healthy ones, or all if none is
+	others  *Nodes             // with the absent brokers as leaders; nil unless they are at least half
 	taken   time.Time
 }
 
@@ -34,9 +37,12 @@ func (s *Server) Nodes() *Nodes {
 		return n
 	}
 	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
-	isolated := s.deps.ControlPlane.CheckContact("") != nil // any shard will do
+	isolated, all, missing := s.deps.ControlPlane.HasLostContact(), s.deps.Brokers(), 0
 	var present, absent []storage.BrokerID
-	for _, b := range s.deps.Brokers() {
+	for _, b := range all {
+		if b.Absent {
+			missing++
+		}
 		registered, _ := state.Broker(b.ID)
 		address := registered.Addresses["kafka"]
 		if b.ID == s.cfg.Self {
@@ -57,12 +63,21 @@ func (s *Server) Nodes() *Nodes {
 			n.leaders = append(n.leaders, b.ID)
 		}
 	}
-	if len(absent) >= len(present) {
-		n.leaders = absent
-	} else if n.leaders == nil {
+	if 2*missing >= len(all) && absent != nil {
+		n.others = &Nodes{Brokers: n.Brokers, leaders: absent}
+	}
+	if n.leaders == nil {
 		n.leaders = present
 	}
 	s.nodes.Store(n)
+	return n
+}
+
+// viewForTopic returns the variant of a view that has the leaders of a topic.
+func (s *Server) viewForTopic(n *Nodes, topic string) *Nodes {
+	if n.others != nil && s.deps.ControlPlane.CheckContact(topic) != nil {
+		return n.others
+	}
 	return n
 }
 
@@ -82,10 +97,14 @@ func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID
 	return placement.ChooseFirst(placement.KeyOfPartition(topic, partition), n.leaders)
 }
 
-// CheckServing returns NOT_LEADER_OR_FOLLOWER if clients should move to another broker. Any other
-// broker serves all partitions, so brokers need not agree on the leaders.
-func (c *Call) CheckServing() error {
-	if s := c.conn.server; c.Ticket.CheckHealth() != nil || !slices.Contains(s.Nodes().leaders, s.cfg.Self) {
+// Controller returns the node ID of the broker for admin calls. Any broker with a quorum will do.
+func (n *Nodes) Controller() int32 { return cmp.Or(n.others, n).Leader(storage.TopicUID{}, 0).NodeID() }
+
+// checkServing returns NOT_LEADER_OR_FOLLOWER if a topic's clients should move to another broker.
+// Any other broker serves all partitions, so brokers need not agree on the leaders.
+func (c *Call) checkServing(topic string) error {
+	s := c.conn.server
+	if c.Ticket.CheckHealth() != nil || !slices.Contains(s.viewForTopic(s.Nodes(), topic).leaders, s.cfg.Self) {
 		return Fail(kerr.NotLeaderForPartition, "this broker is degraded, draining or isolated: use another one")
 	}
 	return nil

@@ -12,10 +12,12 @@ import (
 // twoPeers is a control plane that knows the listeners of brokers 2 and 3.
 type twoPeers struct {
 	ControlPlane
-	contact error
+	contact error // with the shard of the topic t
 }
 
-func (p twoPeers) CheckContact(string) error { return p.contact }
+func (p twoPeers) HasLostContact() bool { return p.contact != nil }
+
+func (p twoPeers) CheckContact(topic string) error { return map[string]error{"t": p.contact}[topic] }
 
 func (twoPeers) CachedState() *root.State {
 	addresses := map[string]string{"kafka": "localhost:2"}
@@ -23,23 +25,39 @@ func (twoPeers) CachedState() *root.State {
 }
 
 func TestIsolatedBrokerSendsClientsToTheOthers(t *testing.T) {
+	type ids = []storage.BrokerID
 	for name, c := range map[string]struct {
-		absent, listed int
-		contact        error
-		leaders        []storage.BrokerID
+		size, listed    int
+		contact         error
+		absent, leaders ids
 	}{
-		"one has failed":  {1, 2, nil, []storage.BrokerID{1, 2}},
-		"a long election": {1, 3, storage.ErrUnavailable, []storage.BrokerID{1, 2}},
-		"the only voter":  {2, 1, nil, []storage.BrokerID{1}},
-		"isolated":        {2, 3, storage.ErrUnavailable, []storage.BrokerID{2, 3}},
+		"one has failed":                    {3, 2, nil, ids{3}, ids{1, 2}},
+		"a long election":                   {3, 3, storage.ErrUnavailable, ids{3}, ids{1, 2}},
+		"the only voter":                    {3, 1, nil, ids{2, 3}, ids{1}},
+		"isolated":                          {3, 3, storage.ErrUnavailable, ids{2, 3}, ids{2, 3}},
+		"in a majority without listeners":   {5, 3, storage.ErrUnavailable, ids{2, 3}, ids{1}},
+		"in a minority with most listeners": {5, 3, storage.ErrUnavailable, ids{3, 4, 5}, ids{3}},
 	} {
 		s := newServer()
 		s.deps.ControlPlane = twoPeers{contact: c.contact}
-		s.deps.Brokers = func() []placement.Broker {
-			return []placement.Broker{{ID: 1}, {ID: 2, Absent: c.absent == 2}, {ID: 3, Absent: true}}
+		s.deps.Brokers = func() (all []placement.Broker) {
+			for i := range storage.BrokerID(c.size) {
+				all = append(all, placement.Broker{ID: i + 1, Absent: slices.Contains(c.absent, i+1)})
+			}
+			return all
 		}
-		if n := s.Nodes(); len(n.Brokers) != c.listed || !slices.Equal(n.leaders, c.leaders) {
+		if n := s.viewForTopic(s.Nodes(), "t"); len(n.Brokers) != c.listed || !slices.Equal(n.leaders, c.leaders) {
 			t.Errorf("%s: lists %d brokers, with the leaders %v", name, len(n.Brokers), n.leaders)
+		}
+		if id := s.Nodes().
+			Controller(); !slices.ContainsFunc(
+			c.leaders,
+			func(b storage.BrokerID) bool { return b.NodeID() == id },
+		) {
+			t.Errorf("%s: the controller is %d", name, id)
+		}
+		if n := s.viewForTopic(s.Nodes(), "other"); !slices.Contains(n.leaders, 1) {
+			t.Errorf("%s: a topic in a reachable shard has the leaders %v", name, n.leaders)
 		}
 	}
 }

@@ -87,7 +87,7 @@ func (s *Server) prepareLookups(
 			actions = actions[:1]
 		}
 		t, err := c.FindTopic(ctx, topic.Topic, actions...)
-		if err = cmp.Or(c.CheckServing(), err); err == nil {
+		if err = cmp.Or(c.checkServing(topic.Topic), err); err == nil {
 			t, err = s.ReadTopic(ctx, topic.Topic)
 		}
 		entries := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))

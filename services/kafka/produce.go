@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -157,7 +158,7 @@ func (s *Server) prepareWrites(
 	req *kmsg.ProduceRequest,
 	res *kmsg.ProduceResponse,
 ) (writes []*write) {
-	refusal := c.CheckServing()
+	var refusal error
 	switch {
 	case req.TransactionID != nil && *req.TransactionID != "":
 		refusal = c.refuseTransaction(ctx)
@@ -170,7 +171,7 @@ func (s *Server) prepareWrites(
 	}
 	for _, topic := range req.Topics {
 		var t *metadata.Topic
-		err := refusal
+		err := cmp.Or(refusal, c.checkServing(topic.Topic))
 		if err == nil {
 			t, err = s.findTarget(ctx, c, topic)
 		}

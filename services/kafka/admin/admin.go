@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/storage"
 )
 
 // A request's timeout is kept within these bounds. Kafka finishes a change in the background, so
@@ -62,7 +61,7 @@ func (s service) describeCluster(
 	}
 	nodes := s.Server.Nodes()
 	res.ClusterID = s.ControlPlane.CachedState().Cluster.String()
-	res.ControllerID = nodes.Leader(storage.TopicUID{}, 0).NodeID() // as in Metadata
+	res.ControllerID = nodes.Controller()
 	for _, b := range nodes.Brokers {
 		res.Brokers = append(res.Brokers,
 			kmsg.DescribeClusterResponseBroker{NodeID: b.NodeID, Host: b.Host, Port: b.Port, Rack: b.Rack})
