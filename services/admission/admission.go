@@ -83,6 +83,8 @@ type Terms struct {
 	// Small limits the request to storage.LimitGuest. It is implied by Guest.
 	Small bool
 	Flow  Flow
+	// CallLimit means that the call counts against a limit of open calls.
+	CallLimit bool
 	// ProducerScope is the namespace of the caller's producer names, or "" for the shared one.
 	ProducerScope string
 	// Expires is when the caller's credential expires, or 0.

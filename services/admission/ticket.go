@@ -69,6 +69,9 @@ func (t *Ticket) IsGuest() bool { return t.terms.Guest }
 // It asks again, because the caller may have been identified only after its admission.
 func (t *Ticket) ProducerScope() string { return t.pass.Terms().ProducerScope }
 
+// HasCallLimit reports whether the call counts against a limit of open calls.
+func (t *Ticket) HasCallLimit() bool { return t.pass.Terms().CallLimit }
+
 // reserveAnnounced reserves what is known before the body is read.
 func (t *Ticket) reserveAnnounced(ctx context.Context) error {
 	if err := t.CheckSize(ctx, t.call.Size); err != nil {

@@ -177,6 +177,7 @@ func (b *Broker) wireAPI() {
 		Observe:     b.telemetry.Produced,
 		Trace:       traceWrite,
 
+		IsUncommitted:    b.replicas.IsUncommitted,
 		ObserveCondition: b.telemetry.ProducedIf,
 	})
 	b.services = rpc.Services{

@@ -100,7 +100,7 @@ func (p *pass) recheck(ctx context.Context) {
 func (p *pass) Terms() admission.Terms {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	terms := admission.Terms{Small: p.rule.public, Guest: p.isGuest()}
+	terms := admission.Terms{Small: p.rule.public, Guest: p.isGuest(), CallLimit: p.open != nil}
 	if p.mode == access.Enforce && !terms.Guest {
 		terms.Account = admission.Account{Owner: p.caller.Name(), Tokens: p.caller.Kind == access.ByToken}
 	}

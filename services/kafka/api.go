@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 )
 
 // maxFieldBytes is the default limit of a request, and that of a Produce request without its
@@ -69,9 +70,11 @@ type Call struct {
 	ResponseBytes int
 
 	conn     *conn
-	failure  *kerr.Error // the first one in the response
-	silent   bool        // send no response
-	hangUp   bool        // close the connection after the response
+	turn     *pipeline.Request // nil unless it is a Produce request
+	size     int               // of the request
+	failure  *kerr.Error       // the first one in the response
+	silent   bool              // send no response
+	hangUp   bool              // close the connection after the response
 	releases []func()
 }
 

@@ -20,6 +20,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -48,19 +49,27 @@ const (
 
 var (
 	errHangUp      = errors.New("the connection ends after this response")
+	errPanic       = fmt.Errorf("a request caused a panic: %w", errHangUp)
 	errHTTP        = errors.New("an HTTP client called the Kafka port: give it the API address")
 	errNoHandshake = errors.New("the client sent a credential before the SASL handshake")
 	errMalformed   = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 )
 
-// conn is one client connection. Its goroutine owns it.
+// conn is one client connection. Only the newest request reads from it, and only the oldest writes.
 type conn struct {
-	server *Server
-	socket net.Conn
-	in     *bufio.Reader
-	peer   string
-	idle   time.Duration // the longest wait for the next request; 0 before the first
+	server  *Server
+	socket  net.Conn
+	in      *bufio.Reader
+	peer    string
+	idle    time.Duration // the longest wait for the next request; 0 before the first
+	overlap overlap
 	session
+}
+
+func (s *Server) newConn(socket net.Conn, peer string) *conn {
+	c := &conn{server: s, socket: socket, in: bufio.NewReader(socket), peer: peer}
+	c.overlap.changed.L = &c.overlap.mu
+	return c
 }
 
 func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
@@ -69,28 +78,34 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 	defer func() { _ = socket.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = socket.Close() })()
 	defer context.AfterFunc(s.draining, func() { _ = socket.SetReadDeadline(time.Now()) })()
-	c := &conn{server: s, socket: socket, in: bufio.NewReader(socket), peer: socket.RemoteAddr().String()}
-	defer func() { // as net/http does, so that one request cannot end the broker
-		if cause := recover(); cause != nil {
-			stack := make([]byte, 16<<10)
-			s.deps.Logger.ErrorContext(ctx, "panic in a Kafka request", "peer", c.peer, "error", cause,
-				"stack", string(stack[:runtime.Stack(stack, false)]))
-		}
-	}()
+	c := s.newConn(socket, socket.RemoteAddr().String())
 	var err error
 	if secure, ok := socket.(*tls.Conn); ok {
 		c.setReadTimeout(bodyTimeout)
 		err = secure.HandshakeContext(ctx)
 	}
 	for err == nil && s.draining.Err() == nil {
-		err = c.serveRequest(ctx)
+		err = c.catchPanic(ctx, func() error { return c.serveRequest(ctx) })
 	}
-	c.logEnd(ctx, err)
+	c.logEnd(ctx, cmp.Or(c.overlap.awaitAtMost(0), err))
 	// Closing with unread requests resets the connection, which can discard the last response.
 	if half, ok := socket.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
 		_ = socket.SetReadDeadline(time.Now().Add(lingerTimeout))
 		_, _ = io.Copy(io.Discard, socket)
 	}
+}
+
+// catchPanic keeps one request from ending the broker, as net/http does.
+func (c *conn) catchPanic(ctx context.Context, serve func() error) (err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			stack := make([]byte, 16<<10)
+			c.server.deps.Logger.ErrorContext(ctx, "panic in a Kafka request", "peer", c.peer, "error", cause,
+				"stack", string(stack[:runtime.Stack(stack, false)]))
+			err = errPanic
+		}
+	}()
+	return serve()
 }
 
 // logEnd logs why a connection ends, unless that is routine.
@@ -116,8 +131,8 @@ func (c *conn) logEnd(ctx context.Context, err error) {
 
 func (c *conn) setReadTimeout(d time.Duration) {
 	_ = c.socket.SetReadDeadline(time.Now().Add(d)) // the read reports a closed socket
-	if c.server.draining.Err() != nil {             // its deadline may just have been overwritten
-		_ = c.socket.SetReadDeadline(time.Now())
+	if _, failed := c.overlap.status(); failed || c.server.draining.Err() != nil {
+		_ = c.socket.SetReadDeadline(time.Now()) // this deadline may just have been overwritten
 	}
 }
 
@@ -184,7 +199,7 @@ func (c *conn) describeCall(route string) admission.Call {
 }
 
 // serveRequest serves the next request. An error ends the connection.
-func (c *conn) serveRequest(ctx context.Context) (err error) {
+func (c *conn) serveRequest(ctx context.Context) error {
 	if c.bareToken {
 		return c.authenticateBare(ctx)
 	}
@@ -192,7 +207,24 @@ func (c *conn) serveRequest(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	call, began := &Call{Peer: c.peer, Draining: c.server.draining.Done(), conn: c}, time.Now()
+	if f.request.Key() == kmsg.Produce.Int16() {
+		return c.serveOverlapped(ctx, f)
+	}
+	if err := c.overlap.awaitAtMost(0); err != nil {
+		return err
+	}
+	return c.serveFrame(ctx, f, nil)
+}
+
+// serveFrame admits and serves a request.
+func (c *conn) serveFrame(ctx context.Context, f frame, turn *pipeline.Request) (err error) {
+	call, began := &Call{
+		Peer:     c.peer,
+		Draining: c.server.draining.Done(),
+		conn:     c,
+		turn:     turn,
+		size:     f.size,
+	}, time.Now()
 	defer func() {
 		c.server.deps.Observe(kmsg.NameForKey(f.request.Key()), call.nameOutcome(err), time.Since(began))
 	}()
@@ -220,6 +252,7 @@ func (c *conn) serveRequest(ctx context.Context) (err error) {
 // have no error for it.
 func (c *conn) delayWhileOverloaded(ctx context.Context, step func() error) error {
 	for began := time.Now(); ; {
+		unfinished, _ := c.overlap.status()
 		err := step()
 		if err == nil {
 			return nil
@@ -227,6 +260,12 @@ func (c *conn) delayWhileOverloaded(ctx context.Context, step func() error) erro
 		_, _, detail, _ := rpc.Describe(err)
 		if detail.GetReason() != v1.Reason_OVERLOADED || time.Since(began) > admitTimeout {
 			return err
+		}
+		if unfinished > 1 { // the earlier requests may hold what this one needs
+			if err := c.overlap.awaitAtMost(1); err != nil {
+				return err
+			}
+			continue
 		}
 		select {
 		case <-time.After(detail.GetRetryDelay().AsDuration()):
@@ -315,7 +354,7 @@ func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 }
 
 func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32, response kmsg.Response) error {
-	if err := call.Ticket.Sending(ctx); err != nil {
+	if err := cmp.Or(c.overlap.awaitTurn(call.turn), call.Ticket.Sending(ctx)); err != nil {
 		return err
 	}
 	if throttled, ok := response.(kmsg.SetThrottleResponse); ok {

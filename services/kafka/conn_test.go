@@ -1,7 +1,6 @@
 package kafka
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/binary"
@@ -68,8 +67,11 @@ func newServer() *Server {
 // play serves input until the connection ends, and checks that no memory stays reserved.
 func play(t *testing.T, s *Server, input []byte) (written int, err error) {
 	socket := &script{in: bytes.NewReader(input)}
-	for c := (&conn{server: s, socket: socket, in: bufio.NewReader(socket)}); err == nil; {
+	for c := s.newConn(socket, ""); err == nil; {
 		err = c.serveRequest(t.Context())
+	}
+	if errors.Is(err, errPanic) {
+		t.Error(err)
 	}
 	for budget, n := range s.deps.Admission.Reserved() {
 		if n != 0 {

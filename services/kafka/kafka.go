@@ -3,11 +3,13 @@
 //   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
-//   - produce.go appends, and unsupported.go refuses transactions.
+//   - produce.go appends, and overlap.go lets consecutive Produce requests share an fsync.
+//   - unsupported.go refuses transactions.
 //   - partitions.go resolves partitions, fetch.go reads them, and offsets.go searches them.
 //   - errors.go assigns Kafka's error codes.
 //
-// Run owns one goroutine per connection, which serves one request at a time. Nothing is durable.
+// Run owns one goroutine per connection, and one per Produce request. Other requests are served one
+// at a time. Nothing is durable.
 package kafka
 
 import (
@@ -76,7 +78,7 @@ type Server struct {
 	connections atomic.Int64
 	jumps       atomic.Uint64
 	warnings    warnings
-	blocked     sync.Map // the set of partitionID that writes do not wait for
+	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
 	startDrain context.CancelFunc
@@ -123,7 +125,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) {
 	}
 }
 
-// Drain closes each connection after its current request, and waits for that until ctx is done.
+// Drain closes each connection after its current requests, and waits for that until ctx is done.
 func (s *Server) Drain(ctx context.Context) {
 	s.startDrain()
 	select {

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/each"
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
@@ -33,11 +34,6 @@ const (
 	// it during blockedMemory, because each wait delays the other partitions of its connection.
 	failoverWait, blockedMemory = 5 * time.Second, time.Minute
 )
-
-type partitionID struct {
-	topic  storage.TopicUID
-	number int32
-}
 
 // initProducer serves InitProducerId. The ID is random, so nothing is stored.
 func initProducer(
@@ -108,7 +104,7 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	writes := s.prepareWrites(ctx, c, req, res)
 	each.Run(len(writes), maxConcurrentAppends, func(i int) {
 		if w := writes[i]; w.err == nil {
-			s.appendBatch(ctx, c.Ticket.Prepaid(), w)
+			s.appendBatch(ctx, c, w)
 		}
 	})
 	c.silent = req.Acks == 0
@@ -125,7 +121,7 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	return nil
 }
 
-func (s *Server) appendBatch(ctx context.Context, ticket *admission.Ticket, w *write) {
+func (s *Server) appendBatch(ctx context.Context, c *Call, w *write) {
 	routed, built := w.target, w.target.Partitions
 	w.request.CheckRange = func(t *metadata.Topic, _ *metadata.Range) error {
 		routed = t
@@ -134,13 +130,16 @@ func (s *Server) appendBatch(ctx context.Context, ticket *admission.Ticket, w *w
 		}
 		return nil
 	}
-	id, began := partitionID{w.target.UID, w.response.Partition}, time.Now()
-	w.request.WaitUntil = began.Add(failoverWait)
+	id, began := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}, time.Now()
+	order := &batchOrder{overlap: &c.conn.overlap, request: c.turn, partition: id}
+	w.request.Order, w.request.WaitUntil = order, began.Add(failoverWait)
 	if _, blocked := s.blocked.Load(id); blocked {
 		w.request.WaitUntil = began
 	}
-	results, err := s.deps.Produce.Append(ctx, ticket, w.topic, w.request)
-	if err != nil && time.Since(began) >= failoverWait {
+	results, err := s.deps.Produce.Append(ctx, c.Ticket.Prepaid(), w.topic, w.request)
+	if err == nil {
+		order.reportStored()
+	} else if time.Since(began)-order.waited >= failoverWait {
 		if _, known := s.blocked.LoadOrStore(id, true); !known {
 			time.AfterFunc(blockedMemory, func() { s.blocked.Delete(id) })
 		}
@@ -167,7 +166,7 @@ func (s *Server) prepareWrites(
 	}
 	importer := records.Importer{
 		Decoders: s.decoders, Borrow: c.borrow, Now: storage.Time(time.Now().UnixNano()),
-		Reserve: func(n int) error { return c.Ticket.Reserve(ctx, n) },
+		Reserve: func(n int) error { return c.reserveOverlapped(ctx, n) },
 	}
 	for _, topic := range req.Topics {
 		var t *metadata.Topic
@@ -193,6 +192,7 @@ func (s *Server) prepareWrites(
 		}
 	}
 	c.Ticket.Charge(importer.Decoded)
+	c.allowOverlap(len(writes), importer.Decoded)
 	return writes
 }
 

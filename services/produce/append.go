@@ -35,6 +35,9 @@ type Request struct {
 	WaitUntil time.Time
 	// CheckRange, if not nil, can refuse each range that a batch is about to be sent to.
 	CheckRange func(*metadata.Topic, *metadata.Range) error
+	// Order, if not nil, keeps Transcoded behind the batches of earlier calls. An overloaded
+	// primary is then waited for like a blocked range.
+	Order Order
 	// Producer and Sequence make records idempotent.
 	Producer string
 	Sequence uint64
@@ -46,6 +49,14 @@ type Request struct {
 
 	scope       string       // of Producer
 	conditional *conditional // nil unless the call is ProduceIf
+}
+
+// Order lets a caller overlap calls whose batches must stay in order.
+type Order interface {
+	// Await returns when the batch, or a part of it, may be sent to a segment. An error rejects it.
+	Await(context.Context, storage.SegmentID) error
+	// Appended may be called when the whole batch has its offsets in a segment, before the commit.
+	Appended(storage.SegmentID)
 }
 
 // ErrConverted refuses a write whose topic has just become partitioned or elastic.
@@ -117,7 +128,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 			return nil, err
 		}
 		c := newCall(s, t, writes, strict)
-		c.conditional, c.checkRange, c.waitUntil = req.conditional, req.CheckRange, req.WaitUntil
+		c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
 		if c.run(ctx); c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}

@@ -61,6 +61,7 @@ type call struct {
 	writes         []*write
 	conditional    *conditional                                 // may be nil
 	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
+	order          Order                                        // may be nil
 	pending        int                                          // writes and parts without an outcome
 	retries        []*write                                     // to send in the next round
 	retriesChanged bool                                         // some retries may have become ready

@@ -92,6 +92,10 @@ func isNotServed(err error) bool {
 // handleFailure finishes or splits a failed write. If it returns true, the caller must schedule a
 // retry.
 func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
+	if c.order != nil && errors.Is(err, storage.ErrOverloaded) && c.waitsForBlocked() {
+		// Overlapping calls can cause an overload, and a rejection would let later batches pass.
+		err = fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
+	}
 	switch classify(err, at, c.waitsForBlocked()) {
 	case actionRetry:
 		w.err = err

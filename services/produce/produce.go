@@ -65,6 +65,8 @@ type Deps struct {
 	Topics Topics
 	Heads  Heads
 	Router Router
+	// IsUncommitted is replica.Service.IsUncommitted. It is required for Request.Order.
+	IsUncommitted func(storage.SegmentID, []byte) bool
 	// Cluster is required for tombstones and conditional appends.
 	Cluster Cluster
 	// AppendIf is router.Router.AppendIf, and ReadLast is fetch.Service.ReadLast. They are required

@@ -56,6 +56,12 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
+	if c.order != nil {
+		if err := c.order.Await(ctx, head.ID); err != nil {
+			c.rejectWrite(w, wrapBlocked(err))
+			return
+		}
+	}
 	if err := c.appendToPrimary(ctx, r, head, w); err != nil && c.handleFailure(w, err, stageSubmit) {
 		c.startSegmentLookup(ctx, r, w, !sure && isNotServed(err))
 	}
@@ -142,6 +148,9 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	})
 	if err == nil {
 		c.markInFlight(w, r)
+		if c.order != nil && w.parent == nil && c.s.deps.IsUncommitted(head.ID, w.data) {
+			c.order.Appended(head.ID)
+		}
 	}
 	return err
 }

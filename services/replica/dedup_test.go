@@ -530,3 +530,29 @@ func TestOnlyAPrimaryWithAQuorumReportsASequenceGap(t *testing.T) {
 		t.Errorf("after it was deposed: %v", o.err)
 	}
 }
+
+func TestOnlyABatchWithOffsetsIsUncommitted(t *testing.T) {
+	inv.Covers(t, "INV-W10")
+	h, c := newHistory(t, 3, Config{})
+	send := func(seg *metadata.Segment) bool {
+		raw, p := c.batch("v"), c.brokers[seg.Primary()-1]
+		if err := p.Append(seg.ID, raw, func(wire.Appended, error) {}); err != nil {
+			t.Fatal(err)
+		}
+		if p.IsUncommitted(seg.ID, slices.Clone(raw)) {
+			t.Error("a copy counts as the batch")
+		}
+		return p.IsUncommitted(seg.ID, raw)
+	}
+	seg := c.next(id.Range, 2, 1, 2)
+	c.brokers[1].gate.Lock()
+	if !send(seg) {
+		t.Error("a batch that waits for its follower does not count")
+	}
+	c.brokers[1].gate.Unlock()
+	c.must(c.brokers[0], seg, "last")
+	c.end(seg, 1, 2)
+	if h.away.Store(true); send(c.next(id.Range, 1, 3)) {
+		t.Error("a batch that waits for the producer table counts")
+	}
+}

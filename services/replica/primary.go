@@ -65,7 +65,7 @@ type primary struct {
 // waiter is an append that waits for its quorum.
 type waiter struct {
 	a     wire.Appended
-	size  int64
+	data  []byte // nil for a duplicate
 	since time.Time
 	done  func(wire.Appended, error)
 }
@@ -125,6 +125,23 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 // ErrUnavailable (the deduplication state cannot be loaded).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	return s.AppendChecked(id, b, nil, done)
+}
+
+// IsUncommitted reports whether the slice b, which was passed to Append, has its offsets in a
+// segment of this primary and waits for its quorum. That excludes held and duplicate batches.
+func (s *Service) IsUncommitted(id storage.SegmentID, b []byte) bool {
+	p := s.findPrimary(id)
+	if p == nil {
+		return false
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, w := range slices.Backward(p.waiters) {
+		if w.data != nil && &w.data[0] == &b[0] {
+			return true
+		}
+	}
+	return false
 }
 
 // BeginCheck starts a conditional append to a segment. The caller must call end. Errors:
@@ -255,7 +272,7 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	if p.stalledSince.IsZero() {
 		p.stalledSince = now
 	}
-	p.waiters = append(p.waiters, waiter{a, size, now, done})
+	p.waiters = append(p.waiters, waiter{a, b, now, done})
 	p.inflight += size
 	p.s.inflight.Add(size)
 	p.last = at
@@ -391,7 +408,8 @@ func (p *primary) takeWaiters(n int) (taken []waiter) {
 	taken, p.waiters = p.waiters[:n:n], p.waiters[n:]
 	size := int64(0)
 	for i := range taken {
-		size += taken[i].size
+		size += int64(len(taken[i].data))
+		taken[i].data = nil // the array outlives the waiter
 	}
 	p.inflight -= size
 	p.s.inflight.Add(-size)

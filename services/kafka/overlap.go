@@ -1,0 +1,126 @@
+package kafka
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
+	"github.com/malachilog/malachi/storage"
+)
+
+// maxOverlappedBytes is the largest request that the next one may overlap. It bounds the memory of
+// a connection. A larger request gains little from sharing an fsync.
+const maxOverlappedBytes = 1 << 20
+
+var errEarlierRequest = fmt.Errorf("an earlier request of the connection failed or took too long: %w",
+	storage.ErrUnavailable)
+
+// overlap lets the goroutines of a connection share its pipeline. Its waits need no context: they
+// end with the earlier requests, which have deadlines.
+type overlap struct {
+	mu      sync.Mutex
+	changed sync.Cond
+	state   pipeline.Pipeline
+}
+
+func (o *overlap) update(change func()) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	change()
+	o.changed.Broadcast()
+}
+
+// await waits for a condition of the pipeline, and returns the pipeline's error.
+func (o *overlap) await(ready func() bool) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for !ready() {
+		o.changed.Wait()
+	}
+	return o.state.Err()
+}
+
+// awaitAtMost waits until at most n requests are unfinished.
+func (o *overlap) awaitAtMost(n int) error {
+	return o.await(func() bool { return o.state.Len() <= n })
+}
+
+// awaitTurn waits until r may respond. r is nil for a request that overlaps no other.
+func (o *overlap) awaitTurn(r *pipeline.Request) error {
+	return o.await(func() bool { return r == nil || o.state.IsOldest(r) })
+}
+
+func (o *overlap) status() (unfinished int, failed bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.state.Len(), o.state.Err() != nil
+}
+
+// serveOverlapped starts a Produce request, and returns when the next request may be read.
+func (c *conn) serveOverlapped(ctx context.Context, f frame) error {
+	o := &c.overlap
+	var r *pipeline.Request
+	o.update(func() { r = o.state.Begin() })
+	go func() { // serveConn waits for it
+		err := c.catchPanic(ctx, func() error { return c.serveFrame(ctx, f, r) })
+		_ = o.awaitTurn(r) // the pipeline keeps its first error
+		o.update(func() {
+			if o.state.Finish(err); err != nil {
+				_ = c.socket.SetReadDeadline(time.Now()) // ends the wait for the next request
+			}
+		})
+	}()
+	return o.await(o.state.MayBegin)
+}
+
+// allowOverlap lets the next request begin once all batches are appended, unless that would take
+// too much memory, or open calls that the user's other connections need.
+func (c *Call) allowOverlap(batches, decodedBytes int) {
+	if max(c.size, decodedBytes) <= maxOverlappedBytes && !c.Ticket.HasCallLimit() {
+		c.conn.overlap.update(func() { c.turn.Expect(batches) })
+	}
+}
+
+// reserveOverlapped is Ticket.Reserve, but does not fail while earlier requests hold memory.
+func (c *Call) reserveOverlapped(ctx context.Context, n int) error {
+	o := &c.conn.overlap
+	if unfinished, _ := o.status(); unfinished > 1 && c.Ticket.Prepay(ctx, int64(n)) != nil && o.awaitAtMost(1) != nil {
+		return errEarlierRequest
+	}
+	return c.Ticket.Reserve(ctx, n)
+}
+
+// batchOrder implements produce.Order for one batch.
+type batchOrder struct {
+	*overlap
+	request   *pipeline.Request
+	partition pipeline.Partition
+	appended  bool
+	waited    time.Duration // for earlier requests
+}
+
+// Await implements produce.Order.
+func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error {
+	began := time.Now()
+	err := b.await(func() bool { return b.state.MaySend(b.request, b.partition, segment) })
+	if b.waited += time.Since(began); err != nil || ctx.Err() != nil {
+		return errEarlierRequest
+	}
+	return nil
+}
+
+// Appended implements produce.Order.
+func (b *batchOrder) Appended(segment storage.SegmentID) {
+	if !b.appended {
+		b.appended = true
+		b.update(func() { b.request.Appended(b.partition, segment) })
+	}
+}
+
+func (b *batchOrder) reportStored() {
+	if !b.appended {
+		b.update(b.request.Stored)
+	}
+}
