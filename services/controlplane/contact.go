@@ -64,12 +64,13 @@ func (c *Core) CheckContact(topic string) error {
 	return nil
 }
 
-// HasLostContact reports whether CheckContact fails for any metadata shard.
-func (c *Core) HasLostContact() bool {
-	for _, r := range c.routes.Load().vnodes {
+// CountContacts returns for how many metadata shards CheckContact succeeds, and fails.
+func (c *Core) CountContacts() (kept, lost int) {
+	vnodes := c.routes.Load().vnodes
+	for _, r := range vnodes {
 		if r.stale.Load() {
-			return true
+			lost++
 		}
 	}
-	return false
+	return len(vnodes) - lost, lost
 }

@@ -50,7 +50,7 @@ func (noQuorum) ReadAll(context.Context) (*metadata.Catalog, error) {
 
 func (noQuorum) CachedState() *root.State                   { return &root.State{} }
 func (noQuorum) CachedTopic(string) (*metadata.Topic, bool) { return nil, false }
-func (noQuorum) HasLostContact() bool                       { return false }
+func (noQuorum) CountContacts() (kept, lost int)            { return 1, 0 }
 func (noQuorum) CheckContact(string) error                  { return nil }
 func (noQuorum) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return nil, storage.ErrUnavailable

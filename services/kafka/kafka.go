@@ -49,7 +49,7 @@ type ControlPlane interface {
 	CachedState() *root.State
 	CachedTopics(vnode uint32) []*metadata.Topic
 	ReadAll(context.Context) (*metadata.Catalog, error)
-	HasLostContact() bool
+	CountContacts() (kept, lost int)
 	fetch.Topics
 }
 

@@ -57,7 +57,7 @@ func (s *Server) describeTopics(
 	defer cancel()
 	nodes := s.Nodes()
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
-	res.ControllerID = nodes.Controller()
+	res.ControllerID = nodes.Controller
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
 		for _, t := range s.listPartitioned(ctx) {
 			if err := c.addTopic(res, nodes, t); err != nil {

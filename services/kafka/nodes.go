@@ -1,7 +1,6 @@
 package kafka
 
 import (
-	"cmp"
 	"net"
 	"slices"
 	"strconv"
@@ -25,6 +24,8 @@ const nodesMaxAge = 250 * time.Millisecond
 // makes them the leaders of that shard's topics.
 type Nodes struct {
 	Brokers []kmsg.MetadataResponseBroker
+	// Controller is the node ID for admin calls. It can be absent only if no shard is reachable.
+	Controller int32
 
 	leaders []storage.BrokerID // the healthy ones, or all if none is
 	others  *Nodes             // with the absent brokers as leaders; nil unless they are at least half
@@ -37,7 +38,8 @@ func (s *Server) Nodes() *Nodes {
 		return n
 	}
 	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
-	isolated, all, missing := s.deps.ControlPlane.HasLostContact(), s.deps.Brokers(), 0
+	reachable, unreachable := s.deps.ControlPlane.CountContacts()
+	all, missing := s.deps.Brokers(), 0
 	var present, absent []storage.BrokerID
 	for _, b := range all {
 		if b.Absent {
@@ -50,7 +52,7 @@ func (s *Server) Nodes() *Nodes {
 		}
 		host, port, _ := net.SplitHostPort(address)
 		number, err := strconv.ParseUint(port, 10, 16)
-		if err != nil || b.Absent && !isolated {
+		if err != nil || b.Absent && unreachable == 0 {
 			continue
 		}
 		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
@@ -68,6 +70,10 @@ func (s *Server) Nodes() *Nodes {
 	}
 	if n.leaders == nil {
 		n.leaders = present
+	}
+	n.Controller = n.Leader(storage.TopicUID{}, 0).NodeID()
+	if n.others != nil && reachable == 0 {
+		n.Controller = n.others.Leader(storage.TopicUID{}, 0).NodeID()
 	}
 	s.nodes.Store(n)
 	return n
@@ -96,9 +102,6 @@ func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
 func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID {
 	return placement.ChooseFirst(placement.KeyOfPartition(topic, partition), n.leaders)
 }
-
-// Controller returns the node ID of the broker for admin calls. Any broker with a quorum will do.
-func (n *Nodes) Controller() int32 { return cmp.Or(n.others, n).Leader(storage.TopicUID{}, 0).NodeID() }
 
 // checkServing returns NOT_LEADER_OR_FOLLOWER if a topic's clients should move to another broker.
 // Any other broker serves all partitions, so brokers need not agree on the leaders.

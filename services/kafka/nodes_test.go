@@ -12,10 +12,16 @@ import (
 // twoPeers is a control plane that knows the listeners of brokers 2 and 3.
 type twoPeers struct {
 	ControlPlane
-	contact error // with the shard of the topic t
+	contact     error // with the shard of the topic t
+	otherShards int   // that are reachable
 }
 
-func (p twoPeers) HasLostContact() bool { return p.contact != nil }
+func (p twoPeers) CountContacts() (kept, lost int) {
+	if p.contact == nil {
+		return p.otherShards + 1, 0
+	}
+	return p.otherShards, 1
+}
 
 func (p twoPeers) CheckContact(topic string) error { return map[string]error{"t": p.contact}[topic] }
 
@@ -50,11 +56,18 @@ func TestIsolatedBrokerSendsClientsToTheOthers(t *testing.T) {
 			t.Errorf("%s: lists %d brokers, with the leaders %v", name, len(n.Brokers), n.leaders)
 		}
 		if id := s.Nodes().
-			Controller(); !slices.ContainsFunc(
+			Controller; !slices.ContainsFunc(
 			c.leaders,
 			func(b storage.BrokerID) bool { return b.NodeID() == id },
 		) {
 			t.Errorf("%s: the controller is %d", name, id)
+		}
+		s.deps.ControlPlane = twoPeers{contact: c.contact, otherShards: 1}
+		s.nodes.Store(nil)
+		for _, b := range c.absent {
+			if b.NodeID() == s.Nodes().Controller {
+				t.Errorf("%s: the controller is absent, although a shard is reachable", name)
+			}
 		}
 		if n := s.viewForTopic(s.Nodes(), "other"); !slices.Contains(n.leaders, 1) {
 			t.Errorf("%s: a topic in a reachable shard has the leaders %v", name, n.leaders)

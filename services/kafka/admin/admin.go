@@ -61,7 +61,7 @@ func (s service) describeCluster(
 	}
 	nodes := s.Server.Nodes()
 	res.ClusterID = s.ControlPlane.CachedState().Cluster.String()
-	res.ControllerID = nodes.Controller()
+	res.ControllerID = nodes.Controller
 	for _, b := range nodes.Brokers {
 		res.Brokers = append(res.Brokers,
 			kmsg.DescribeClusterResponseBroker{NodeID: b.NodeID, Host: b.Host, Port: b.Port, Rack: b.Rack})
