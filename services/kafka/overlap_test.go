@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/produce"
 	replicawire "github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -32,9 +33,10 @@ type manualPrimary struct {
 	topic   *metadata.Topic
 	holding bool // batches get no offsets
 
-	mu     sync.Mutex
-	events []string
-	done   map[uint32]func(replicawire.Appended, error)
+	mu       sync.Mutex
+	refusals int // of the next appends, for overload
+	events   []string
+	done     map[uint32]func(replicawire.Appended, error)
 }
 
 func (p *manualPrimary) CachedTopic(string) (*metadata.Topic, bool) { return p.topic, true }
@@ -61,8 +63,15 @@ func (p *manualPrimary) Append(_ *metadata.Segment, b []byte, done func(replicaw
 	p.record("append ", uint32(h.Sequence))
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.refusals--; p.refusals >= 0 {
+		return storage.ErrOverloaded
+	}
 	p.done[uint32(h.Sequence)] = done
 	return err
+}
+
+func (p *manualPrimary) Await(context.Context, storage.TopicUID, func(*metadata.Topic) bool) (*metadata.Topic, error) {
+	return p.topic, nil
 }
 
 func (p *manualPrimary) record(event ...any) {
@@ -116,7 +125,13 @@ func (p *manualPrimary) connect(requests []kmsg.Request) *Server {
 	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
 	w := fakecluster.New(p.t, brokers...)
 	created := w.AddTopic("t")
-	w.AddOpen(created, 2, brokers...)
+	w.MustApply(&metadata.ReplaceRanges{
+		TopicName:  "t",
+		Topic:      created.UID,
+		Ranges:     []storage.RangeID{created.Owners()[0].ID},
+		Partitions: new(uint32(1)),
+	})
+	w.AddOpen(w.Topic(created.UID), 2, brokers...)
 	p.topic, p.done = w.Topic(created.UID), map[uint32]func(replicawire.Appended, error){}
 	s := newServer()
 	s.deps.ControlPlane = staleCache{cached: p.topic}
@@ -163,7 +178,24 @@ func TestOverlappingRequestsKeepTheirOrder(t *testing.T) {
 			p.decide(1, storage.ErrFenced)
 			p.decide(0, storage.ErrOutcomeUnknown, "respond 0", "shut down")
 		},
-		"an overload is waited for": func(p *manualPrimary) {
+		"nothing passes an overloaded batch": func(p *manualPrimary) {
+			p.refusals = 2
+			p.connect(produceRequests(2, 1))
+			p.expect("append 0")
+			_ = pause.For(p.t.Context(), failoverWait/2)
+			p.expect("append 0", "append 0", "append 1")
+		},
+		"a success ends the memory of a failure": func(p *manualPrimary) {
+			s := p.connect(produceRequests(1, 1))
+			p.expect("append 0")
+			id := pipeline.Partition{Topic: p.topic.UID}
+			s.blocked.Store(id, true)
+			p.decide(0, nil, "respond 0")
+			if _, blocked := s.blocked.Load(id); blocked {
+				p.t.Error("later writes would not wait for the partition")
+			}
+		},
+		"a remote overload is waited for": func(p *manualPrimary) {
 			p.connect(produceRequests(1, 1))
 			p.expect("append 0")
 			p.decide(0, storage.ErrOverloaded)

@@ -145,6 +145,7 @@ func (s *Server) appendBatch(ctx context.Context, c *Call, w *write) {
 		}
 	}
 	if w.err = err; err == nil && built.Count > 0 {
+		s.blocked.Delete(id) // not for an elastic topic, whose other ranges may still be blocked
 		// The original of a duplicate can be in an earlier range of the partition.
 		w.response.BaseOffset = routed.Range(results[0].Range).Partition.OffsetOf(results[0].Base)
 	}

@@ -17,6 +17,9 @@ var errNoOpenSegment = fmt.Errorf("timed out waiting for an open segment: %w", s
 var errEarlierBatchPending = fmt.Errorf("timed out waiting for an earlier batch of the request: %w",
 	storage.ErrUnavailable)
 
+// errBusy makes a batch wait for an overloaded primary.
+var errBusy = fmt.Errorf("the primary is busy: %w", storage.ErrUnavailable)
+
 // wrapTimeout returns errNoOpenSegment, with the batch's last error if there is one.
 func wrapTimeout(last error) error {
 	if last == nil {
@@ -94,7 +97,7 @@ func isNotServed(err error) bool {
 func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
 	if c.order != nil && errors.Is(err, storage.ErrOverloaded) && c.waitsForBlocked() {
 		// Overlapping calls can cause an overload, and a rejection would let later batches pass.
-		err = fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
+		err = fmt.Errorf("%w: %w", errBusy, err)
 	}
 	switch classify(err, at, c.waitsForBlocked()) {
 	case actionRetry:

@@ -51,6 +51,11 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		head, sure = w.nextSegment, true
 	}
 	w.nextSegment = nil
+	if w.state == needsRetry && errors.Is(w.err, errBusy) { // its segment is served, so it only pauses
+		w.state = waiting
+		c.startSegmentLookup(ctx, r, w, false)
+		return
+	}
 	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) {
 		// EnsureHead checks whether that segment is served again.
 		c.startSegmentLookup(ctx, r, w, true)
