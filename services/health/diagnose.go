@@ -26,13 +26,26 @@ type Report struct {
 	DiskStalled bool
 	// Unreachable are the brokers that did not answer its last probe.
 	Unreachable []storage.BrokerID
+	// UnreachableFrom are the brokers that answered, but reported it as unreachable.
+	UnreachableFrom []storage.BrokerID
 	// SegmentsBehind is the result of Deps.SegmentsBehind. It affects no verdict.
 	SegmentsBehind int
 }
 
+// inferUnreachable returns Report.Unreachable of a broker that could not be asked, from the others.
+// Without it, this broker would see only its own link to that one fail, and might blame itself.
+func inferUnreachable(id storage.BrokerID, reports map[storage.BrokerID]Report) (ids []storage.BrokerID) {
+	for other, report := range reports {
+		if slices.Contains(report.UnreachableFrom, id) {
+			ids = append(ids, other)
+		}
+	}
+	return ids
+}
+
 // diagnose returns the degraded brokers with a reason for each, so that the
 // rest have working disks and all reach each other. reports has an entry for
-// each live broker, empty if it could not be asked.
+// each live broker, inferred if it could not be asked.
 //
 // Unless the rest is a majority, no broker is degraded: there would be no better
 // place for the work.

@@ -47,12 +47,13 @@ type Monitor struct {
 	cfg  Config
 	deps Deps
 
-	mu          sync.Mutex
-	unreachable []storage.BrokerID // replaced, never modified
-	peersBehind int                // the sum of the peers' last SegmentsBehind
-	verdicts    map[storage.BrokerID]verdict
-	healthy     context.Context
-	degrade     context.CancelCauseFunc
+	mu              sync.Mutex
+	unreachable     []storage.BrokerID // replaced, never modified
+	unreachableFrom []storage.BrokerID // likewise
+	peersBehind     int                // the sum of the peers' last SegmentsBehind
+	verdicts        map[storage.BrokerID]verdict
+	healthy         context.Context
+	degrade         context.CancelCauseFunc
 }
 
 // NewMonitor returns a monitor for which all brokers are healthy.
@@ -67,7 +68,7 @@ func (m *Monitor) Report() Report {
 	report := Report{DiskStalled: m.deps.DiskDelay() > m.cfg.Interval, SegmentsBehind: m.deps.SegmentsBehind()}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	report.Unreachable = m.unreachable
+	report.Unreachable, report.UnreachableFrom = m.unreachable, m.unreachableFrom
 	return report
 }
 
@@ -133,7 +134,7 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 	}
 	probes.Wait()
 	reports := map[storage.BrokerID]Report{}
-	var unreachable []storage.BrokerID
+	var unreachable, unreachableFrom []storage.BrokerID
 	behind := 0
 	for i, id := range peers {
 		if !m.deps.Absent(id) {
@@ -142,10 +143,18 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 		}
 		if errs[i] != nil {
 			unreachable = append(unreachable, id)
+		} else if slices.Contains(answers[i].Unreachable, m.cfg.Self) {
+			unreachableFrom = append(unreachableFrom, id)
+		}
+	}
+	for _, id := range unreachable {
+		if report, live := reports[id]; live && report.Unreachable == nil {
+			report.Unreachable = inferUnreachable(id, reports)
+			reports[id] = report
 		}
 	}
 	m.mu.Lock()
-	m.unreachable, m.peersBehind = unreachable, behind
+	m.unreachable, m.unreachableFrom, m.peersBehind = unreachable, unreachableFrom, behind
 	m.mu.Unlock()
 	reports[m.cfg.Self] = m.Report()
 	return reports

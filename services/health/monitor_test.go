@@ -76,6 +76,7 @@ func TestBrokersAgreeOnWhoIsDegraded(t *testing.T) {
 		"hung disk":              {fault{hung: ids{1}}, 1},
 		"cannot call":            {fault{dropped: []link{{1, 2}, {1, 3}}}, 1},
 		"cannot be called":       {fault{dropped: []link{{2, 1}}, refused: []link{{3, 1}}}, 1},
+		"cannot call, cut link":  {fault{dropped: []link{{1, 2}, {1, 3}, {2, 1}}}, 1},
 		"one link":               {fault{dropped: []link{{1, 2}, {2, 1}}}, 2},
 		"one link, one way":      {fault{dropped: []link{{1, 3}}}, 3},
 		"hung disk and its link": {fault{hung: ids{1}, dropped: []link{{1, 2}}}, 1},
@@ -151,4 +152,45 @@ func TestEveryBrokerCountsTheLaggingSegmentsOfAll(t *testing.T) {
 			t.Errorf("%d segments, although broker 3 no longer reports", got)
 		}
 	})
+}
+
+// A broker that turns clients away must not look healthy to the others, which send them there.
+func TestBrokersAgreeForAllFailedCallsOfOneBroker(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	for victim := storage.BrokerID(1); victim <= 3; victim++ {
+		a, b := victim%3+1, (victim+1)%3+1
+		for chosen := 1; chosen < 1<<4; chosen++ {
+			var f fault
+			for i, l := range []link{{victim, a}, {victim, b}, {a, victim}, {b, victim}} {
+				if chosen>>i&1 == 1 {
+					f.dropped = append(f.dropped, l)
+				}
+			}
+			synctest.Test(t, func(t *testing.T) { expectAgreement(t, &f) })
+		}
+	}
+}
+
+func expectAgreement(t *testing.T, f *fault) {
+	var current atomic.Pointer[fault]
+	current.Store(f)
+	monitors := startMonitors(t, &current)
+	for _, want := range []int{1, 0} {
+		<-time.After(10 * time.Second)
+		degraded := 0
+		for id, own := range monitors {
+			if own.Reason(id) != "" {
+				degraded++
+			}
+			for at, m := range monitors {
+				if (m.Reason(id) == "") != (own.Reason(id) == "") {
+					t.Errorf("without the calls %v, broker %d disagrees with %d", f.dropped, at, id)
+				}
+			}
+		}
+		if degraded != want {
+			t.Errorf("without the calls %v, %d brokers are degraded, want %d", f.dropped, degraded, want)
+		}
+		current.Store(&fault{})
+	}
 }

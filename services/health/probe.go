@@ -25,6 +25,9 @@ func ProbePeer(ctx context.Context, c *connect.Client, raftAddress func() (strin
 	for _, peer := range res.GetUnreachable() {
 		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
 	}
+	for _, peer := range res.GetUnreachableFrom() {
+		report.UnreachableFrom = append(report.UnreachableFrom, storage.BrokerID(peer))
+	}
 	// A broker opens replicas only while it can reach their metadata leader.
 	if address, known := raftAddress(); known {
 		err = probePort(ctx, address)
@@ -51,6 +54,9 @@ func (m *Monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeR
 	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled, SegmentsBehind: uint32(report.SegmentsBehind)}
 	for _, peer := range report.Unreachable {
 		res.Unreachable = append(res.Unreachable, uint64(peer))
+	}
+	for _, peer := range report.UnreachableFrom {
+		res.UnreachableFrom = append(res.UnreachableFrom, uint64(peer))
 	}
 	return res, nil
 }

@@ -66,8 +66,10 @@ type ProbeResponse struct {
 	// Open segments of which it is the primary, and which are under-replicated only because a
 	// follower is behind.
 	SegmentsBehind uint32 `protobuf:"varint,3,opt,name=segments_behind,json=segmentsBehind,proto3" json:"segments_behind,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The brokers that reported it as unreachable in its last probe.
+	UnreachableFrom []uint64 `protobuf:"fixed64,4,rep,packed,name=unreachable_from,json=unreachableFrom,proto3" json:"unreachable_from,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ProbeResponse) Reset() {
@@ -121,16 +123,24 @@ func (x *ProbeResponse) GetSegmentsBehind() uint32 {
 	return 0
 }
 
+func (x *ProbeResponse) GetUnreachableFrom() []uint64 {
+	if x != nil {
+		return x.UnreachableFrom
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\n" +
 	" malachi/internal/v1/health.proto\x12\x13malachi.internal.v1\"\x0e\n" +
-	"\fProbeRequest\"}\n" +
+	"\fProbeRequest\"\xa8\x01\n" +
 	"\rProbeResponse\x12!\n" +
 	"\fdisk_stalled\x18\x01 \x01(\bR\vdiskStalled\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\x06R\vunreachable\x12'\n" +
-	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind2_\n" +
+	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind\x12)\n" +
+	"\x10unreachable_from\x18\x04 \x03(\x06R\x0funreachableFrom2_\n" +
 	"\rHealthService\x12N\n" +
 	"\x05Probe\x12!.malachi.internal.v1.ProbeRequest\x1a\".malachi.internal.v1.ProbeResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
