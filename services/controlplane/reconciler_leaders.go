@@ -82,15 +82,17 @@ func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 	}
 	st := rc.core.CachedState()
 	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
-	if !ok { // with no working outbound calls, all others look impaired
-		to, ok = PreferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
+	if !ok {
+		// With no working outbound calls, all others look impaired. Raft may reach only some,
+		// so each attempt ranks them differently.
+		to, ok = PreferredLeader(shard+v.stepDowns, v.members, st, func(b storage.BrokerID) bool {
 			return b != rc.core.id.Broker && rc.isAlive(b)
 		})
 	}
 	if !ok {
 		return voters.Change{}
 	}
-	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() })
+	rc.groups.updateView(shard, func(v *groupView) { v.since, v.stepDowns = time.Now(), v.stepDowns+1 })
 	return voters.Change{Kind: voters.Transfer, Replica: to}
 }
 

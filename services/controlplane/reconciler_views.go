@@ -27,6 +27,7 @@ type groupView struct {
 	unreadableSince time.Time // zero while the membership is readable
 	removed         bool      // the local replica was removed
 	hadOtherVoters  bool      // at some point since the local replica started
+	stepDowns       uint64    // attempts by planStepDown
 
 	// A blocked change is retried with backoff, or when the root state changes.
 	asked time.Time
