@@ -84,13 +84,15 @@ func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
 	if !ok {
 		// With no working outbound calls, all others look impaired. Raft may reach only some,
-		// so each attempt ranks them differently.
-		to, ok = PreferredLeader(shard+v.stepDowns, v.members, st, func(b storage.BrokerID) bool {
-			return b != rc.core.id.Broker && rc.isAlive(b)
+		// so they are tried in turn.
+		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool {
+			_, eligible := PreferredLeader(shard, voters.Members{Voters: []voters.Replica{r}}, st, rc.isAlive)
+			return !eligible || r.Broker == rc.core.id.Broker
 		})
-	}
-	if !ok {
-		return voters.Change{}
+		if len(others) == 0 {
+			return voters.Change{}
+		}
+		to = others[(shard+v.stepDowns)%uint64(len(others))]
 	}
 	rc.groups.updateView(shard, func(v *groupView) { v.since, v.stepDowns = time.Now(), v.stepDowns+1 })
 	return voters.Change{Kind: voters.Transfer, Replica: to}

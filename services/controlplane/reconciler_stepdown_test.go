@@ -21,7 +21,7 @@ func TestLeaderThatReachesNoBrokerTriesEveryVoter(t *testing.T) {
 	rc.core.id.Broker, rc.core.root = 1, &rootReplica{}
 	rc.core.root.state.Store(state)
 	tried := map[storage.BrokerID]bool{}
-	for range 10 {
+	for range 2 {
 		tried[rc.planStepDown(1, *view).Broker] = true
 	}
 	if len(tried) != 2 || !tried[2] || !tried[3] {
