@@ -26,26 +26,29 @@ type Report struct {
 	DiskStalled bool
 	// Unreachable are the brokers that did not answer its last probe.
 	Unreachable []storage.BrokerID
-	// UnreachableFrom are the brokers that answered, but reported it as unreachable.
-	UnreachableFrom []storage.BrokerID
 	// SegmentsBehind is the result of Deps.SegmentsBehind. It affects no verdict.
 	SegmentsBehind int
+	// Relayed are the answers to its last probes that report a fault. They relay nothing
+	// themselves, so an old report cannot circulate.
+	Relayed map[storage.BrokerID]Report
 }
 
-// inferUnreachable returns Report.Unreachable of a broker that could not be asked, from the others.
+func (r Report) hasFault() bool { return r.DiskStalled || len(r.Unreachable) > 0 }
+
+// findRelayed returns the report of a broker that could not be asked, if an answer relays it.
 // Without it, this broker would see only its own link to that one fail, and might blame itself.
-func inferUnreachable(id storage.BrokerID, reports map[storage.BrokerID]Report) (ids []storage.BrokerID) {
-	for other, report := range reports {
-		if slices.Contains(report.UnreachableFrom, id) {
-			ids = append(ids, other)
+func findRelayed(id storage.BrokerID, answers []Report) Report {
+	for _, answer := range answers {
+		if report, found := answer.Relayed[id]; found {
+			return report
 		}
 	}
-	return ids
+	return Report{}
 }
 
 // diagnose returns the degraded brokers with a reason for each, so that the
 // rest have working disks and all reach each other. reports has an entry for
-// each live broker, inferred if it could not be asked.
+// each live broker, empty if nothing is known.
 //
 // Unless the rest is a majority, no broker is degraded: there would be no better
 // place for the work.

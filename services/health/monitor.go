@@ -47,13 +47,13 @@ type Monitor struct {
 	cfg  Config
 	deps Deps
 
-	mu              sync.Mutex
-	unreachable     []storage.BrokerID // replaced, never modified
-	unreachableFrom []storage.BrokerID // likewise
-	peersBehind     int                // the sum of the peers' last SegmentsBehind
-	verdicts        map[storage.BrokerID]verdict
-	healthy         context.Context
-	degrade         context.CancelCauseFunc
+	mu          sync.Mutex
+	unreachable []storage.BrokerID          // replaced, never modified
+	relayed     map[storage.BrokerID]Report // likewise
+	peersBehind int                         // the sum of the peers' last SegmentsBehind
+	verdicts    map[storage.BrokerID]verdict
+	healthy     context.Context
+	degrade     context.CancelCauseFunc
 }
 
 // NewMonitor returns a monitor for which all brokers are healthy.
@@ -68,7 +68,7 @@ func (m *Monitor) Report() Report {
 	report := Report{DiskStalled: m.deps.DiskDelay() > m.cfg.Interval, SegmentsBehind: m.deps.SegmentsBehind()}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	report.Unreachable, report.UnreachableFrom = m.unreachable, m.unreachableFrom
+	report.Unreachable, report.Relayed = m.unreachable, m.relayed
 	return report
 }
 
@@ -133,28 +133,26 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 		probes.Go(func() { answers[i], errs[i] = m.deps.Probe(ctx, id) })
 	}
 	probes.Wait()
-	reports := map[storage.BrokerID]Report{}
-	var unreachable, unreachableFrom []storage.BrokerID
+	reports, relayed := map[storage.BrokerID]Report{}, map[storage.BrokerID]Report{}
+	var unreachable []storage.BrokerID
 	behind := 0
 	for i, id := range peers {
+		report := Report{DiskStalled: answers[i].DiskStalled, Unreachable: answers[i].Unreachable}
+		if report.hasFault() {
+			relayed[id] = report
+		} else if errs[i] != nil {
+			report = findRelayed(id, answers)
+		}
 		if !m.deps.Absent(id) {
-			reports[id] = answers[i]
+			reports[id] = report
 			behind += answers[i].SegmentsBehind
 		}
 		if errs[i] != nil {
 			unreachable = append(unreachable, id)
-		} else if slices.Contains(answers[i].Unreachable, m.cfg.Self) {
-			unreachableFrom = append(unreachableFrom, id)
-		}
-	}
-	for _, id := range unreachable {
-		if report, live := reports[id]; live && report.Unreachable == nil {
-			report.Unreachable = inferUnreachable(id, reports)
-			reports[id] = report
 		}
 	}
 	m.mu.Lock()
-	m.unreachable, m.unreachableFrom, m.peersBehind = unreachable, unreachableFrom, behind
+	m.unreachable, m.relayed, m.peersBehind = unreachable, relayed, behind
 	m.mu.Unlock()
 	reports[m.cfg.Self] = m.Report()
 	return reports

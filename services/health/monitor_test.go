@@ -44,7 +44,7 @@ func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.Bro
 				case slices.Contains(f.refused, link{self, to}):
 					return Report{}, storage.ErrUnavailable
 				}
-				return monitors[to].Report(), nil
+				return decodeReport(encodeReport(monitors[to].Report())), nil
 			},
 			SegmentsBehind: func() int { return int(self) },
 			ReadOnly:       func(id storage.BrokerID) bool { return current.Load().full == id },
@@ -155,12 +155,12 @@ func TestEveryBrokerCountsTheLaggingSegmentsOfAll(t *testing.T) {
 }
 
 // A broker that turns clients away must not look healthy to the others, which send them there.
-func TestBrokersAgreeForAllFailedCallsOfOneBroker(t *testing.T) {
+func TestBrokersAgreeForAllFaultsOfOneBroker(t *testing.T) {
 	inv.Covers(t, "INV-R17")
 	for victim := storage.BrokerID(1); victim <= 3; victim++ {
 		a, b := victim%3+1, (victim+1)%3+1
-		for chosen := 1; chosen < 1<<4; chosen++ {
-			var f fault
+		for chosen := 1; chosen < 1<<5; chosen++ {
+			f := fault{hung: ids{victim}[:chosen>>4]}
 			for i, l := range []link{{victim, a}, {victim, b}, {a, victim}, {b, victim}} {
 				if chosen>>i&1 == 1 {
 					f.dropped = append(f.dropped, l)
@@ -184,12 +184,12 @@ func expectAgreement(t *testing.T, f *fault) {
 			}
 			for at, m := range monitors {
 				if (m.Reason(id) == "") != (own.Reason(id) == "") {
-					t.Errorf("without the calls %v, broker %d disagrees with %d", f.dropped, at, id)
+					t.Errorf("with %+v, broker %d disagrees with %d", *f, at, id)
 				}
 			}
 		}
 		if degraded != want {
-			t.Errorf("without the calls %v, %d brokers are degraded, want %d", f.dropped, degraded, want)
+			t.Errorf("with %+v, %d brokers are degraded, want %d", *f, degraded, want)
 		}
 		current.Store(&fault{})
 	}

@@ -21,18 +21,11 @@ func ProbePeer(ctx context.Context, c *connect.Client, raftAddress func() (strin
 	if err != nil {
 		return Report{}, err
 	}
-	report := Report{DiskStalled: res.GetDiskStalled(), SegmentsBehind: int(res.GetSegmentsBehind())}
-	for _, peer := range res.GetUnreachable() {
-		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
-	}
-	for _, peer := range res.GetUnreachableFrom() {
-		report.UnreachableFrom = append(report.UnreachableFrom, storage.BrokerID(peer))
-	}
 	// A broker opens replicas only while it can reach their metadata leader.
 	if address, known := raftAddress(); known {
 		err = probePort(ctx, address)
 	}
-	return report, err
+	return decodeReport(res), err
 }
 
 // probePort fails if address accepts no TCP connection. It ignores a DNS
@@ -50,13 +43,29 @@ func probePort(ctx context.Context, address string) error {
 
 // Probe handles another broker's health probe.
 func (m *Monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
-	report := m.Report()
+	return encodeReport(m.Report()), nil
+}
+
+func encodeReport(report Report) *intrav1.ProbeResponse {
 	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled, SegmentsBehind: uint32(report.SegmentsBehind)}
 	for _, peer := range report.Unreachable {
 		res.Unreachable = append(res.Unreachable, uint64(peer))
 	}
-	for _, peer := range report.UnreachableFrom {
-		res.UnreachableFrom = append(res.UnreachableFrom, uint64(peer))
+	res.Relayed = map[uint64]*intrav1.ProbeResponse{}
+	for peer, relayed := range report.Relayed {
+		res.Relayed[uint64(peer)] = encodeReport(relayed)
 	}
-	return res, nil
+	return res
+}
+
+func decodeReport(res *intrav1.ProbeResponse) Report {
+	report := Report{DiskStalled: res.GetDiskStalled(), SegmentsBehind: int(res.GetSegmentsBehind())}
+	for _, peer := range res.GetUnreachable() {
+		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
+	}
+	report.Relayed = map[storage.BrokerID]Report{}
+	for peer, relayed := range res.GetRelayed() {
+		report.Relayed[storage.BrokerID(peer)] = decodeReport(relayed)
+	}
+	return report
 }

@@ -66,10 +66,10 @@ type ProbeResponse struct {
 	// Open segments of which it is the primary, and which are under-replicated only because a
 	// follower is behind.
 	SegmentsBehind uint32 `protobuf:"varint,3,opt,name=segments_behind,json=segmentsBehind,proto3" json:"segments_behind,omitempty"`
-	// The brokers that reported it as unreachable in its last probe.
-	UnreachableFrom []uint64 `protobuf:"fixed64,4,rep,packed,name=unreachable_from,json=unreachableFrom,proto3" json:"unreachable_from,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The responses to its last probes that report a fault, by broker. They relay nothing themselves.
+	Relayed       map[uint64]*ProbeResponse `protobuf:"bytes,4,rep,name=relayed,proto3" json:"relayed,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ProbeResponse) Reset() {
@@ -123,9 +123,9 @@ func (x *ProbeResponse) GetSegmentsBehind() uint32 {
 	return 0
 }
 
-func (x *ProbeResponse) GetUnreachableFrom() []uint64 {
+func (x *ProbeResponse) GetRelayed() map[uint64]*ProbeResponse {
 	if x != nil {
-		return x.UnreachableFrom
+		return x.Relayed
 	}
 	return nil
 }
@@ -135,12 +135,15 @@ var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\n" +
 	" malachi/internal/v1/health.proto\x12\x13malachi.internal.v1\"\x0e\n" +
-	"\fProbeRequest\"\xa8\x01\n" +
+	"\fProbeRequest\"\xa8\x02\n" +
 	"\rProbeResponse\x12!\n" +
 	"\fdisk_stalled\x18\x01 \x01(\bR\vdiskStalled\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\x06R\vunreachable\x12'\n" +
-	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind\x12)\n" +
-	"\x10unreachable_from\x18\x04 \x03(\x06R\x0funreachableFrom2_\n" +
+	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind\x12I\n" +
+	"\arelayed\x18\x04 \x03(\v2/.malachi.internal.v1.ProbeResponse.RelayedEntryR\arelayed\x1a^\n" +
+	"\fRelayedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x128\n" +
+	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x012_\n" +
 	"\rHealthService\x12N\n" +
 	"\x05Probe\x12!.malachi.internal.v1.ProbeRequest\x1a\".malachi.internal.v1.ProbeResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
@@ -156,19 +159,22 @@ func file_malachi_internal_v1_health_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_health_proto_rawDescData
 }
 
-var file_malachi_internal_v1_health_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_malachi_internal_v1_health_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_malachi_internal_v1_health_proto_goTypes = []any{
 	(*ProbeRequest)(nil),  // 0: malachi.internal.v1.ProbeRequest
 	(*ProbeResponse)(nil), // 1: malachi.internal.v1.ProbeResponse
+	nil,                   // 2: malachi.internal.v1.ProbeResponse.RelayedEntry
 }
 var file_malachi_internal_v1_health_proto_depIdxs = []int32{
-	0, // 0: malachi.internal.v1.HealthService.Probe:input_type -> malachi.internal.v1.ProbeRequest
-	1, // 1: malachi.internal.v1.HealthService.Probe:output_type -> malachi.internal.v1.ProbeResponse
-	1, // [1:2] is the sub-list for method output_type
-	0, // [0:1] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	2, // 0: malachi.internal.v1.ProbeResponse.relayed:type_name -> malachi.internal.v1.ProbeResponse.RelayedEntry
+	1, // 1: malachi.internal.v1.ProbeResponse.RelayedEntry.value:type_name -> malachi.internal.v1.ProbeResponse
+	0, // 2: malachi.internal.v1.HealthService.Probe:input_type -> malachi.internal.v1.ProbeRequest
+	1, // 3: malachi.internal.v1.HealthService.Probe:output_type -> malachi.internal.v1.ProbeResponse
+	3, // [3:4] is the sub-list for method output_type
+	2, // [2:3] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_health_proto_init() }
@@ -182,7 +188,7 @@ func file_malachi_internal_v1_health_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_health_proto_rawDesc), len(file_malachi_internal_v1_health_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
