@@ -34,7 +34,7 @@ type rules struct {
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
 }
 
 func levelOne() rules {
