@@ -37,9 +37,7 @@ func (p *planner) findSizeCutoff() (oldest *Segment) {
 		if kept >= p.in.Policy.RetentionBytes.Value {
 			break
 		}
-		if !p.inRestoreGrace(l.s) {
-			oldest, kept = l.s, kept+l.s.Bytes
-		}
+		oldest, kept = l.s, kept+l.s.Bytes
 	}
 	return oldest
 }

@@ -24,7 +24,7 @@ type Policy struct {
 	Tiering bool
 	Delay   time.Duration
 	// RetentionAge counts from a segment's seal or restore. RetentionBytes counts each sealed
-	// segment once, in any tier, except those within RestoreGrace.
+	// segment once, in any tier. See also RestoreGrace.
 	RetentionAge   Limit[time.Duration]
 	RetentionBytes Limit[uint64]
 	// LocalAge and LocalBytes limit local retention of uploaded segments. Bytes are counted for one
@@ -49,7 +49,7 @@ type Segment struct {
 	End       storage.End // unset while open
 	Open      bool
 	Abandoned bool
-	Bytes     uint64 // data and footer
+	Bytes     uint64 // what counts towards a size limit: data and footer
 	DataBytes uint64
 	SealTime  storage.Time
 	Restored  storage.Time // restore time, or 0
@@ -62,8 +62,9 @@ type Segment struct {
 	Folded  Folded // zero for a single segment
 }
 
-// RestoreGrace exempts restored segments from size-based retention, so that the operator can
-// inspect them. They use no local disk space.
+// RestoreGrace suspends the size limit of a restored topic, so that the operator can inspect its
+// restored segments. They use no local disk space. The grace ends early if the newer segments alone
+// exceed the limit, because none of them may expire before the restored ones.
 const RestoreGrace = 24 * time.Hour
 
 // retentionStart returns the restore time or seal time, so that old restored data does not expire
@@ -218,7 +219,7 @@ func (p *planner) hasElapsed(t storage.Time, d time.Duration) bool {
 	return t <= p.in.Now && p.in.Now-t >= storage.Time(d)
 }
 
-// inRestoreGrace reports whether a segment is exempt from size-based retention.
+// inRestoreGrace reports whether a segment was restored less than RestoreGrace ago.
 func (p *planner) inRestoreGrace(s *Segment) bool {
 	return s.Restored > 0 && !p.hasElapsed(s.Restored, RestoreGrace)
 }
@@ -234,56 +235,52 @@ func (p *planner) planExpiry() {
 	if !pol.RetentionAge.On && !pol.RetentionBytes.On {
 		return
 	}
-	total := uint64(0)
+	total, newer := uint64(0), uint64(0)
 	for _, l := range p.live {
-		if !p.inRestoreGrace(l.s) {
-			total += l.s.Bytes
+		if total += l.s.Bytes; !p.inRestoreGrace(l.s) {
+			newer += l.s.Bytes
 		}
 	}
 	front := make([]int, len(p.in.Ranges)) // index of each range's oldest segment that stays
 	start := make([]storage.Offset, len(p.in.Ranges))
+	var advanced []int // the ranges, in the order in which their first segments expire
 	for i := range front {
-		start[i] = p.in.Ranges[i].Start
 		p.skipEmpty(i, front)
 	}
 	p.totals = map[storage.RangeID]Total{}
-	bySize, cutoff, cutoffHolds := pol.RetentionBytes.On, p.findSizeCutoff(), true
+	bySize := pol.RetentionBytes.On && newer > pol.RetentionBytes.Value
+	cutoff, cutoffHolds := p.findSizeCutoff(), true
 	for {
 		r, ok := p.oldestFront(front)
 		if !ok {
 			break
 		}
 		s := &p.in.Ranges[r].Segments[front[r]]
-		tooOld := p.isTooOld(s)
-		if !tooOld && p.inRestoreGrace(s) {
-			front[r] = len(p.in.Ranges[r].Segments) // and with it all that follows in its range
-			continue
-		}
 		tooMuch := bySize && total > pol.RetentionBytes.Value
-		if !tooOld && !tooMuch {
+		if !p.isTooOld(s) && !tooMuch {
 			break // the rest is newer and within the size limit
 		}
 		cutoffWouldHold := cutoffHolds && (cutoff == nil || isOlder(s.newest(), cutoff))
-		if s.Folded.Segments > 0 && !p.isTooOld(s.newest()) && (!tooMuch || !cutoffWouldHold || p.inRestoreGrace(s)) {
+		if s.Folded.Segments > 0 && !p.isTooOld(s.newest()) && (!tooMuch || !cutoffWouldHold) {
 			// Without the page, the order of the remaining segments across ranges is unknown.
 			bySize = p.expandFront(r, front) && bySize
 			continue
 		}
 		cutoffHolds = cutoffWouldHold
 		p.expired[p.segmentID(segmentRef{r, s})] = true
-		sum := p.totals[p.in.Ranges[r].ID]
-		p.totals[p.in.Ranges[r].ID] = Total{sum.Segments + max(1, s.Folded.Segments), sum.Bytes + s.DataBytes}
-		if !p.inRestoreGrace(s) {
-			total -= s.Bytes
+		sum, begun := p.totals[p.in.Ranges[r].ID]
+		if !begun {
+			advanced = append(advanced, r)
 		}
+		p.totals[p.in.Ranges[r].ID] = Total{sum.Segments + max(1, s.Folded.Segments), sum.Bytes + s.DataBytes}
+		total -= s.Bytes
 		start[r] = s.End.Next()
 		front[r]++
 		p.skipEmpty(r, front)
 	}
-	for i, at := range start {
-		if at > p.in.Ranges[i].Start {
-			p.out = append(p.out, Action{Kind: Advance, Range: p.in.Ranges[i].ID, Start: at})
-		}
+	// If only some of the actions are applied, a range has not lost records before its ancestors.
+	for _, r := range advanced {
+		p.out = append(p.out, Action{Kind: Advance, Range: p.in.Ranges[r].ID, Start: start[r]})
 	}
 }
 

@@ -90,9 +90,9 @@ func TestPlanExpiry(t *testing.T) {
 	check(t, "a policy that cannot be told", unknown)
 }
 
-// Restored data is also exempt from the size limit for a day, while new data is not.
+// Restored data is also exempt from the size limit for a day, unless newer data has to expire.
 func TestRestoredSegmentsGetFullRetention(t *testing.T) {
-	inv.Covers(t, "INV-T5")
+	inv.Covers(t, "INV-T5", "INV-F2")
 	to := func(r uint32, at storage.Offset) Action { return Action{Kind: Advance, Range: rangeID(r), Start: at} }
 	back := func(_ int, s *Segment) { s.Restored = 100 * hour }
 	age := Policy{RetentionAge: Max(2 * time.Hour)}
@@ -104,9 +104,13 @@ func TestRestoredSegmentsGetFullRetention(t *testing.T) {
 	in.Ranges = append(in.Ranges, Range{
 		ID: rangeID(1), Segments: sealed(3, func(_ int, s *Segment) { s.SealTime += 100 * hour }),
 	})
-	check(t, "what is new is bounded by itself", in, to(1, 10))
+	check(t, "new data exceeds the limit", in, to(0, 40), to(1, 10))
+	slices.Reverse(in.Ranges)
+	check(t, "the restored range advances first", in, to(0, 40), to(1, 10))
+	in.Policy.RetentionBytes.Value = 400
+	check(t, "new data is within the limit", in)
 	in.Now = 124 * hour
-	check(t, "a day later all count", in, to(0, 40), to(1, 10))
+	check(t, "a day later all count", in, to(0, 30))
 }
 
 func TestPlanEvictions(t *testing.T) {

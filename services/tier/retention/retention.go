@@ -125,7 +125,9 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 		case tiering.Advance:
 			s.log.InfoContext(ctx, "retention is advancing the start offset of a range",
 				"topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
-			err = s.AdvanceStart(ctx, t, a.Range, a.Start)
+			if err = s.AdvanceStart(ctx, t, a.Range, a.Start); errors.Is(err, storage.ErrConflict) {
+				return planErr // the ranges that follow have newer records
+			}
 		default:
 			continue // replicas handle uploads
 		}
