@@ -137,8 +137,8 @@ type Deps struct {
 	Brokers func() []placement.Broker
 	// Peers connects to the other brokers.
 	Peers *rpc.Peers
-	// BeforeTopicRemoval, if set, is called before a deleted topic is removed from the metadata. If
-	// it fails, the removal is retried.
+	// BeforeTopicRemoval, if set, is called once a topic is deleted, whatever the state of its
+	// replicas. The topic stays in the metadata until a call has succeeded.
 	BeforeTopicRemoval func(context.Context, *metadata.Topic) error
 	Local              Local
 	Store              Store

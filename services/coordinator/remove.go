@@ -32,12 +32,25 @@ const (
 // startRemove removes a deleted topic in the background, unless that is in progress.
 func (c *Coordinator) startRemove(uid storage.TopicUID) {
 	c.spawnOne("remove "+uid.String(), func(ctx context.Context) {
+		recorded := c.deps.BeforeTopicRemoval == nil
 		for tries := 0; ; tries++ {
 			t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
 			if !ok || !c.isCoordinatorOf(uid) {
 				return
 			}
-			err := c.removeTopic(ctx, t)
+			// An offline broker must not delay the record of the deletion, nor a bucket outage the drops.
+			var recording errgroup.Group
+			if !recorded {
+				recording.Go(func() error { return c.deps.BeforeTopicRemoval(ctx, t) })
+			}
+			err := c.dropReplicas(ctx, t)
+			recordErr := recording.Wait()
+			if recorded = recordErr == nil; !recorded {
+				err = errors.Join(err, fmt.Errorf("last manifest of topic %s: %w", t.Name, recordErr))
+			}
+			if err == nil {
+				err = c.forgetTopic(ctx, t)
+			}
 			if err == nil || ctx.Err() != nil || errors.Is(err, storage.ErrTopicNotFound) {
 				return
 			}
@@ -50,9 +63,9 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 	})
 }
 
-// removeTopic deletes all listed replicas of a deleted topic, then any other local files with its
-// uid, and finally its metadata.
-func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error {
+// dropReplicas deletes all listed replicas of a deleted topic, and then any other local files with
+// its uid.
+func (c *Coordinator) dropReplicas(ctx context.Context, t *metadata.Topic) error {
 	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
 		segs := r.Closed
@@ -82,11 +95,10 @@ func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error 
 			return err
 		}
 	}
-	if c.deps.BeforeTopicRemoval != nil {
-		if err := c.deps.BeforeTopicRemoval(ctx, t); err != nil {
-			return fmt.Errorf("last manifest of topic %s: %w", t.Name, err)
-		}
-	}
+	return nil
+}
+
+func (c *Coordinator) forgetTopic(ctx context.Context, t *metadata.Topic) error {
 	if err := c.deps.ControlPlane.ForgetTopic(ctx, t.Name, t.UID); err != nil {
 		return err
 	}
