@@ -2,6 +2,7 @@ package export
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -15,7 +16,11 @@ import (
 )
 
 const (
-	stateVersion = 1
+	// stateVersion is that of a new export. An existing one keeps its version.
+	stateVersion = sequenceVersion
+	// sequenceVersion is the first version whose files have the column sequence.
+	sequenceVersion = 2
+
 	commitPrefix = "_malachi/commits/"
 	stagedPrefix = "_malachi/staged/"
 	dataPrefix   = "date="
@@ -177,7 +182,10 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 
 // append commits and publishes the files that hold the records from the last cursor to this one.
 func (l *commitLog) append(ctx context.Context, cursor string, files []file, gaps []gap) error {
-	c := commit{Version: stateVersion, spec: l.spec, Number: l.last.Number + 1, Run: l.run, Cursor: cursor, Gaps: gaps}
+	c := commit{
+		Version: cmp.Or(l.last.Version, stateVersion), spec: l.spec, Number: l.last.Number + 1, Run: l.run,
+		Cursor: cursor, Gaps: gaps,
+	}
 	// The files are durable before the commit, so recovery never reads their records from the
 	// topic.
 	for _, f := range files {

@@ -25,6 +25,10 @@ import (
 // large, which still fits objectstore.MaxPut.
 const maxBuffer = 32 << 20
 
+// sequencesPerCommit is the number of values of row.Sequence that each commit has. It must exceed
+// maxBuffer/rowOverhead.
+const sequencesPerCommit = 1_000_000
+
 // retryDelay is the pause after a read has exhausted the client's own retries.
 const retryDelay = time.Second
 
@@ -44,6 +48,7 @@ type exporter struct {
 	maxBuffer int
 
 	rows      map[string][]row // by date
+	records   int              // in rows
 	gaps      []gap
 	buffered  int // bytes of rows and gaps
 	flushedAt time.Time
@@ -141,6 +146,8 @@ func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) 
 
 func (e *exporter) addRecord(record *client.Record) {
 	r, size := newRow(record)
+	r.Sequence = (e.log.last.Number+1)*sequencesPerCommit + int64(e.records)
+	e.records++
 	date := r.AppendTime.Format(time.DateOnly)
 	e.rows[date] = append(e.rows[date], r)
 	e.buffered += size
@@ -175,28 +182,23 @@ func (e *exporter) flush(ctx context.Context, cursor string) error {
 	if e.buffered == 0 && cursor == e.log.last.Cursor {
 		return nil
 	}
-	write := writeParquet
-	if e.log.spec.Format == "jsonl" {
-		write = writeJSONLines
-	}
 	var files []file
-	records := 0
 	for _, date := range slices.Sorted(maps.Keys(e.rows)) {
 		var b bytes.Buffer
-		if err := write(&b, e.rows[date]); err != nil {
+		if err := writeRows(&b, &e.log.last, e.rows[date]); err != nil {
 			return fmt.Errorf("encode the records of %s: %w", date, err)
 		}
 		files = append(files, file{date: date, data: b.Bytes()})
-		records += len(e.rows[date])
 		delete(e.rows, date)
 	}
 	if err := e.log.append(ctx, cursor, files, e.gaps); err != nil {
 		return err
 	}
-	e.total.records += records
+	e.total.records += e.records
 	e.total.files += len(files)
 	e.total.gaps += len(e.gaps)
 	e.gaps = nil
+	e.records = 0
 	e.buffered = 0
 	return nil
 }

@@ -158,7 +158,7 @@ func TestFollowRetriesTemporaryReadErrors(t *testing.T) {
 // DuckDB does not depend on the column index, but other engines skip pages by it.
 func TestParquetColumnIndexCoversTheValues(t *testing.T) {
 	var b bytes.Buffer
-	check(t, writeParquet(&b, []row{{Value: new("m"), ValueBytes: []byte("m")}}))
+	check(t, writeParquet(&b, []content{{Value: new("m"), ValueBytes: []byte("m")}}))
 	f, err := parquet.OpenFile(bytes.NewReader(b.Bytes()), int64(b.Len()))
 	check(t, err)
 	for _, name := range []string{"value", "value_bytes"} {
@@ -190,7 +190,7 @@ func TestUnsafeDestinationsAreRefused(t *testing.T) {
 	}{
 		{commitKey(1), `{"version":1,"topic":"t",` + rest, nil},
 		{commitKey(1), `{"version":1,"topic":"other",` + rest, storage.ErrConflict},
-		{commitKey(1), `{"version":2,"topic":"t",` + rest, storage.ErrNewerFormat},
+		{commitKey(1), `{"version":3,"topic":"t",` + rest, storage.ErrNewerFormat},
 		{commitKey(2), `{"version":1,"topic":"t",` + rest, storage.ErrCorrupt},
 		{commitKey(1), `{"version":1,`, storage.ErrCorrupt},
 		{"date=2026-01-31/000000000002.jsonl", "{}", storage.ErrConflict},

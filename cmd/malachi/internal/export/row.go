@@ -12,10 +12,19 @@ import (
 	"github.com/malachilog/malachi/client"
 )
 
-// row is the schema of both formats. A key or value is in the text column if it is valid UTF-8, so
-// that queries need no conversion, and otherwise in the bytes column. A tombstone has neither value
-// column: a column of its own would give the files of an existing export different schemas.
+// row is the schema of both formats.
 type row struct {
+	content
+	// Sequence is the order in which the exporter has read the records, and so the order of each key.
+	Sequence int64 `json:"sequence" parquet:"sequence"`
+}
+
+// content is the schema of an export with state version 1. All files of an export have the same
+// schema, because queries would fail otherwise.
+//
+// A key or value is in the text column if it is valid UTF-8, so that queries need no conversion,
+// and otherwise in the bytes column. A tombstone has neither value column.
+type content struct {
 	Key        *string   `json:"key" parquet:"key"`
 	KeyBytes   []byte    `json:"key_bytes" parquet:"key_bytes,optional"`
 	Value      *string   `json:"value" parquet:"value"`
@@ -40,7 +49,9 @@ const (
 
 // newRow copies a record, which would keep its whole page in memory, and returns the copy's size.
 func newRow(r *client.Record) (out row, size int) {
-	out = row{Headers: make([]header, len(r.Headers)), Time: r.Time.UTC(), AppendTime: r.AppendTime.UTC(), ID: r.ID}
+	out.content = content{
+		Headers: make([]header, len(r.Headers)), Time: r.Time.UTC(), AppendTime: r.AppendTime.UTC(), ID: r.ID,
+	}
 	if r.Key != nil {
 		out.Key, out.KeyBytes = copyPayload(r.Key)
 	}
@@ -62,13 +73,33 @@ func copyPayload(b []byte) (text *string, binary []byte) {
 	return nil, bytes.Clone(b)
 }
 
-func writeParquet(w io.Writer, rows []row) error {
-	// Page statistics would repeat whole values, uncompressed. Do not add SkipPageBounds: it writes
-	// empty bounds to the column index, so engines that use the index skip matching rows.
-	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false))
+// writeRows encodes a file of the export that last belongs to.
+func writeRows(w io.Writer, last *commit, rows []row) error {
+	if last.Version >= sequenceVersion {
+		return writeFormat(w, last.Format, rows)
+	}
+	contents := make([]content, len(rows))
+	for i := range rows {
+		contents[i] = rows[i].content
+	}
+	return writeFormat(w, last.Format, contents)
 }
 
-func writeJSONLines(w io.Writer, rows []row) error {
+func writeFormat[T any](w io.Writer, format string, rows []T) error {
+	if format == "jsonl" {
+		return writeJSONLines(w, rows)
+	}
+	return writeParquet(w, rows)
+}
+
+func writeParquet[T any](w io.Writer, rows []T) error {
+	// Page statistics would repeat whole values, uncompressed. Do not add SkipPageBounds: it writes
+	// empty bounds to the column index, so engines that use the index skip matching rows.
+	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false),
+		parquet.DefaultEncodingFor(parquet.ByteArray, &parquet.Plain)) // some readers lack the delta encodings
+}
+
+func writeJSONLines[T any](w io.Writer, rows []T) error {
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false)
 	for i := range rows {
