@@ -15,8 +15,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -125,6 +125,7 @@ type Service struct {
 	running  atomic.Pointer[pass]
 	mu       sync.Mutex
 	failures map[task]*pause.Breaker
+	offline  map[task][]storage.BrokerID // at the time of each failure
 }
 
 // task is a kind of work on a topic. Each backs off separately.
@@ -144,7 +145,10 @@ const (
 // New returns the service. It does no I/O.
 func New(cfg Config, deps Deps) *Service {
 	cfg.MaxKeys, cfg.SegmentBytes = cmp.Or(cfg.MaxKeys, 6_000_000), cmp.Or(cfg.SegmentBytes, 64<<20)
-	return &Service{cfg: cfg, deps: deps, topics: deps.Topics, failures: map[task]*pause.Breaker{}}
+	return &Service{
+		cfg: cfg, deps: deps, topics: deps.Topics,
+		failures: map[task]*pause.Breaker{}, offline: map[task][]storage.BrokerID{},
+	}
 }
 
 // Run works on the topics that this broker coordinates until ctx is done.
@@ -158,7 +162,7 @@ func (s *Service) Run(ctx context.Context) {
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) { // these do not wait for a long pass
 		s.attempt(ctx, t, taskRoll, s.rollRanges)
 		s.attempt(ctx, t, taskPurge, s.completeErasures)
-	}, s.forgetFailures, nil)
+	}, s.reviewFailures, nil)
 	loops.Wait()
 }
 
@@ -171,7 +175,7 @@ func (s *Service) attempt(
 		s.findObstacle(t) != "" || s.findFailure(id).IsOpen(time.Now()) {
 		return
 	}
-	began := time.Now()
+	began, offline := time.Now(), s.listOffline()
 	err := do(ctx, t)
 	failed := err != nil && !errors.Is(err, errStopped) && !errors.Is(err, context.Canceled) &&
 		!errors.Is(err, storage.ErrTopicNotFound)
@@ -184,8 +188,10 @@ func (s *Service) attempt(
 	defer s.mu.Unlock()
 	if !failed {
 		delete(s.failures, id)
+		delete(s.offline, id)
 		return
 	}
+	s.offline[id] = offline
 	s.failures[id] = cmp.Or(s.failures[id], &pause.Breaker{First: firstRetry, Last: lastRetry})
 	s.failures[id].Trip(time.Now().Add(time.Since(began)), err) // a retry repeats the work that failed
 }
@@ -196,13 +202,36 @@ func (s *Service) findFailure(id task) *pause.Breaker {
 	return s.failures[id]
 }
 
-func (s *Service) forgetFailures(context.Context) {
+// reviewFailures forgets the failures of topics that need no work here, and those that an offline
+// broker may have caused, once it is back or removed. It then retries the purges that are due.
+func (s *Service) reviewFailures(ctx context.Context) {
+	var purges []*metadata.Topic
+	offline := s.listOffline()
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	maps.DeleteFunc(s.failures, func(id task, _ *pause.Breaker) bool {
+	for id := range s.failures {
 		t := s.topics.Active(id.topic)
-		return t == nil || !s.topics.Leads(id.topic) || t.Compaction.Attempt == 0 && !s.topics.Policy(t).Compaction
-	})
+		if t == nil || !s.topics.Leads(id.topic) || t.Compaction.Attempt == 0 && !s.topics.Policy(t).Compaction ||
+			slices.ContainsFunc(s.offline[id], func(b storage.BrokerID) bool { return !slices.Contains(offline, b) }) {
+			delete(s.failures, id)
+			delete(s.offline, id)
+		}
+		if t != nil && id.kind == taskPurge {
+			purges = append(purges, t)
+		}
+	}
+	s.mu.Unlock()
+	for _, t := range purges {
+		s.attempt(ctx, t, taskPurge, s.completeErasures)
+	}
+}
+
+func (s *Service) listOffline() (ids []storage.BrokerID) {
+	for _, b := range s.topics.CachedState().Brokers {
+		if b.ID != s.topics.Self && s.topics.IsDown(b.ID) {
+			ids = append(ids, b.ID)
+		}
+	}
+	return ids
 }
 
 // findObstacle returns why nothing can run on a topic, or "".
