@@ -50,6 +50,36 @@ func TestPartitionsWithoutACommitHaveLag(t *testing.T) {
 	c.wantLag(99)
 }
 
+func TestRestoreKeepsTheLagOfPartitionsWithoutACommit(t *testing.T) {
+	t.Parallel()
+	base, bucket := testcluster.New(t, 1), "dir:"+t.TempDir()
+	base.Brokers[0].Bucket = bucket
+	c := start(t, base)
+	c.createPartitioned("t", 2)
+	c.send(spread("t", 0, 100, 2)...)
+	k := c.connect(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.DisableAutoCommit())
+	check(t, k.CommitRecords(t.Context(), c.poll(k, 100)[0]))
+	k.LeaveGroup()
+	check(t, c.dial(0).commit("h", "t", place{}, "")) // it never joins
+	testcluster.Call(t, c.native.Admin().FlushTopic, &v1.FlushTopicRequest{Topic: "t"})
+	uid := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic().GetUid()
+
+	restored := start(t, testcluster.New(t, 1))
+	testcluster.Call(t, restored.native.Admin().RestoreTopic,
+		&v1.RestoreTopicRequest{From: bucket, Cluster: c.native.Cluster(), Uid: uid})
+	readLag := func(c *cluster, group string) uint64 {
+		req := &v1.DescribeGroupRequest{Topic: "t", Group: group}
+		return testcluster.Call(t, c.native.Groups().DescribeGroup, req).GetLag()
+	}
+	// The lag of restored segments can include an internal entry of each.
+	if g, h := readLag(restored, "g"), readLag(restored, "h"); g < 99 || g > 101 || h < 50 || h > 51 {
+		t.Errorf("the lags are %d and %d, want about 99 and 50", g, h)
+	}
+	if got := restored.dial(0).describeGroup("g").ProtocolType; got != "consumer" {
+		t.Errorf("the protocol type is %q", got)
+	}
+}
+
 func TestMembershipDoesNotReachAnotherTenantsTopic(t *testing.T) {
 	t.Parallel()
 	c := startEnforcing(t)

@@ -37,6 +37,9 @@ func (c Topics) ImportTopic(
 	if err == nil {
 		err = c.importGroups(ctx, t.Name, groups, refused)
 	}
+	if err == nil {
+		err = ConsumerGroups(c).restoreMemberships(ctx, groups)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}

@@ -2,6 +2,9 @@ package controlplane
 
 import (
 	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -58,6 +61,29 @@ func (c *Core) LeaderOfName(name string) (storage.BrokerID, bool) {
 		return c.LeaderOf(view.Vnode())
 	}
 	return 0, false
+}
+
+// restoreMemberships stores an empty membership for each restored Kafka group whose consumers had
+// joined, unless it has one. Without it, the lag would omit the partitions that have no commit.
+func (c ConsumerGroups) restoreMemberships(ctx context.Context, groups []metadata.GroupChange) error {
+	for _, g := range groups {
+		if len(g.Offsets) == 0 || g.Generation == 0 || c.CachedKafkaGroup(g.Group).Stamp != 0 {
+			continue
+		}
+		nonce, err := c.core.NewNonce()
+		if err != nil {
+			return err
+		}
+		record := classic.Record{
+			Stamp: binary.LittleEndian.Uint64(nonce[:]) | 1, Generation: int32(g.Generation), ProtocolType: "consumer",
+		}
+		err = c.PutKafkaGroup(ctx, metadata.PutKafkaGroup{Name: g.Group, Record: record.AfterRecovery()})
+		// A refusal affects only the lag that is shown, so it must not fail the restore.
+		if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOutcomeUnknown) {
+			return fmt.Errorf("consumer group %s: %w", g.Group, err)
+		}
+	}
+	return nil
 }
 
 // findAbandoned fills in cmd.Abandoned. The memberships can be in other shards, and one that cannot

@@ -195,7 +195,11 @@ func (s *Service) readGroupPositions(
 		if g.Topic.UID != t.UID {
 			return nil, nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 		}
-		out = append(out, PositionOf(t.UID, g.Name, g.Group))
+		at := PositionOf(t.UID, g.Name, g.Group)
+		if g.IsKafka() { // tells a restore that its consumers have joined
+			at.Generation = uint64(s.deps.ControlPlane.CachedKafkaGroup(g.Name).Generation)
+		}
+		out = append(out, at)
 	}
 	if level := s.topics.CachedState().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
 		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}

@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 // Config of a Service.
@@ -45,6 +46,7 @@ type ControlPlane interface {
 	) (groups []controlplane.NamedGroup, more bool, err error)
 	// CachedGroups iterates over a metadata shard's consumer groups, which may be stale.
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
+	CachedKafkaGroup(name string) classic.Record
 }
 
 // Deps are a Service's collaborators.

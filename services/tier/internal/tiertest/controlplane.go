@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -256,3 +257,6 @@ func (w *World) ImportTopic(
 func (w *World) ObsoleteReason(n metadata.Name) (string, storage.Time) {
 	return w.View().ObsoleteReason(n)
 }
+
+// CachedKafkaGroup returns the membership of a Kafka group.
+func (w *World) CachedKafkaGroup(name string) classic.Record { return w.View().KafkaGroup(name) }
