@@ -271,8 +271,9 @@ func TestTopicConvertsInBothDirections(t *testing.T) {
 	check(t, lock())
 
 	c.repartition("t", 2)
-	page, _ = c.dial(0).fetch("t", old, 1)
-	wantError(t, page.Err, kerr.OffsetOutOfRange)
+	if again := c.fetchFrom("t", old); len(again) != 401 {
+		t.Fatalf("an offset from before the conversion leads to %d records", len(again))
+	}
 	history, last := c.fetchAll("t", 1), map[string][]byte{}
 	for _, r := range history {
 		if bytes.Compare(r.Value, last[string(r.Key)]) < 0 {

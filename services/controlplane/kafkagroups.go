@@ -102,7 +102,7 @@ func (c ConsumerGroups) findAbandoned(ctx context.Context, view *metadata.View, 
 }
 
 // rewindOutdated replaces the offsets that are older than their partitions by the start offsets.
-// They would be out of range, and a consumer that then resets to the end would skip its backlog.
+// A client that compares them with the start could reset to the end, and skip its backlog.
 func rewindOutdated(t *metadata.Topic, g *group.Group) *group.Group {
 	if !g.IsKafka() || t.Partitions.Floor == 0 {
 		return g
@@ -110,16 +110,13 @@ func rewindOutdated(t *metadata.Topic, g *group.Group) *group.Group {
 	rewound := *g
 	rewound.Offsets = slices.Clone(g.Offsets)
 	for i, o := range g.Offsets {
-		if p := t.Partition(o.Partition); p != nil && o.Next >= 0 && o.Next < p[0].Partition.Base {
+		if p := t.Partition(o.Partition); p != nil && p.Predates(o.Next) {
 			rewound.Offsets[i].Next = p.Start()
 		}
 	}
 	// A conversion moves the backlog of every partition to partition 0.
 	if p := t.Partition(0); p != nil && g.Offsets[0].Partition != 0 &&
-		slices.ContainsFunc(
-			g.Offsets,
-			func(o group.Offset) bool { return o.Next >= 0 && o.Next < p[0].Partition.Base },
-		) {
+		slices.ContainsFunc(g.Offsets, func(o group.Offset) bool { return p.Predates(o.Next) }) {
 		rewound.Offsets = slices.Insert(rewound.Offsets, 0, group.Offset{Next: p.Start()})
 	}
 	return &rewound

@@ -178,6 +178,9 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 	if err != nil {
 		return err
 	}
+	if p.Predates(r.next) { // after an error, the client could reset to the end and skip unread records
+		r.next = p.Start()
+	}
 	if r.response.LogStartOffset = p.Start(); r.next < r.response.LogStartOffset {
 		return kerr.OffsetOutOfRange
 	}

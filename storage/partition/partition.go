@@ -20,19 +20,23 @@ const (
 	Max = 2048
 	// MaxOffset bounds the offsets that conversions and restores assign. The rest is for appends.
 	MaxOffset = math.MaxInt64 / 2
+	// MaxFloor bounds the offsets at which a topic starts because of its name.
+	MaxFloor = MaxOffset / 4
 	// Jump exceeds the offsets that a partition is assumed to use between a backup and its restore,
 	// including several losses of unknown size, which take 2^40 each.
 	Jump = 1 << 44
 )
 
-// Topic is the partitioning of a topic. It is zero unless the topic has ever been partitioned.
+// Topic is the partitioning of a topic. It is zero unless the topic, or a deleted one with its name,
+// has ever been partitioned.
 type Topic struct {
 	// Count is the number of partitions, or 0 if the topic is elastic.
 	Count int
 	// Epoch counts how often the topic has become partitioned. Each time, all its records get new
 	// and higher offsets.
 	Epoch uint32
-	// Floor is the first offset of a new partition. A restore raises it above all lost offsets.
+	// Floor is the first offset of a new partition. It is above the offsets that a restore has lost,
+	// and those of deleted topics with the same name.
 	Floor int64
 }
 
@@ -91,6 +95,29 @@ func (t Topic) AfterConversion(e Extent, restores int) (_ Topic, ok bool) {
 		}
 	}
 	return Topic{Count: 1, Epoch: t.Epoch + 1, Floor: t.Floor}, add(t.Floor, uint64(e.Length)) < MaxOffset/2
+}
+
+// NextFloor returns the lowest offset that a later topic with t's name can use.
+func (t Topic) NextFloor(e Extent) int64 { return max(t.Floor, e.Highest) }
+
+// StartAt returns t with no offset below floor, and the amount to add to the base of each range.
+// lowest is the lowest of those bases. If the offsets are used up, which takes about a million
+// deletions of one name, t is unchanged, and the old offsets are beyond its end.
+func (t Topic) StartAt(floor, lowest int64, e Extent) (_ Topic, shift int64) {
+	next := t
+	if t.Count > 0 {
+		shift = max(floor-lowest, 0)
+		next.Floor = max(add(t.Floor, uint64(shift)), floor)
+	} else {
+		next.Epoch, next.Floor = max(t.Epoch, 1), max(t.Floor, floor)
+		if t.Epoch == 0 && e.Length > 0 { // it is restored, and may have lost a conversion
+			next = next.AfterRestore(e)
+		}
+	}
+	if floor >= MaxFloor || max(next.Floor, add(e.Highest, uint64(shift))) >= MaxOffset/2 {
+		return t, 0
+	}
+	return next, shift
 }
 
 func add(offset int64, n uint64) int64 { return min(offset+int64(min(n, MaxOffset)), MaxOffset) }

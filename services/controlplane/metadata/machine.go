@@ -52,6 +52,7 @@ type state struct {
 	tombs           *btree.BTreeG[tombEntry]
 	tombstonesByAge *btree.BTreeG[*Tombstone] // tombstones, oldest first
 	compacted       *btree.BTreeG[storage.TopicUID]
+	floors          *btree.BTreeG[floorEntry]
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
 	kafkaGroups     *btree.BTreeG[kafkaEntry]
@@ -76,6 +77,7 @@ func newState() state {
 		tombs:           btree.NewG(degree, func(a, b tombEntry) bool { return bytes.Compare(a.uid[:], b.uid[:]) < 0 }),
 		tombstonesByAge: btree.NewG(degree, deletedBefore),
 		compacted:       btree.NewG(degree, func(a, b storage.TopicUID) bool { return bytes.Compare(a[:], b[:]) < 0 }),
+		floors:          btree.NewG(degree, func(a, b floorEntry) bool { return a.hash < b.hash }),
 		nonces:          btree.NewG(degree, lessNonces),
 		groups:          btree.NewG(degree, lessGroups),
 		kafkaGroups:     btree.NewG(degree, func(a, b kafkaEntry) bool { return a.name < b.name }),
@@ -99,7 +101,7 @@ func (s *state) clone() state {
 	c.byName, c.byUID, c.deleting = s.byName.Clone(), s.byUID.Clone(), s.deleting.Clone()
 	c.importing, c.tombs, c.nonces = s.importing.Clone(), s.tombs.Clone(), s.nonces.Clone()
 	c.tombstonesByAge, c.compacted, c.groups = s.tombstonesByAge.Clone(), s.compacted.Clone(), s.groups.Clone()
-	c.kafkaGroups = s.kafkaGroups.Clone()
+	c.kafkaGroups, c.floors = s.kafkaGroups.Clone(), s.floors.Clone()
 	return c
 }
 

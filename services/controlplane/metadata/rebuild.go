@@ -49,6 +49,7 @@ func (v *View) WithArc(cluster storage.ClusterID, vnode uint32, ringVersion uint
 	}
 	for i, from := range holders[1:] {
 		st.level = max(st.level, from.st.level)
+		from.st.copyFloors(&st)
 		from.st.copyTopics(func(name string) *state {
 			if st.owns(name) && !slices.ContainsFunc(holders[:i+1], func(h *View) bool { return h.Owns(name) }) {
 				return &st
@@ -76,6 +77,7 @@ func (b *Rebuild) Put(t *Topic) {
 	b.st.put(t)
 	if t.State == TopicDeleting {
 		b.st.forgetGroups(t.UID)
+		b.st.leaveFloor(t, true)
 	}
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
 		b.st.level = max(b.st.level, LevelSealing)

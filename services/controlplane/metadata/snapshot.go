@@ -21,9 +21,9 @@ import (
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
-// tombstones; compacted tombstones; consumer groups; Kafka memberships; the state of a split; and
-// an end frame with the CRC32C of all preceding bytes. The encoding is deterministic. The header
-// carries the feature level, so an older version stops before it can misread anything.
+// tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors; the state of
+// a split; and an end frame with the CRC32C of all preceding bytes. The encoding is deterministic.
+// The header carries the feature level, so an older version stops before it can misread anything.
 const (
 	frameHeader     = 1
 	frameTopic      = 2
@@ -34,6 +34,7 @@ const (
 	frameBuried     = 7
 	frameGroup      = 8
 	frameKafkaGroup = 9
+	frameFloors     = 10
 	frameChunk      = 18
 
 	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
@@ -114,6 +115,7 @@ func (w *frameWriter) writeState(st *state) {
 	w.writeCompacted(st)
 	w.writeGroups(st)
 	w.writeKafkaGroups(st)
+	w.writeFloors(st)
 	w.writeSplit(st)
 }
 
@@ -316,6 +318,9 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if err := r.readKafkaGroups(&st, h.KafkaGroups); err != nil {
+		return state{}, err
+	}
+	if err := r.readFloors(&st); err != nil {
 		return state{}, err
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||

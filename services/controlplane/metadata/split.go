@@ -97,6 +97,8 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 		}
 		return &rest
 	})
+	s.copyFloors(&rest)
+	s.copyFloors(&part)
 	// A compacted tombstone has no name, so both halves keep it. Otherwise an import could revive
 	// the UID in one vnode while the other marks its objects for deletion.
 	s.compacted.Ascend(func(uid storage.TopicUID) bool {

@@ -72,6 +72,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		t.createPartitions(c.Partitions)
 	}
 	t.owners = ownersOf(t.ranges)
+	s.startAtFloor(t)
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
 	return topicResult(t, false)
@@ -196,6 +197,7 @@ func (s *state) deleteTopic(c *DeleteTopic) Result {
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
 	s.forgetGroups(t.UID)
+	s.leaveFloor(t, false)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: c.Nonce, delete: true, uid: t.UID})
 	return topicResult(&next, false)
 }
