@@ -155,7 +155,7 @@ func metricsPage(t *testing.T) string {
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
 		Topics: none, Leaderless: none, Offline: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
-		Short: func() (int, int64) { return 0, 0 }, Blocked: none,
+		Short: func() (int, int64) { return 0, 0 }, Blocked: none, HeldTopics: none,
 		Lags:            func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
 		Groups:          func() []telemetry.GroupLag { return make([]telemetry.GroupLag, 1) },
 		TopicName:       func(storage.TopicUID) (string, bool) { return "", true },

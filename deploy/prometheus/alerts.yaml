@@ -144,6 +144,13 @@ groups:
         annotations:
           summary: "An erasure is incomplete after {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachierasureincomplete
+      - alert: MalachiDeletionHeld
+        expr: max by (malachi_cluster) (malachi_retention_held_topics) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An unconfirmed change will delete records in {{ $value }} protected topics within a day"
+          runbook: docs/alerts.md#malachideletionheld
       - alert: MalachiGroupBehind
         expr: max by (malachi_cluster, topic, group) (last_over_time(malachi_group_lag_seconds[5m])) > 3600
         for: 15m

@@ -28,6 +28,7 @@ tests:
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '90000x120'}
+      - {series: 'malachi_retention_held_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
@@ -51,6 +52,7 @@ tests:
           - {labels: '{alertname="MalachiCompactionBehind"}', value: 1}
           - {labels: '{alertname="MalachiCompactionFails"}', value: 1}
           - {labels: '{alertname="MalachiCopiesMissing"}', value: 1}
+          - {labels: '{alertname="MalachiDeletionHeld"}', value: 1}
           - {labels: '{alertname="MalachiDiskFillsSoon"}', value: 1}
           - {labels: '{alertname="MalachiDiskFull"}', value: 1}
           - {labels: '{alertname="MalachiErasureIncomplete"}', value: 1}
@@ -91,6 +93,7 @@ tests:
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '600x120'}
+      - {series: 'malachi_retention_held_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}

@@ -116,7 +116,7 @@ func violations(all []pkg) (out []string) {
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
-		"tiering/override",
+		"tiering/override", "tiering/keep",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
@@ -124,6 +124,7 @@ func violations(all []pkg) (out []string) {
 	excused := map[string]string{
 		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
 		"storage/replication/catchup": "time", "storage/condition": "sync", "tiering/override": "time",
+		"tiering/keep": "time",
 	}
 	// To the Terraform provider.
 	known := []string{

@@ -37,6 +37,7 @@ type ControlPlane interface {
 	ReadBrokers(context.Context) ([]root.Broker, error)
 	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
+	CachedHolds() []root.Reduction
 	Status() controlplane.Status
 	VnodeOfTopic(storage.TopicUID) (uint32, bool)
 	PauseTiering(ctx context.Context, paused bool) error
@@ -89,6 +90,8 @@ type Deps struct {
 	Buckets Buckets
 	// OwnBucket is the bucket of policies that name none, if any.
 	OwnBucket string
+	// ClockFault returns the reason to distrust this broker's clock, or "".
+	ClockFault func() string
 	// Fetch reads a page of a topic for the caller.
 	Fetch func(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
 }
@@ -133,7 +136,7 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CreateTopicResponse{Topic: topicToProto(t), Existed: existed}, nil
+	return &v1.CreateTopicResponse{Topic: s.describeTopic(t), Existed: existed}, nil
 }
 
 // nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.
@@ -145,8 +148,8 @@ func nonceOf(s string) (n metadata.Nonce) {
 	return n
 }
 
-func topicToProto(t *metadata.Topic) *v1.Topic {
-	return &v1.Topic{
+func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
+	out := &v1.Topic{
 		Policy:             cmp.Or(t.Policy, root.DefaultPolicy),
 		Name:               t.Name,
 		Uid:                t.UID.String(),
@@ -159,6 +162,8 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		KafkaPartitions:    int32(t.Partitions.Count),
 		Overrides:          t.Overrides.Texts(),
 	}
+	addKeeping(out, s.deps.ControlPlane.CachedState(), t)
+	return out
 }
 
 // ListTopics lists topics by name.
@@ -179,7 +184,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 	}
 	out := &v1.ListTopicsResponse{}
 	for _, t := range topics {
-		out.Topics = append(out.Topics, topicToProto(t))
+		out.Topics = append(out.Topics, s.describeTopic(t))
 	}
 	if more && len(topics) > 0 {
 		out.NextPageToken = rpc.PageToken("t:", topics[len(topics)-1].Name)
@@ -211,7 +216,7 @@ func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicReques
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, t, ranges)}
+	out := &v1.DescribeTopicResponse{Topic: s.describeTopic(t), NextPageToken: next, Ranges: s.rangesOf(ctx, t, ranges)}
 	if vnode, ok := s.deps.ControlPlane.VnodeOfTopic(t.UID); ok {
 		out.Vnode = new(int32(vnode))
 	}
@@ -276,6 +281,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	}
 	u := controlplane.TopicUpdate{
 		Name: req.GetName(), ExpectVersion: req.GetExpectMetaVersion(), DeletionProtection: req.DeletionProtection,
+		Consent: s.consent(req.GetConfirmDeletion()),
 	}
 	if l := req.GetLabels(); l != nil {
 		labels := l.GetLabels()
@@ -297,8 +303,9 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	}
 	var t *metadata.Topic
 	var err error
+	reductions := &v1.Reductions{}
 	if of {
-		t, err = s.deps.ControlPlane.UpdateTopic(ctx, u)
+		t, reductions, err = s.changeTopic(ctx, u)
 	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 &&
 		u.ExpectVersion != t.MetaVersion {
 		err = fmt.Errorf("topic %s is at version %d: %w", u.Name, t.MetaVersion, storage.ErrConflict)
@@ -306,7 +313,12 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return s.resizeTopic(ctx, t, req)
+	out, err := s.resizeTopic(ctx, t, req)
+	if err != nil {
+		return nil, err
+	}
+	out.Reductions = reductions
+	return out, nil
 }
 
 // DeleteTopic deletes a topic.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -24,7 +26,8 @@ type Cluster interface {
 	// ReadState is a linearizable read of the root state.
 	ReadState(context.Context) (*root.State, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
-	PreviewPolicy(context.Context, controlplane.PolicyUpdate) (now, next *root.State, err error)
+	PreviewPolicy(context.Context, controlplane.PolicyUpdate, ...*root.UpdatePolicy) (root.Change, error)
+	ReadOrCachedTopics(context.Context) (_ iter.Seq[*metadata.Topic], complete bool)
 	DeletePolicy(ctx context.Context, name string, expectVersion uint64) error
 	SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error
 	RaiseLevel(ctx context.Context, to storage.Level) error

@@ -2,16 +2,13 @@ package admin
 
 import (
 	"context"
-	"errors"
 	"hash/maphash"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/storage"
 )
 
 // A topic's sample has up to 100,000 records and 20 MiB. All topics of a preview share the timeout.
@@ -20,23 +17,6 @@ const (
 	samplePageRecords = 5000
 	sampleTimeout     = 3 * time.Second
 )
-
-// changePolicy applies an update that requireBuckets accepts.
-func (s *Service) changePolicy(ctx context.Context, u controlplane.PolicyUpdate) error {
-	if s.deps.OwnBucket == "" && (u.Settings.Compaction != nil || u.Settings.TieringBucket != nil || len(u.Unset) > 0) {
-		now, next, err := s.deps.Cluster.PreviewPolicy(ctx, u)
-		if err == nil {
-			err = s.requireBuckets(now, next)
-		} else if !errors.Is(err, storage.ErrUnavailable) {
-			err = nil // UpdatePolicy reports it, unless the call is a retry
-		}
-		if err != nil {
-			return err
-		}
-	}
-	_, err := s.deps.Cluster.UpdatePolicy(ctx, u)
-	return err
-}
 
 // requireBuckets refuses a change that leaves a policy with compaction but no bucket. The root
 // group cannot check this, because it does not know the brokers' configuration.

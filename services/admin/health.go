@@ -38,6 +38,7 @@ func (s *Service) GetClusterStatus(
 	}
 	policy, _ := s.deps.ControlPlane.CachedState().NamedPolicy(root.DefaultPolicy)
 	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
+	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
 	var calls errgroup.Group // in an outage, each call uses up its timeout
 	calls.Go(func() (err error) {
 		e.Status, err = s.describeCluster(ctx, nil)

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering"
 )
 
 func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
@@ -24,6 +23,7 @@ func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
 		Effective: settingsToProto(p.Values()),
 		Origins:   map[string]string{},
 		Quorum:    int32(p.Quorum()),
+		Warnings:  listPolicyWarnings(p),
 	}
 	for _, name := range root.SettingNames() {
 		out.Origins[name] = st.Origin(p, name)
@@ -117,13 +117,14 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if req.GetNonce() != "" {
 		nonce = nonceOf(req.GetName() + "\x00" + req.GetNonce()) // scope the nonce to this policy
 	}
-	if err := s.changePolicy(ctx, controlplane.PolicyUpdate{
-		Name: req.GetName(), Create: true, Settings: set, Nonce: nonce,
-	}); err != nil {
+	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
+		Name: req.GetName(), Create: true, Settings: set, Nonce: nonce, Consent: s.consent(req.GetConfirmDeletion()),
+	})
+	if err != nil {
 		return nil, err
 	}
 	p, err := s.describeChangedPolicy(req.GetName())
-	return &v1.CreatePolicyResponse{Policy: p}, err
+	return &v1.CreatePolicyResponse{Policy: p, Reductions: reductions}, err
 }
 
 // UpdatePolicy changes a policy.
@@ -135,14 +136,15 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	if err := s.allowBucket(ctx, req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
-	err = s.changePolicy(ctx, controlplane.PolicyUpdate{
+	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset(),
+		Consent: s.consent(req.GetConfirmDeletion()),
 	})
 	if err != nil {
 		return nil, err
 	}
 	p, err := s.describeChangedPolicy(req.GetName())
-	return &v1.UpdatePolicyResponse{Policy: p}, err
+	return &v1.UpdatePolicyResponse{Policy: p, Reductions: reductions}, err
 }
 
 // eachTopic calls f for every topic in name order. It fails if any metadata shard is unreadable.
@@ -188,100 +190,4 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 		return nil, err
 	}
 	return &v1.DeletePolicyResponse{}, nil
-}
-
-// PreviewPolicy runs the tiering planner before and after a change, and returns the difference per
-// topic.
-func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
-	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
-	if err != nil {
-		return nil, err
-	}
-	now, next, err := s.deps.Cluster.PreviewPolicy(ctx, controlplane.PolicyUpdate{
-		Name: req.GetName(), Create: req.GetCreate(), Settings: set, Unset: req.GetUnset(),
-	})
-	if err == nil {
-		err = s.requireBuckets(now, next)
-	}
-	if err != nil {
-		return nil, err
-	}
-	out := &v1.PreviewPolicyResponse{}
-	var planErr error
-	compare := func(t *metadata.Topic, policy string) {
-		before, _ := now.PolicyOf(t)
-		bound := *t
-		bound.Policy = policy
-		after, _ := next.PolicyOf(&bound)
-		if planErr != nil || before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
-			return
-		}
-		was, wasErr := s.deps.Plan(ctx, t, before)
-		will, willErr := s.deps.Plan(ctx, t, after)
-		if planErr = cmp.Or(wasErr, willErr); planErr != nil {
-			planErr = fmt.Errorf("preview topic %s: %w", t.Name, planErr)
-		} else if e := diffPlans(t, was, will, after.Compaction && !before.Compaction); e != nil {
-			out.Topics = append(out.Topics, e)
-		}
-	}
-	if req.GetTopic() == "" {
-		err = s.eachTopic(ctx, func(t *metadata.Topic) { compare(t, t.Policy) })
-	} else {
-		var t *metadata.Topic
-		if t, err = s.readTopic(ctx, req.GetTopic()); err == nil {
-			compare(t, req.GetName())
-		}
-	}
-	if err = cmp.Or(err, planErr); err != nil {
-		return nil, err
-	}
-	out.Topics, out.NextPageToken, err = selectPage(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic,
-		strings.Compare)
-	s.estimateCompaction(ctx, out.Topics)
-	return out, err
-}
-
-// diffPlans returns the actions of after that are not in before, or nil.
-func diffPlans(t *metadata.Topic, before, after tiering.Plan, startsCompaction bool) *v1.PolicyEffect {
-	type step struct {
-		kind tiering.Kind
-		id   storage.SegmentID
-	}
-	steps := func(p tiering.Plan) map[step]bool {
-		out := map[step]bool{}
-		for _, a := range p.Actions {
-			if a.Kind != tiering.Advance {
-				out[step{a.Kind, a.Segment}] = true
-			}
-		}
-		return out
-	}
-	old := steps(before)
-	e := &v1.PolicyEffect{
-		Topic: t.Name, Deleted: &v1.SegmentSum{}, Uploaded: &v1.SegmentSum{}, Evicted: &v1.SegmentSum{},
-	}
-	sums := map[tiering.Kind]*v1.SegmentSum{tiering.Upload: e.Uploaded, tiering.Evict: e.Evicted}
-	any := false
-	for r, will := range after.Expired { // both are prefixes of the range
-		if was := before.Expired[r]; will.Segments > was.Segments {
-			e.Deleted.Segments += int64(will.Segments - was.Segments)
-			e.Deleted.Bytes += will.Bytes - was.Bytes
-			any = true
-		}
-	}
-	for st := range steps(after) {
-		if old[st] {
-			continue
-		}
-		_, bytes, _ := t.SegmentOrCompacted(st.id).Remaining()
-		sums[st.kind].Segments++
-		sums[st.kind].Bytes += bytes
-		any = true
-	}
-	if startsCompaction {
-		e.Compaction = &v1.CompactionEstimate{}
-	} else if !any {
-		return nil
-	}
-	return e
 }

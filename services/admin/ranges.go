@@ -111,7 +111,7 @@ func (s *Service) resizeTopic(
 	if err != nil {
 		return nil, err
 	}
-	return &v1.UpdateTopicResponse{Topic: topicToProto(job.Topic), Splits: job.Splits, Merges: job.Merges}, nil
+	return &v1.UpdateTopicResponse{Topic: s.describeTopic(job.Topic), Splits: job.Splits, Merges: job.Merges}, nil
 }
 
 // findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if

@@ -99,8 +99,8 @@ func examineBucket(ctx context.Context, b objectstore.Bucket) string {
 }
 
 func (b *Broker) tierPolicy(t *metadata.Topic) tiering.Policy {
-	p, _ := b.cp.CachedPolicyOf(t) // Tiers also reflects an unresolved policy
-	return tiersOf(p)
+	// Tiers also reflects an unresolved policy.
+	return tiersOf(b.cp.CachedState().EnforcedPolicyOf(t, storage.Time(time.Now().UnixNano())))
 }
 
 // previewTiering returns what tiering would do with a topic under a policy.

@@ -205,6 +205,7 @@ func (b *Broker) wireAPI() {
 			Version:      b.cfg.Version,
 			Buckets:      b.cfg.BucketAllowlist(),
 			OwnBucket:    b.tier.Topics.Bucket,
+			ClockFault:   b.tier.Topics.ClockFault,
 			Fetch:        pages.Fetch,
 		}),
 	}
@@ -253,6 +254,7 @@ func (b *Broker) registerGauges() error {
 		Users:           b.gate.UserUsage,
 		Survey:          b.surveyor().Cached,
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
+		HeldTopics:      func() int { return len(b.cp.CachedHolds()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,
 		TopicName:       b.topicName,

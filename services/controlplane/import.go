@@ -59,7 +59,9 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 		b.Closed = nil
 		bare[i] = &b
 	}
-	if err := c.core.applyCommand(ctx, t.Name, &metadata.ImportTopic{Topic: t, Ranges: bare}); err != nil {
+	held := *t
+	held.Hold.PolicyVersion = c.initialHold(t.DeletionProtection).PolicyVersion
+	if err := c.core.applyCommand(ctx, t.Name, &metadata.ImportTopic{Topic: &held, Ranges: bare}); err != nil {
 		return err
 	}
 	for _, r := range ranges {

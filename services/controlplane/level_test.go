@@ -90,7 +90,7 @@ func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
 		{Name: "default", Settings: root.Settings{MaxRanges: &ranges}},
 		{Name: "p", Create: true, Unset: []string{"max_ranges"}},
 	} {
-		if _, _, err := c.PreviewPolicy(t.Context(), u); !errors.As(err, new(*LevelError)) {
+		if _, err := c.PreviewPolicy(t.Context(), u); !errors.As(err, new(*LevelError)) {
 			t.Errorf("%v is previewed at level 1: %v", u, err)
 		}
 	}

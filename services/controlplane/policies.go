@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/keep"
 )
 
 // Policies creates, changes, looks up and deletes policies.
@@ -22,11 +23,39 @@ type PolicyUpdate struct {
 	// Nonce makes a retry idempotent while the update is among the most recent changes. It is
 	// generated if zero.
 	Nonce metadata.Nonce
+	Consent
+	// Check, if not nil, can refuse the change. If the update succeeds, its last call had the
+	// change that was made.
+	Check func(root.Change) error
+}
+
+// command returns the update's command for a state, without a nonce.
+func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePolicy {
+	cmd := &root.UpdatePolicy{
+		Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, ExpectVersion: st.PolicyVersion,
+	}
+	if st.Level >= keep.Level && u.MayDelete() {
+		cmd.Confirmed = u.Confirmed
+		if u.ClockFault == "" { // a wrong time could end other holds
+			cmd.Time = now
+		}
+	}
+	return cmd
+}
+
+// MayDelete reports whether the update can make a topic keep less.
+func (u PolicyUpdate) MayDelete() bool {
+	return u.Create || len(root.DeletingSettings(u.Settings, u.Unset)) > 0
+}
+
+// checkLevel precedes a dry run, which does not know the settings of a higher feature level.
+func (c Policies) checkLevel(ctx context.Context, u PolicyUpdate) error {
+	return c.core.checkFeatureLevel(ctx, root.LevelOf(&root.UpdatePolicy{Change: u.Settings, Unset: u.Unset}))
 }
 
 // UpdatePolicy durably creates or changes a policy, and returns its effective values. Errors:
 // storage.ErrInvalid (listing all problems), storage.ErrPolicyNotFound, storage.ErrConflict (it
-// exists, the version differs, or there are too few brokers), storage.ErrUnavailable,
+// exists, the version differs, there are too few brokers, or see Consent), storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
 func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
 	if u.Name == "" {
@@ -35,20 +64,21 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 	if !u.Create && u.Settings == (root.Settings{}) && len(u.Unset) == 0 {
 		return root.Policy{}, fmt.Errorf("update policy %.250q: nothing to change: %w", u.Name, storage.ErrInvalid)
 	}
-	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, Nonce: u.Nonce}
-	if err := c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil {
-		// First, because Try does not know newer settings.
+	if err := c.checkLevel(ctx, u); err != nil {
 		return root.Policy{}, fmt.Errorf("policy %.250q: %w", u.Name, err)
 	}
-	err := c.changePolicies(ctx, u.Name, u.ExpectVersion, func(st *root.State) (_ root.Command, err error) {
-		cmd.ExpectVersion = st.PolicyVersion
-		if cmd.Nonce.IsZero() {
-			if cmd.Nonce, err = c.core.NewNonce(); err != nil {
-				return nil, err
-			}
+	err := c.changePolicies(ctx, u.Name, u.ExpectVersion, func(st *root.State) (root.Command, error) {
+		if err := c.core.fillNonce(&u.Nonce); err != nil {
+			return nil, err
 		}
-		_, res := st.DryRun(cmd) // a log entry cannot encode out-of-range values
-		return cmd, rootError(res)
+		cmd, change, err := c.dryRun(st, u) // a log entry cannot encode out-of-range values
+		if err == nil && u.Check != nil {
+			err = u.Check(change)
+		}
+		if err == nil && u.MayDelete() {
+			err = c.checkPolicyHolds(ctx, change, u.Consent)
+		}
+		return cmd, err
 	})
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("%s policy %.250q: %w",
@@ -58,25 +88,31 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 	return p.Policy, nil
 }
 
-// PreviewPolicy reads the state as it is now and as an update would make it, and changes nothing.
-// Errors as UpdatePolicy.
-func (c Policies) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next *root.State, err error) {
-	cmd := &root.UpdatePolicy{
-		Name: u.Name, Create: u.Create, Nonce: metadata.Nonce{1}, Change: u.Settings, Unset: u.Unset,
-	}
-	if err = c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err == nil {
-		now, err = c.core.readRoot(ctx)
+func (c Policies) dryRun(st *root.State, u PolicyUpdate) (*root.UpdatePolicy, root.Change, error) {
+	now := c.core.now()
+	cmd := u.command(st, now)
+	cmd.Nonce = u.Nonce
+	next, res := st.DryRun(cmd)
+	return cmd, root.Change{Before: st, After: next, Time: now}, rootError(res)
+}
+
+// PreviewPolicy returns the change that an update would make after the assumed ones, and changes
+// nothing. Errors as UpdatePolicy.
+func (c Policies) PreviewPolicy(
+	ctx context.Context, u PolicyUpdate, assumed ...*root.UpdatePolicy,
+) (change root.Change, err error) {
+	var st *root.State
+	if err = c.checkLevel(ctx, u); err == nil {
+		st, err = c.core.readRoot(ctx)
 	}
 	if err == nil {
-		var res root.Result
-		cmd.ExpectVersion = now.PolicyVersion
-		next, res = now.DryRun(cmd)
-		err = rootError(res)
+		u.Nonce = metadata.Nonce{1}
+		_, change, err = c.dryRun(st.WithUpdates(assumed), u)
 	}
 	if err != nil {
-		return nil, nil, fmt.Errorf("preview policy %.250q: %w", u.Name, err)
+		return change, fmt.Errorf("preview policy %.250q: %w", u.Name, err)
 	}
-	return now, next, nil
+	return change, nil
 }
 
 // DeletePolicy deletes a policy. Topics keep their binding to it, which suspends their retention

@@ -40,6 +40,10 @@ type TopicUpdate struct {
 	Policy             *string            // nil: leave; empty: "default"
 	// Overrides, if not nil, derives the new overrides from the topic that is changed.
 	Overrides func(*metadata.Topic) (override.Set, error)
+	Consent
+	// Observe, if not nil, is called before each attempt. If the update succeeds, the last call had
+	// the topic that was changed, and the policies by which the change was judged.
+	Observe func(*root.State, *metadata.Topic)
 }
 
 // TopicDelete names what DeleteTopic deletes.
@@ -82,6 +86,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
 	}
+	cmd.Hold = c.initialHold(n.DeletionProtection)
 	if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 		return nil, err
 	}
@@ -218,10 +223,10 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		if cmd.ExpectVersion == 0 {
 			cmd.ExpectVersion = t.MetaVersion
 		}
+		if cmd.ExpectVersion != t.MetaVersion { // the topic could still reach it
+			return nil, fmt.Errorf("the topic is at another version: %w", storage.ErrConflict)
+		}
 		if u.Overrides != nil {
-			if cmd.ExpectVersion != t.MetaVersion { // the topic could still reach it
-				return nil, fmt.Errorf("the topic is at another version: %w", storage.ErrConflict)
-			}
 			set, err := u.Overrides(t)
 			if err != nil {
 				return nil, err
@@ -229,6 +234,9 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			if set != t.Overrides { // only then does the command need their feature level
 				cmd.Overrides = &set
 			}
+		}
+		if err := c.addHold(ctx, u, t, cmd); err != nil {
+			return nil, err
 		}
 		if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 			return nil, err

@@ -30,10 +30,11 @@ func CheckProtection(
 	if err != nil {
 		return err
 	}
-	if p, exists := state.NamedPolicy(policy); exists && !override.KeepsLess(
-		set.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes),
-		t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes),
-	) {
+	before := metadata.Topic{Policy: policy, Overrides: t.Overrides, Partitions: t.Partitions}
+	after := before
+	after.Overrides = set
+	_, less := root.Change{Before: state, After: state}.Compare(&before, &after)
+	if _, exists := state.NamedPolicy(policy); exists && !less {
 		return nil
 	}
 	return fmt.Errorf("the change can delete records: turn the topic's deletion protection off first: %w",

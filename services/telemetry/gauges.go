@@ -45,6 +45,8 @@ type Gauges struct {
 	Survey func() *redundancy.Survey
 	// Blocked counts the ranges of those topics that reject writes.
 	Blocked func() int
+	// HeldTopics counts the cluster's topics whose deletion is held.
+	HeldTopics func() int
 	// Lags is how many bytes of the segments served here each follower has not confirmed.
 	Lags func() map[storage.BrokerID]int64
 	// Groups is how far the consumer groups of these topics are behind.
@@ -86,6 +88,7 @@ type snapshot struct {
 	compaction          Compaction
 	free, reserve       uint64
 	short, blocked      int
+	held                int
 	missing             int64
 	storageFailed, full bool
 	serving, topics     int
@@ -100,6 +103,7 @@ func (t *Telemetry) takeSnapshot(g *Gauges) *snapshot {
 		compaction:    g.Compaction(),
 		reserve:       g.DiskReserve(),
 		blocked:       g.Blocked(),
+		held:          g.HeldTopics(),
 		storageFailed: g.StorageFailed(),
 		full:          g.DiskFull(),
 		serving:       g.Serving(),
@@ -208,6 +212,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 		func(l *snapshot) int64 { return int64(l.short) })
 	s.addGauge("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.",
 		func(l *snapshot) int64 { return l.missing })
+	s.addGauge("malachi.retention.held_topics", "{topic}",
+		"Protected topics in the cluster that will keep fewer records when the hold on an unconfirmed change ends.",
+		func(l *snapshot) int64 { return int64(l.held) })
 	s.addGauge("malachi.ranges.blocked", "{range}",
 		"Ranges that are not accepting writes, in the topics that this broker coordinates.", func(l *snapshot) int64 {
 			return int64(l.blocked)

@@ -65,7 +65,7 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
 		},
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: no, DiskFull: no, Serving: none,
-		Topics: none, Leaderless: none, Offline: none, Blocked: none,
+		Topics: none, Leaderless: none, Offline: none, Blocked: none, HeldTopics: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
 		Short: func() (int, int64) { return 0, 0 },
 		Tier:  func() Tier { return Tier{} }, Lags: func() map[storage.BrokerID]int64 { return nil },

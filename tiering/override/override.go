@@ -171,6 +171,9 @@ func (s Set) Complete(p tiering.Policy, partitions int) Set {
 	return s
 }
 
+// Deletes reports whether retention applies to a topic with these overrides.
+func (s Set) Deletes(p tiering.Policy) bool { return s.Complete(p, 1).Cleanup&Delete != 0 }
+
 // Apply returns the policy of a topic with these overrides, partitions and segment size. It can
 // turn compaction on without tiering, and the topic then keeps all its records.
 func (s Set) Apply(p tiering.Policy, partitions int, segmentBytes uint64) tiering.Policy {

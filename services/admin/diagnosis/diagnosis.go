@@ -26,6 +26,8 @@ type Evidence struct {
 	// MinReplicas is the number of brokers that the default policy needs to open a segment.
 	MinReplicas   int
 	TieringPaused bool
+	// Holds lists the topics whose deletion is held, starting with the hold that ends first.
+	Holds *v1.Reductions
 }
 
 // assessment holds the facts that several checks share, and the causes found so far.
@@ -53,6 +55,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	a.checkHosts()
 	a.checkTiering()
 	a.checkCompaction()
+	a.checkHolds()
 	a.checkGroups()
 	a.checkIngestion()
 

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -34,13 +35,14 @@ func Encode(cmd Command) ([]byte, error) {
 			InitialRanges:      uint32(c.InitialRanges),
 			Partitions:         uint32(c.Partitions),
 			Overrides:          c.Overrides.ToProto(),
+			Hold:               c.Hold.ToProto(),
 			Labels:             labelsToProto(c.Labels),
 			DeletionProtection: c.DeletionProtection,
 			Time:               int64(c.Time),
 			Policy:             c.Policy}}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
-			DeletionProtection: c.DeletionProtection, Policy: c.Policy}
+			DeletionProtection: c.DeletionProtection, Policy: c.Policy, Hold: c.Hold.ToProto()}
 		if c.Overrides != nil {
 			u.Overrides = cmp.Or(c.Overrides.ToProto(), &intrav1.TopicOverrides{})
 		}
@@ -154,8 +156,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
 			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Labels: d.decodeLabels(c.Labels),
-			DeletionProtection: c.DeletionProtection,
-			Time:               storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
+			DeletionProtection: c.DeletionProtection, Hold: keep.HoldFromProto(c.Hold),
+			Time: storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		u := &UpdateTopic{
@@ -165,6 +167,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			ExpectVersion:      c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection,
 			Policy:             c.Policy,
+			Hold:               keep.HoldFromProto(c.Hold),
 		}
 		if c.Overrides != nil {
 			u.Overrides = new(override.FromProto(c.Overrides))

@@ -1,9 +1,13 @@
 package metadata
 
 import (
+	"cmp"
+	"maps"
+
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -40,6 +44,7 @@ type CreateTopic struct {
 	DeletionProtection bool
 	Policy             string // empty means "default"
 	Overrides          override.Set
+	Hold               keep.Hold
 	Time               storage.Time
 }
 
@@ -55,6 +60,20 @@ type UpdateTopic struct {
 	DeletionProtection *bool
 	Policy             *string
 	Overrides          *override.Set
+	Hold               keep.Hold // if not zero, replaces the hold
+}
+
+// ApplyTo returns a copy of t with the fields that are set.
+func (c *UpdateTopic) ApplyTo(t *Topic) *Topic {
+	next := *t
+	if c.Labels != nil {
+		next.Labels = maps.Clone(*c.Labels)
+	}
+	next.DeletionProtection = *cmp.Or(c.DeletionProtection, &t.DeletionProtection)
+	next.Policy = *cmp.Or(c.Policy, &t.Policy)
+	next.Overrides = *cmp.Or(c.Overrides, &t.Overrides)
+	next.Hold = cmp.Or(c.Hold, t.Hold)
+	return &next
 }
 
 // DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches

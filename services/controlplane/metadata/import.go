@@ -12,7 +12,7 @@ import (
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
 	// Only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy,
-	// Compaction, Partitions, Overrides and RestoreTime are used.
+	// Compaction, Partitions, Overrides, Hold and RestoreTime are used.
 	Topic  *Topic
 	Ranges []*Range
 }
@@ -91,6 +91,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 		Compaction:         t.Compaction,
 		Partitions:         t.Partitions,
 		Overrides:          t.Overrides,
+		Hold:               t.Hold,
 		MetaVersion:        1,
 		State:              TopicImporting,
 		ranges:             c.Ranges,

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/keep"
 )
 
 // AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group
@@ -24,6 +25,9 @@ const LevelAdopt storage.Level = 2
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
 func LevelOf(cmd Command) storage.Level {
+	if hasHold(cmd) {
+		return keep.Level
+	}
 	if needsKafkaGroupLevel(cmd) {
 		return group.LevelKafka
 	}
@@ -74,6 +78,18 @@ func LevelOf(cmd Command) storage.Level {
 		return max(c.Level, LevelAdopt)
 	}
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
+}
+
+func hasHold(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *CreateTopic:
+		return !c.Hold.IsZero()
+	case *UpdateTopic:
+		return !c.Hold.IsZero()
+	case *ImportTopic:
+		return c.Topic != nil && !c.Topic.Hold.IsZero()
+	}
+	return false
 }
 
 // needsPartitionLevel reports whether a command has partitions, overrides, or a new name that

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -134,7 +135,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		MetaVersion:   t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
 		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime),
 		CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto()}
+		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto(), Hold: t.Hold.ToProto()}
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
 	}
@@ -440,6 +441,7 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		Compaction:         compaction.TopicFromProto(p.Compaction),
 		Partitions:         partition.TopicFromProto(p.Partitions),
 		Overrides:          override.FromProto(p.Overrides),
+		Hold:               keep.HoldFromProto(p.Hold),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))

@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -425,6 +426,7 @@ type Topic struct {
 	Compaction         compaction.Topic
 	Partitions         partition.Topic
 	Overrides          override.Set // root.State.PolicyOf applies them
+	Hold               keep.Hold    // root.State.KeepingOf applies it
 
 	createdWith uint64 // hash of the settings at creation
 	segments    int

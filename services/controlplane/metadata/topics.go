@@ -61,7 +61,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Labels: maps.Clone(c.Labels),
 		DeletionProtection: c.DeletionProtection, InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive,
-		Policy: c.Policy, Overrides: c.Overrides, createdWith: settingsHash(c)}
+		Policy: c.Policy, Overrides: c.Overrides, Hold: c.Hold, createdWith: settingsHash(c)}
 	depth := uint8(bits.TrailingZeros(uint(c.InitialRanges)))
 	t.ranges = make([]*Range, c.InitialRanges)
 	for i := range t.ranges {
@@ -146,26 +146,14 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version",
 		}
 	}
-	next := *t
+	next := c.ApplyTo(t)
 	next.MetaVersion++
-	if c.Labels != nil {
-		next.Labels = maps.Clone(*c.Labels)
-	}
-	if c.DeletionProtection != nil {
-		next.DeletionProtection = *c.DeletionProtection
-	}
-	if c.Policy != nil {
-		next.Policy = *c.Policy
-	}
-	if c.Overrides != nil {
-		next.Overrides = *c.Overrides
-	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {
 		next.updates = next.updates[n-most:]
 	}
-	s.put(&next)
-	return topicResult(&next, false)
+	s.put(next)
+	return topicResult(next, false)
 }
 
 func (s *state) deleteTopic(c *DeleteTopic) Result {

@@ -39,14 +39,8 @@ func nonceToProto(n metadata.Nonce, always bool) []byte {
 
 func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 	p := &intrav1.UpdatePolicy{
-		Nonce: nonceToProto(
-			c.Nonce,
-			false,
-		),
-		ExpectVersion: c.ExpectVersion,
-		Name:          c.Name,
-		Create:        c.Create,
-		Unset:         c.Unset,
+		Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create,
+		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
 	}
 	for f := range c.Change.PairWith(p) {
 		switch v := f.Setting.(type) {
@@ -221,6 +215,7 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 		}
 		all = append(all, NamedPolicy{
 			Name: r.Name, Settings: d.policyUpdate(r.Settings).Change, Policy: Policy{Version: r.Version},
+			held: d.decodeHeld(r.Held),
 		})
 	}
 	next := st.withPolicies(all, p.PolicyVersion)
@@ -240,6 +235,28 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	return next
 }
 
+func heldToProto(held []heldChange) (out []*intrav1.HeldChange) {
+	for _, h := range held {
+		out = append(out, &intrav1.HeldChange{
+			Version: h.version, EndTime: int64(h.end), KeepsAll: h.keepsAll,
+			Undo: policyUpdateToProto(&UpdatePolicy{Change: h.former, Unset: h.unset}),
+		})
+	}
+	return out
+}
+
+func (d *decoder) decodeHeld(records []*intrav1.HeldChange) (out []heldChange) {
+	for _, r := range records {
+		if r.Undo == nil || r.Version == 0 {
+			d.bad = true
+			return nil
+		}
+		undo := d.policyUpdate(r.Undo)
+		out = append(out, heldChange{r.Version, storage.Time(r.EndTime), undo.Change, undo.Unset, r.KeepsAll})
+	}
+	return out
+}
+
 // enumFromProto returns nil for 0, which means unset.
 func enumFromProto[T Acks | Placement](d *decoder, n int32, last T) *T {
 	if n < 0 || n > int32(last) {
@@ -255,6 +272,7 @@ func enumFromProto[T Acks | Placement](d *decoder, n int32, last T) *T {
 func (d *decoder) policyUpdate(p *intrav1.UpdatePolicy) *UpdatePolicy {
 	c := &UpdatePolicy{
 		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
+		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
 	}
 	for f := range c.Change.PairWith(p) {
 		switch v := f.Setting.(type) {

@@ -113,6 +113,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
+	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {

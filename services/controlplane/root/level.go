@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/keep"
 )
 
 // LevelNumbers is the feature level from which replica numbers are per Raft group.
@@ -19,6 +20,9 @@ func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *UpdatePolicy:
 		level := storage.FirstLevel
+		if c.Time != 0 || c.Confirmed {
+			level = keep.Level
+		}
 		for _, f := range settings {
 			if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
 				level = max(level, f.since)

@@ -17,6 +17,8 @@ type NamedPolicy struct {
 	Name     string
 	Settings Settings
 	Policy
+
+	held []heldChange // oldest first
 }
 
 // validateNamedPolicy returns all problems with a policy's explicit and effective values.
@@ -32,12 +34,7 @@ func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
 // returns false and a fallback that has the default segment sizes and never expires or moves data.
 func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	if i, ok := s.policyIndex(t.Policy); ok {
-		p := s.Policies[i].Policy
-		if !t.Overrides.IsZero() {
-			own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
-			p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
-		}
-		return p, true
+		return s.Policies[i].withOverrides(t), true
 	}
 	p := s.Policy
 	off := Policy{unresolved: true}
@@ -50,6 +47,14 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	p.LocalRetentionMaxBytes = off.LocalRetentionMaxBytes
 	p.unresolved = true
 	return p, false
+}
+
+func (p Policy) withOverrides(t *metadata.Topic) Policy {
+	if !t.Overrides.IsZero() {
+		own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
+		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
+	}
+	return p
 }
 
 // NamedPolicy looks up a policy by name; "" means "default".
@@ -255,6 +260,7 @@ func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
 	case !there:
 		all = slices.Insert(all, i, NamedPolicy{Name: name})
 	}
+	all[i].held = s.rules().heldAfter(all[i], c, s.PolicyVersion+1)
 	all[i].Settings = all[i].Settings.Change(c.Change, c.Unset)
 	all[i].Version = s.PolicyVersion + 1
 	next := s.withPolicyChange(all, c.Nonce)

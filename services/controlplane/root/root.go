@@ -291,6 +291,10 @@ type UpdatePolicy struct {
 	ExpectVersion uint64
 	Change        Settings
 	Unset         []string // settings that revert to their inherited values
+	// Time, if not 0, starts the hold of the change. Confirmed instead ends the holds of the
+	// settings that the update names.
+	Time      storage.Time
+	Confirmed bool
 }
 
 // PauseTiering pauses or resumes uploads, eviction and retention if TieringVersion is

@@ -28,13 +28,15 @@ type rules struct {
 
 	foundingFactor int    // highest default replication factor of a new cluster
 	builtIn        Policy // what "default" inherits
+
+	maxHeldChanges int // per policy; after more, its protected topics keep all records for a day
 }
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelSixteen(),
 }
 
 func levelOne() rules {
@@ -70,6 +72,12 @@ func levelThree() rules {
 	r.maxRanges = metadata.MaxActiveRanges
 	r.builtIn.SplitBytesPerSecond, r.builtIn.SplitRecordsPerSecond, r.builtIn.MaxRanges = tiering.Max[uint64](32<<20),
 		tiering.Max[uint64](100_000), 256
+	return r
+}
+
+func levelSixteen() rules {
+	r := levelThree()
+	r.maxHeldChanges = 32
 	return r
 }
 

@@ -73,6 +73,10 @@ func (f setting) inPolicy(p *Policy) reflect.Value {
 
 func (f setting) has(s *Settings) bool { return !f.in(s).IsNil() }
 
+func (f setting) isEqual(a, b *Settings) bool {
+	return f.has(a) == f.has(b) && (!f.has(a) || f.in(a).Elem().Equal(f.in(b).Elem()))
+}
+
 // at returns the field's address, a **T.
 func (f setting) at(s *Settings) any { return f.in(s).Addr().Interface() }
 

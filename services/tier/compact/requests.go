@@ -30,6 +30,9 @@ func (s *Service) RequestPass(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+	if why := s.describeHold(t); why != "" {
+		return fmt.Errorf("cannot compact topic %s, because %s: %w", name, why, storage.ErrConflict)
+	}
 	if !s.topics.Policy(t).Compaction {
 		return fmt.Errorf("compaction is off for topic %s: run `malachi policy create NAME --compaction on` "+
 			"with the topic's other settings, and then `malachi topic bind %s NAME`: %w", name, name, storage.ErrConflict)
@@ -38,6 +41,16 @@ func (s *Service) RequestPass(ctx context.Context, name string) error {
 		return err
 	}
 	return s.propose(ctx, t, metadata.RequestPass{})
+}
+
+// describeHold returns why a hold keeps a topic's compaction from starting, or "".
+func (s *Service) describeHold(t *metadata.Topic) string {
+	k := s.topics.CachedState().KeepingOf(t, s.topics.Now())
+	if k.Enforced.Compaction == k.Configured.Compaction {
+		return ""
+	}
+	return fmt.Sprintf("its compaction was turned on without confirmation, and is held until %s: to start now, run "+
+		"`malachi topic bind %s %s --yes`", time.Unix(0, int64(k.HoldEnd)).UTC().Format(time.RFC3339), t.Name, policyOf(t))
 }
 
 // readRewritable reads a topic, and checks that a pass could run on it.
@@ -165,6 +178,8 @@ func (s *Service) GetActivity(_ context.Context, req *intrav1.CompactedTopic) (*
 		out.Waiting = "the broker is compacting another topic"
 	case due.policy.Compaction || len(t.Compaction.Incomplete()) > 0:
 		out.Waiting = cmp.Or(s.findObstacle(t), due.waiting)
+	default:
+		out.Waiting = s.describeHold(t)
 	}
 	return out, nil
 }

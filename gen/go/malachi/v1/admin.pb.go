@@ -268,7 +268,13 @@ type Topic struct {
 	KafkaPartitions int32 `protobuf:"varint,11,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
 	// `retention.bytes`, with the values that they have in Kafka.
-	Overrides     map[string]string `protobuf:"bytes,12,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Overrides map[string]string `protobuf:"bytes,12,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Which records the topic's policy and overrides keep, as text for people.
+	Keeps string `protobuf:"bytes,20,opt,name=keeps,proto3" json:"keeps,omitempty"`
+	// Set while an unconfirmed change is held: until then, the topic also keeps what it kept before.
+	HoldEndTime *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
+	// Settings that may not do what their author expects, as text for people.
+	Warnings      []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -383,6 +389,27 @@ func (x *Topic) GetKafkaPartitions() int32 {
 func (x *Topic) GetOverrides() map[string]string {
 	if x != nil {
 		return x.Overrides
+	}
+	return nil
+}
+
+func (x *Topic) GetKeeps() string {
+	if x != nil {
+		return x.Keeps
+	}
+	return ""
+}
+
+func (x *Topic) GetHoldEndTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.HoldEndTime
+	}
+	return nil
+}
+
+func (x *Topic) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -1510,9 +1537,12 @@ type UpdateTopicRequest struct {
 	KafkaPartitions *int32 `protobuf:"varint,7,opt,name=kafka_partitions,json=kafkaPartitions,proto3,oneof" json:"kafka_partitions,omitempty"`
 	// Sets these overrides of the policy, as in CreateTopicRequest, and keeps the others. The value
 	// `inherit` removes an override.
-	Overrides     map[string]string `protobuf:"bytes,8,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Overrides map[string]string `protobuf:"bytes,8,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
+	// request is refused below feature level 16. Together with `policy`, it ends a hold.
+	ConfirmDeletion bool `protobuf:"varint,20,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
@@ -1601,6 +1631,13 @@ func (x *UpdateTopicRequest) GetOverrides() map[string]string {
 	return nil
 }
 
+func (x *UpdateTopicRequest) GetConfirmDeletion() bool {
+	if x != nil {
+		return x.ConfirmDeletion
+	}
+	return false
+}
+
 type LabelSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1651,7 +1688,9 @@ type UpdateTopicResponse struct {
 	// Number of splits performed.
 	Splits int32 `protobuf:"varint,2,opt,name=splits,proto3" json:"splits,omitempty"`
 	// Number of merges performed.
-	Merges        int32 `protobuf:"varint,3,opt,name=merges,proto3" json:"merges,omitempty"`
+	Merges int32 `protobuf:"varint,3,opt,name=merges,proto3" json:"merges,omitempty"`
+	// Names the topic if it now keeps less.
+	Reductions    *Reductions `protobuf:"bytes,20,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1705,6 +1744,13 @@ func (x *UpdateTopicResponse) GetMerges() int32 {
 		return x.Merges
 	}
 	return 0
+}
+
+func (x *UpdateTopicResponse) GetReductions() *Reductions {
+	if x != nil {
+		return x.Reductions
+	}
+	return nil
 }
 
 type DeleteTopicRequest struct {
@@ -3933,7 +3979,9 @@ type Policy struct {
 	// Source of each effective setting: "policy", "default" or "built in".
 	Origins map[string]string `protobuf:"bytes,5,rep,name=origins,proto3" json:"origins,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Number of replicas that must fsync a write, derived from the settings.
-	Quorum        int32 `protobuf:"varint,6,opt,name=quorum,proto3" json:"quorum,omitempty"`
+	Quorum int32 `protobuf:"varint,6,opt,name=quorum,proto3" json:"quorum,omitempty"`
+	// Settings that may not do what their author expects, as text for people.
+	Warnings      []string `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4008,6 +4056,13 @@ func (x *Policy) GetQuorum() int32 {
 		return x.Quorum
 	}
 	return 0
+}
+
+func (x *Policy) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 type ListPoliciesRequest struct {
@@ -4116,9 +4171,11 @@ type CreatePolicyRequest struct {
 	Settings *PolicySettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Idempotency key: a retry with the same nonce returns the created policy instead of CONFLICT.
 	// Only the nonces of recent policy changes are kept.
-	Nonce         string `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Nonce string `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	// As in UpdatePolicyRequest. It matters only for the topics of a policy that was deleted by force.
+	ConfirmDeletion bool `protobuf:"varint,4,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CreatePolicyRequest) Reset() {
@@ -4172,9 +4229,18 @@ func (x *CreatePolicyRequest) GetNonce() string {
 	return ""
 }
 
+func (x *CreatePolicyRequest) GetConfirmDeletion() bool {
+	if x != nil {
+		return x.ConfirmDeletion
+	}
+	return false
+}
+
 type CreatePolicyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The topics that now keep less.
+	Reductions    *Reductions `protobuf:"bytes,2,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4212,6 +4278,13 @@ func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
 	if x != nil {
 		return x.Policy
+	}
+	return nil
+}
+
+func (x *CreatePolicyResponse) GetReductions() *Reductions {
+	if x != nil {
+		return x.Reductions
 	}
 	return nil
 }
@@ -4314,9 +4387,13 @@ type UpdatePolicyRequest struct {
 	// Settings to change. Unset fields keep their values.
 	Settings *PolicySettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Names of settings to reset to their inherited values.
-	Unset         []string `protobuf:"bytes,4,rep,name=unset,proto3" json:"unset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unset []string `protobuf:"bytes,4,rep,name=unset,proto3" json:"unset,omitempty"`
+	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
+	// request is refused below feature level 16. It also ends the holds on earlier changes of the
+	// settings that the request names.
+	ConfirmDeletion bool `protobuf:"varint,5,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdatePolicyRequest) Reset() {
@@ -4377,9 +4454,18 @@ func (x *UpdatePolicyRequest) GetUnset() []string {
 	return nil
 }
 
+func (x *UpdatePolicyRequest) GetConfirmDeletion() bool {
+	if x != nil {
+		return x.ConfirmDeletion
+	}
+	return false
+}
+
 type UpdatePolicyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The topics that now keep less.
+	Reductions    *Reductions `protobuf:"bytes,2,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4417,6 +4503,13 @@ func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
 	if x != nil {
 		return x.Policy
+	}
+	return nil
+}
+
+func (x *UpdatePolicyResponse) GetReductions() *Reductions {
+	if x != nil {
+		return x.Reductions
 	}
 	return nil
 }
@@ -4533,7 +4626,14 @@ type PreviewPolicyRequest struct {
 	// Pagination; unset returns all.
 	Page *PageRequest `protobuf:"bytes,5,opt,name=page,proto3" json:"page,omitempty"`
 	// Validate the request as CreatePolicy would. The name must be unused.
-	Create        bool `protobuf:"varint,6,opt,name=create,proto3" json:"create,omitempty"`
+	Create bool `protobuf:"varint,6,opt,name=create,proto3" json:"create,omitempty"`
+	// Preview a request with `confirm_deletion`.
+	ConfirmDeletion bool `protobuf:"varint,7,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
+	// Omit `topics` from the response, which is faster. `page` then selects from `reductions`.
+	OnlyReductions bool `protobuf:"varint,8,opt,name=only_reductions,json=onlyReductions,proto3" json:"only_reductions,omitempty"`
+	// Changes to assume as already made, without validating them. Only their `name`, `settings`,
+	// `unset` and `topic` are used.
+	Assume        []*PreviewPolicyRequest `protobuf:"bytes,9,rep,name=assume,proto3" json:"assume,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4610,12 +4710,37 @@ func (x *PreviewPolicyRequest) GetCreate() bool {
 	return false
 }
 
+func (x *PreviewPolicyRequest) GetConfirmDeletion() bool {
+	if x != nil {
+		return x.ConfirmDeletion
+	}
+	return false
+}
+
+func (x *PreviewPolicyRequest) GetOnlyReductions() bool {
+	if x != nil {
+		return x.OnlyReductions
+	}
+	return false
+}
+
+func (x *PreviewPolicyRequest) GetAssume() []*PreviewPolicyRequest {
+	if x != nil {
+		return x.Assume
+	}
+	return nil
+}
+
 type PreviewPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topics in which the change would cause deletions, uploads, evictions or compaction, by name.
 	Topics []*PolicyEffect `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The topics that would keep less, even if nothing is due for deletion yet.
+	Reductions *Reductions `protobuf:"bytes,3,opt,name=reductions,proto3" json:"reductions,omitempty"`
+	// The warnings that the policy, or the topic, would have after the change.
+	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4664,6 +4789,175 @@ func (x *PreviewPolicyResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *PreviewPolicyResponse) GetReductions() *Reductions {
+	if x != nil {
+		return x.Reductions
+	}
+	return nil
+}
+
+func (x *PreviewPolicyResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+// The topics that keep less after a change. Versions before 0.5.0 leave it unset.
+type Reductions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of such topics.
+	Count int32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// Number of those whose deletion is held.
+	HeldCount int32 `protobuf:"varint,2,opt,name=held_count,json=heldCount,proto3" json:"held_count,omitempty"`
+	// The first 100 by name, or the requested page of a preview with `only_reductions`.
+	Topics []*Reduction `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
+	// A metadata shard was unavailable, so topics that changed recently can be missing.
+	Incomplete    bool `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Reductions) Reset() {
+	*x = Reductions{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Reductions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Reductions) ProtoMessage() {}
+
+func (x *Reductions) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
+func (*Reductions) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *Reductions) GetCount() int32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Reductions) GetHeldCount() int32 {
+	if x != nil {
+		return x.HeldCount
+	}
+	return 0
+}
+
+func (x *Reductions) GetTopics() []*Reduction {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *Reductions) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+// A topic that keeps less after a change.
+type Reduction struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Whether the topic has deletion protection.
+	DeletionProtection bool `protobuf:"varint,2,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
+	// What it kept before the change, as text for people.
+	Before string `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
+	// What it keeps after the change, as text for people.
+	After string `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
+	// When the change takes effect, if it is held. Changing the setting back before then loses nothing.
+	HoldEndTime   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Reduction) Reset() {
+	*x = Reduction{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Reduction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Reduction) ProtoMessage() {}
+
+func (x *Reduction) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
+func (*Reduction) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *Reduction) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *Reduction) GetDeletionProtection() bool {
+	if x != nil {
+		return x.DeletionProtection
+	}
+	return false
+}
+
+func (x *Reduction) GetBefore() string {
+	if x != nil {
+		return x.Before
+	}
+	return ""
+}
+
+func (x *Reduction) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *Reduction) GetHoldEndTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.HoldEndTime
+	}
+	return nil
+}
+
 type PolicyEffect struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -4682,7 +4976,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4694,7 +4988,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4707,7 +5001,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -4762,7 +5056,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4774,7 +5068,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4787,7 +5081,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -4822,7 +5116,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4834,7 +5128,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4847,7 +5141,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -4876,7 +5170,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4888,7 +5182,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4901,7 +5195,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -4927,7 +5221,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4939,7 +5233,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4952,7 +5246,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -4972,7 +5266,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4984,7 +5278,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4997,7 +5291,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -5015,7 +5309,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5027,7 +5321,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5040,7 +5334,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 type ResolveSegmentRequest struct {
@@ -5060,7 +5354,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5072,7 +5366,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5085,7 +5379,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -5132,7 +5426,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5144,7 +5438,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5157,7 +5451,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -5207,7 +5501,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5219,7 +5513,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5232,7 +5526,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -5280,7 +5574,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5292,7 +5586,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5305,7 +5599,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -5325,7 +5619,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5337,7 +5631,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5350,7 +5644,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -5365,7 +5659,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xeb\x04\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xdd\x05\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -5380,7 +5674,10 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05stats\x18\n" +
 	" \x01(\v2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n" +
 	"\x10kafka_partitions\x18\v \x01(\x05R\x0fkafkaPartitions\x12>\n" +
-	"\toverrides\x18\f \x03(\v2 .malachi.v1.Topic.OverridesEntryR\toverrides\x1a9\n" +
+	"\toverrides\x18\f \x03(\v2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n" +
+	"\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n" +
+	"\rhold_end_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x12\x1a\n" +
+	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
@@ -5484,7 +5781,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xf4\x03\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\x9f\x04\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -5493,7 +5790,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n" +
 	"\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n" +
 	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n" +
-	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x1a<\n" +
+	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n" +
+	"\x10confirm_deletion\x18\x14 \x01(\bR\x0fconfirmDeletion\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -5505,11 +5803,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06labels\x18\x01 \x03(\v2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"n\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa6\x01\n" +
 	"\x13UpdateTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12\x16\n" +
 	"\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n" +
-	"\x06merges\x18\x03 \x01(\x05R\x06merges\"j\n" +
+	"\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n" +
+	"\n" +
+	"reductions\x18\x14 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
+	"reductions\"j\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
@@ -5738,14 +6039,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\bMaxCount\x12\x12\n" +
 	"\x03off\x18\x01 \x01(\bH\x00R\x03off\x12\x12\n" +
 	"\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\a\n" +
-	"\x05bound\"\xb7\x02\n" +
+	"\x05bound\"\xd3\x02\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x126\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x128\n" +
 	"\teffective\x18\x04 \x01(\v2\x1a.malachi.v1.PolicySettingsR\teffective\x129\n" +
 	"\aorigins\x18\x05 \x03(\v2\x1f.malachi.v1.Policy.OriginsEntryR\aorigins\x12\x16\n" +
-	"\x06quorum\x18\x06 \x01(\x05R\x06quorum\x1a:\n" +
+	"\x06quorum\x18\x06 \x01(\x05R\x06quorum\x12\x1a\n" +
+	"\bwarnings\x18\a \x03(\tR\bwarnings\x1a:\n" +
 	"\fOriginsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"B\n" +
@@ -5753,39 +6055,69 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"n\n" +
 	"\x14ListPoliciesResponse\x12.\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x12.malachi.v1.PolicyR\bpolicies\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"w\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa2\x01\n" +
 	"\x13CreatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
-	"\x05nonce\x18\x03 \x01(\tR\x05nonce\"B\n" +
+	"\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n" +
+	"\x10confirm_deletion\x18\x04 \x01(\bR\x0fconfirmDeletion\"z\n" +
 	"\x14CreatePolicyResponse\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"+\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
+	"\n" +
+	"reductions\x18\x02 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
+	"reductions\"+\n" +
 	"\x15DescribePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"D\n" +
 	"\x16DescribePolicyResponse\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\x9e\x01\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\xc9\x01\n" +
 	"\x13UpdatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
-	"\x05unset\x18\x04 \x03(\tR\x05unset\"B\n" +
+	"\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n" +
+	"\x10confirm_deletion\x18\x05 \x01(\bR\x0fconfirmDeletion\"z\n" +
 	"\x14UpdatePolicyResponse\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"f\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
+	"\n" +
+	"reductions\x18\x02 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
+	"reductions\"f\n" +
 	"\x13DeletePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\"\x16\n" +
-	"\x14DeletePolicyResponse\"\xd3\x01\n" +
+	"\x14DeletePolicyResponse\"\xe1\x02\n" +
 	"\x14PreviewPolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
 	"\x05unset\x18\x03 \x03(\tR\x05unset\x12\x14\n" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12+\n" +
 	"\x04page\x18\x05 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n" +
-	"\x06create\x18\x06 \x01(\bR\x06create\"q\n" +
+	"\x06create\x18\x06 \x01(\bR\x06create\x12)\n" +
+	"\x10confirm_deletion\x18\a \x01(\bR\x0fconfirmDeletion\x12'\n" +
+	"\x0fonly_reductions\x18\b \x01(\bR\x0eonlyReductions\x128\n" +
+	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\xc5\x01\n" +
 	"\x15PreviewPolicyResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfc\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
+	"\n" +
+	"reductions\x18\x03 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
+	"reductions\x12\x1a\n" +
+	"\bwarnings\x18\x04 \x03(\tR\bwarnings\"\x90\x01\n" +
+	"\n" +
+	"Reductions\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n" +
+	"\n" +
+	"held_count\x18\x02 \x01(\x05R\theldCount\x12-\n" +
+	"\x06topics\x18\x03 \x03(\v2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x04 \x01(\bR\n" +
+	"incomplete\"\xc0\x01\n" +
+	"\tReduction\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n" +
+	"\x13deletion_protection\x18\x02 \x01(\bR\x12deletionProtection\x12\x16\n" +
+	"\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n" +
+	"\x05after\x18\x04 \x01(\tR\x05after\x12>\n" +
+	"\rhold_end_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\"\xfc\x01\n" +
 	"\fPolicyEffect\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x120\n" +
 	"\adeleted\x18\x02 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x122\n" +
@@ -5896,7 +6228,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -5962,233 +6294,243 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*DeletePolicyResponse)(nil),      // 61: malachi.v1.DeletePolicyResponse
 	(*PreviewPolicyRequest)(nil),      // 62: malachi.v1.PreviewPolicyRequest
 	(*PreviewPolicyResponse)(nil),     // 63: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 64: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 65: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 66: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 67: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 68: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 69: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 70: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 71: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 72: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 73: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 74: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 75: malachi.v1.RaiseLevelResponse
-	nil,                               // 76: malachi.v1.Topic.LabelsEntry
-	nil,                               // 77: malachi.v1.Topic.OverridesEntry
-	nil,                               // 78: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 79: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 80: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 81: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 82: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 83: malachi.v1.Broker.AddressesEntry
-	nil,                               // 84: malachi.v1.Broker.AttributesEntry
-	nil,                               // 85: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 86: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 87: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 88: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 89: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 90: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 91: google.protobuf.Duration
-	(*GetStorageMapRequest)(nil),      // 92: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 93: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 94: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 95: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 96: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 97: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 98: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 99: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 100: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 101: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 102: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 103: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 104: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 105: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 106: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 107: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 108: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 109: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 110: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 111: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 112: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 113: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 114: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 115: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 116: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 117: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 118: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 119: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 120: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 121: malachi.v1.AdoptTopicResponse
+	(*Reductions)(nil),                // 64: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 65: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 66: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 67: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 68: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 69: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 70: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 71: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 72: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 73: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 74: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 75: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 76: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 77: malachi.v1.RaiseLevelResponse
+	nil,                               // 78: malachi.v1.Topic.LabelsEntry
+	nil,                               // 79: malachi.v1.Topic.OverridesEntry
+	nil,                               // 80: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 81: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 82: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 83: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 84: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 85: malachi.v1.Broker.AddressesEntry
+	nil,                               // 86: malachi.v1.Broker.AttributesEntry
+	nil,                               // 87: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 88: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 89: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 90: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 91: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 92: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 93: google.protobuf.Duration
+	(*GetStorageMapRequest)(nil),      // 94: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 95: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 96: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 97: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 98: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 99: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 100: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 101: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 102: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 103: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 104: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 105: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 106: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 107: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 108: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 109: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 110: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 111: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 112: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 113: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 114: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 115: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 116: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 117: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 118: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 119: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 120: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 121: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 122: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 123: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	86,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	76,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	88,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	78,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	13,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	77,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	78,  // 4: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	79,  // 5: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
-	4,   // 6: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	87,  // 7: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 8: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	87,  // 9: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 10: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	17,  // 11: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	13,  // 12: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	16,  // 13: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	16,  // 14: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	16,  // 15: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	16,  // 16: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	88,  // 17: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 18: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	17,  // 19: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	17,  // 20: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	23,  // 21: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	80,  // 22: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	81,  // 23: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	4,   // 24: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	86,  // 25: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	82,  // 26: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	66,  // 27: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	87,  // 28: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	33,  // 29: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 30: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	86,  // 31: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	86,  // 32: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	89,  // 33: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	87,  // 34: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	42,  // 35: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	43,  // 36: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	41,  // 37: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	90,  // 38: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	38,  // 39: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	36,  // 40: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	2,   // 41: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	3,   // 42: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	37,  // 43: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	40,  // 44: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	39,  // 45: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	39,  // 46: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	40,  // 47: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	91,  // 48: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	83,  // 49: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	84,  // 50: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	87,  // 51: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	44,  // 52: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	91,  // 53: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	48,  // 54: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	49,  // 55: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	91,  // 56: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	48,  // 57: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	49,  // 58: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	49,  // 59: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	50,  // 60: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	48,  // 61: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	48,  // 62: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	91,  // 63: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	47,  // 64: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	47,  // 65: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	85,  // 66: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	87,  // 67: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	51,  // 68: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	47,  // 69: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	51,  // 70: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	51,  // 71: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	47,  // 72: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	51,  // 73: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	47,  // 74: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	87,  // 75: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	64,  // 76: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	66,  // 77: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	66,  // 78: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	66,  // 79: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	65,  // 80: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	42,  // 81: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	33,  // 82: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	73,  // 83: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 84: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 85: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 86: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	11,  // 87: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	14,  // 88: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	92,  // 89: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	22,  // 90: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	25,  // 91: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	27,  // 92: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	29,  // 93: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	31,  // 94: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	45,  // 95: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	34,  // 96: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	52,  // 97: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	54,  // 98: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	56,  // 99: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	58,  // 100: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	60,  // 101: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	62,  // 102: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	67,  // 103: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	69,  // 104: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	71,  // 105: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	18,  // 106: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	20,  // 107: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	74,  // 108: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	93,  // 109: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	94,  // 110: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	95,  // 111: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	96,  // 112: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	97,  // 113: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	98,  // 114: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	99,  // 115: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	100, // 116: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	101, // 117: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	102, // 118: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	103, // 119: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	104, // 120: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	105, // 121: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	106, // 122: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 123: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 124: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 125: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	12,  // 126: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	15,  // 127: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	107, // 128: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	24,  // 129: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	26,  // 130: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	28,  // 131: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	30,  // 132: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	32,  // 133: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	46,  // 134: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	35,  // 135: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	53,  // 136: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	55,  // 137: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	57,  // 138: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	59,  // 139: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	61,  // 140: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	63,  // 141: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	68,  // 142: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	70,  // 143: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	72,  // 144: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	19,  // 145: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	21,  // 146: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	75,  // 147: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	108, // 148: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	109, // 149: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	110, // 150: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	111, // 151: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	112, // 152: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	113, // 153: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	114, // 154: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	115, // 155: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	116, // 156: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	117, // 157: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	118, // 158: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	119, // 159: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	120, // 160: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	121, // 161: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	123, // [123:162] is the sub-list for method output_type
-	84,  // [84:123] is the sub-list for method input_type
-	84,  // [84:84] is the sub-list for extension type_name
-	84,  // [84:84] is the sub-list for extension extendee
-	0,   // [0:84] is the sub-list for field type_name
+	79,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	88,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	80,  // 5: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	81,  // 6: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	4,   // 7: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	89,  // 8: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 9: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	89,  // 10: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 11: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	17,  // 12: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	13,  // 13: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	16,  // 14: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	16,  // 15: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	16,  // 16: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	16,  // 17: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	90,  // 18: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 19: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	17,  // 20: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	17,  // 21: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	23,  // 22: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	82,  // 23: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	83,  // 24: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	4,   // 25: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	64,  // 26: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	88,  // 27: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	84,  // 28: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	68,  // 29: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	89,  // 30: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	33,  // 31: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 32: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	88,  // 33: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	88,  // 34: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	91,  // 35: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	89,  // 36: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	42,  // 37: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	43,  // 38: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	41,  // 39: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	92,  // 40: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	38,  // 41: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	36,  // 42: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	2,   // 43: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	3,   // 44: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	37,  // 45: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	40,  // 46: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	39,  // 47: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	39,  // 48: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	40,  // 49: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	93,  // 50: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	85,  // 51: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	86,  // 52: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	89,  // 53: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	44,  // 54: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	93,  // 55: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	48,  // 56: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 57: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	93,  // 58: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	48,  // 59: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 60: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	49,  // 61: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	50,  // 62: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	48,  // 63: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	48,  // 64: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	93,  // 65: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	47,  // 66: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	47,  // 67: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	87,  // 68: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	89,  // 69: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 70: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	47,  // 71: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 72: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	64,  // 73: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	51,  // 74: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 75: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 76: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	64,  // 77: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	47,  // 78: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	89,  // 79: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	62,  // 80: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	66,  // 81: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	64,  // 82: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	65,  // 83: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	88,  // 84: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	68,  // 85: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	68,  // 86: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	68,  // 87: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	67,  // 88: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	42,  // 89: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	33,  // 90: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	75,  // 91: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 92: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 93: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 94: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	11,  // 95: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	14,  // 96: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	94,  // 97: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	22,  // 98: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	25,  // 99: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	27,  // 100: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	29,  // 101: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	31,  // 102: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	45,  // 103: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	34,  // 104: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	52,  // 105: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	54,  // 106: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	56,  // 107: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	58,  // 108: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	60,  // 109: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	62,  // 110: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	69,  // 111: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	71,  // 112: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	73,  // 113: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	18,  // 114: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	20,  // 115: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	76,  // 116: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	95,  // 117: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	96,  // 118: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	97,  // 119: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	98,  // 120: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	99,  // 121: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	100, // 122: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	101, // 123: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	102, // 124: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	103, // 125: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	104, // 126: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	105, // 127: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	106, // 128: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	107, // 129: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	108, // 130: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 131: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 132: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 133: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	12,  // 134: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	15,  // 135: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	109, // 136: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	24,  // 137: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	26,  // 138: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	28,  // 139: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	30,  // 140: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	32,  // 141: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	46,  // 142: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	35,  // 143: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	53,  // 144: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	55,  // 145: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	57,  // 146: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	59,  // 147: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	61,  // 148: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	63,  // 149: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	70,  // 150: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	72,  // 151: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	74,  // 152: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	19,  // 153: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	21,  // 154: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	77,  // 155: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	110, // 156: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	111, // 157: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	112, // 158: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	113, // 159: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	114, // 160: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	115, // 161: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	116, // 162: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	117, // 163: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	118, // 164: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	119, // 165: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	120, // 166: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	121, // 167: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	122, // 168: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	123, // 169: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	131, // [131:170] is the sub-list for method output_type
+	92,  // [92:131] is the sub-list for method input_type
+	92,  // [92:92] is the sub-list for extension type_name
+	92,  // [92:92] is the sub-list for extension extendee
+	0,   // [0:92] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -6220,16 +6562,16 @@ func file_malachi_v1_admin_proto_init() {
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[70].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[71].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   82,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

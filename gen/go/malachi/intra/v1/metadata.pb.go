@@ -2041,8 +2041,10 @@ type CreateTopic struct {
 	// Name of the topic's policy; empty means "default".
 	Policy string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
 	// From level 14.
-	Partitions    uint32          `protobuf:"varint,9,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Overrides     *TopicOverrides `protobuf:"bytes,10,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	Partitions uint32          `protobuf:"varint,9,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Overrides  *TopicOverrides `protobuf:"bytes,10,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	// From level 16.
+	Hold          *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2147,6 +2149,13 @@ func (x *CreateTopic) GetOverrides() *TopicOverrides {
 	return nil
 }
 
+func (x *CreateTopic) GetHold() *TopicHold {
+	if x != nil {
+		return x.Hold
+	}
+	return nil
+}
+
 type Label struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2211,7 +2220,9 @@ type UpdateTopic struct {
 	// Empty: "default".
 	Policy *string `protobuf:"bytes,8,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	// Replaces all overrides if set; from level 14.
-	Overrides     *TopicOverrides `protobuf:"bytes,9,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	Overrides *TopicOverrides `protobuf:"bytes,9,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	// Replaces the hold if set; from level 16.
+	Hold          *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2305,6 +2316,13 @@ func (x *UpdateTopic) GetPolicy() string {
 func (x *UpdateTopic) GetOverrides() *TopicOverrides {
 	if x != nil {
 		return x.Overrides
+	}
+	return nil
+}
+
+func (x *UpdateTopic) GetHold() *TopicHold {
+	if x != nil {
+		return x.Hold
 	}
 	return nil
 }
@@ -5397,8 +5415,10 @@ type TopicRecord struct {
 	// From level 12.
 	Compaction *TopicCompaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// From level 14.
-	Partitions    *TopicPartitions `protobuf:"bytes,19,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Overrides     *TopicOverrides  `protobuf:"bytes,20,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	Partitions *TopicPartitions `protobuf:"bytes,19,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Overrides  *TopicOverrides  `protobuf:"bytes,20,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	// From level 16.
+	Hold          *TopicHold `protobuf:"bytes,26,opt,name=hold,proto3" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5569,6 +5589,13 @@ func (x *TopicRecord) GetPartitions() *TopicPartitions {
 func (x *TopicRecord) GetOverrides() *TopicOverrides {
 	if x != nil {
 		return x.Overrides
+	}
+	return nil
+}
+
+func (x *TopicRecord) GetHold() *TopicHold {
+	if x != nil {
+		return x.Hold
 	}
 	return nil
 }
@@ -6678,6 +6705,94 @@ func (x *TopicOverrides) GetFormerPartitions() uint32 {
 	return 0
 }
 
+// What a protected topic keeps in addition to its settings. See keep.Hold.
+type TopicHold struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	EndTime       int64                  `protobuf:"fixed64,1,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
+	PolicyVersion uint64                 `protobuf:"varint,2,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
+	// Nanoseconds. An unset limit is off.
+	MaxAge   *uint64 `protobuf:"varint,3,opt,name=max_age,json=maxAge,proto3,oneof" json:"max_age,omitempty"`
+	MaxBytes *uint64 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	// 0 off, 1 waiting for tiering, 2 on.
+	Compaction uint32 `protobuf:"varint,5,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// Nanoseconds.
+	TombstoneRetention *uint64 `protobuf:"varint,6,opt,name=tombstone_retention,json=tombstoneRetention,proto3,oneof" json:"tombstone_retention,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *TopicHold) Reset() {
+	*x = TopicHold{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicHold) ProtoMessage() {}
+
+func (x *TopicHold) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
+func (*TopicHold) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *TopicHold) GetEndTime() int64 {
+	if x != nil {
+		return x.EndTime
+	}
+	return 0
+}
+
+func (x *TopicHold) GetPolicyVersion() uint64 {
+	if x != nil {
+		return x.PolicyVersion
+	}
+	return 0
+}
+
+func (x *TopicHold) GetMaxAge() uint64 {
+	if x != nil && x.MaxAge != nil {
+		return *x.MaxAge
+	}
+	return 0
+}
+
+func (x *TopicHold) GetMaxBytes() uint64 {
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
+	}
+	return 0
+}
+
+func (x *TopicHold) GetCompaction() uint32 {
+	if x != nil {
+		return x.Compaction
+	}
+	return 0
+}
+
+func (x *TopicHold) GetTombstoneRetention() uint64 {
+	if x != nil && x.TombstoneRetention != nil {
+		return *x.TombstoneRetention
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
@@ -6815,7 +6930,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\xe4\x02\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\x98\x03\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -6829,10 +6944,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x18\t \x01(\rR\n" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\n" +
-	" \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\"/\n" +
+	" \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
+	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xfc\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xb0\x03\n" +
 	"\vUpdateTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -6843,7 +6959,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06labels\x18\x06 \x03(\v2\x1a.malachi.internal.v1.LabelR\x06labels\x124\n" +
 	"\x13deletion_protection\x18\a \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n" +
 	"\x06policy\x18\b \x01(\tH\x01R\x06policy\x88\x01\x01\x12A\n" +
-	"\toverrides\x18\t \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverridesB\x16\n" +
+	"\toverrides\x18\t \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
+	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04holdB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policy\"\x84\x01\n" +
 	"\vDeleteTopic\x12\x12\n" +
@@ -7146,7 +7263,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xc0\x06\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xf4\x06\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -7174,7 +7291,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x13 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
 	"partitions\x12A\n" +
-	"\toverrides\x18\x14 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\"\xb4\x01\n" +
+	"\toverrides\x18\x14 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
+	"\x04hold\x18\x1a \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"\xb4\x01\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -7265,7 +7383,21 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05bytes\x18\x03 \x01(\x12H\x01R\x05bytes\x88\x01\x01\x12+\n" +
 	"\x11former_partitions\x18\x04 \x01(\rR\x10formerPartitionsB\t\n" +
 	"\a_millisB\b\n" +
-	"\x06_bytes*\xbb\x02\n" +
+	"\x06_bytes\"\x95\x02\n" +
+	"\tTopicHold\x12\x19\n" +
+	"\bend_time\x18\x01 \x01(\x10R\aendTime\x12%\n" +
+	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12\x1c\n" +
+	"\amax_age\x18\x03 \x01(\x04H\x00R\x06maxAge\x88\x01\x01\x12 \n" +
+	"\tmax_bytes\x18\x04 \x01(\x04H\x01R\bmaxBytes\x88\x01\x01\x12\x1e\n" +
+	"\n" +
+	"compaction\x18\x05 \x01(\rR\n" +
+	"compaction\x124\n" +
+	"\x13tombstone_retention\x18\x06 \x01(\x04H\x02R\x12tombstoneRetention\x88\x01\x01B\n" +
+	"\n" +
+	"\b_max_ageB\f\n" +
+	"\n" +
+	"_max_bytesB\x16\n" +
+	"\x14_tombstone_retention*\xbb\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -7350,7 +7482,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -7425,14 +7557,15 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*TopicPartitions)(nil),        // 70: malachi.internal.v1.TopicPartitions
 	(*RangePartition)(nil),         // 71: malachi.internal.v1.RangePartition
 	(*TopicOverrides)(nil),         // 72: malachi.internal.v1.TopicOverrides
-	(*PutKafkaGroup)(nil),          // 73: malachi.internal.v1.PutKafkaGroup
-	(*CursorPosition)(nil),         // 74: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 75: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 76: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 77: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 78: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 79: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 80: malachi.internal.v1.ErasureRecord
+	(*TopicHold)(nil),              // 73: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 74: malachi.internal.v1.PutKafkaGroup
+	(*CursorPosition)(nil),         // 75: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 76: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 77: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 78: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 79: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 80: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 81: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -7465,93 +7598,96 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	41,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	8,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
 	64,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	73,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	74,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
 	26,  // 31: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
 	9,   // 32: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
 	10,  // 33: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
 	12,  // 34: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
 	0,   // 35: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	74,  // 36: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	75,  // 36: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
 	13,  // 37: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	75,  // 38: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	74,  // 39: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	76,  // 38: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	75,  // 39: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	16,  // 40: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
 	17,  // 41: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	75,  // 42: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	74,  // 43: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	76,  // 42: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	75,  // 43: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	20,  // 44: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
 	22,  // 45: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
 	72,  // 46: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	22,  // 47: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 48: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	26,  // 49: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 50: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 51: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 52: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 53: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 54: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 55: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 56: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 57: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 58: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 59: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 60: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 61: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 62: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 63: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 64: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 65: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 66: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 67: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 68: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 69: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 70: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 71: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 72: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 73: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 74: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 75: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 76: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 77: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 78: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 79: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 80: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 81: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 82: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 83: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	76,  // 84: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 85: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 86: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 87: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 88: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 89: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 90: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	77,  // 91: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	78,  // 92: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 93: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 94: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 95: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 96: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 97: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	79,  // 98: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 99: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	72,  // 100: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	20,  // 101: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 102: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	80,  // 103: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 104: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 105: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 106: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 107: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 108: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 109: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 110: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 111: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	112, // [112:112] is the sub-list for method output_type
-	112, // [112:112] is the sub-list for method input_type
-	112, // [112:112] is the sub-list for extension type_name
-	112, // [112:112] is the sub-list for extension extendee
-	0,   // [0:112] is the sub-list for field type_name
+	73,  // 47: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	22,  // 48: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 49: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 50: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	26,  // 51: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 52: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 53: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 54: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28,  // 55: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26,  // 56: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29,  // 57: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27,  // 58: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 59: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27,  // 60: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52,  // 61: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 62: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 63: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 64: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 65: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26,  // 66: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 67: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 68: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 69: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 70: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 71: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 72: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54,  // 73: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26,  // 74: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 75: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 76: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47,  // 77: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 78: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46,  // 79: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 80: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 81: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 82: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51,  // 83: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50,  // 84: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48,  // 85: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	77,  // 86: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	49,  // 87: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52,  // 88: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26,  // 89: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 90: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53,  // 91: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,   // 92: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	78,  // 93: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	79,  // 94: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 95: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 96: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 97: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 98: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 99: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	80,  // 100: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 101: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	72,  // 102: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 103: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	20,  // 104: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 105: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	81,  // 106: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 107: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 108: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 109: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 110: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 111: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 112: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 113: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 114: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	115, // [115:115] is the sub-list for method output_type
+	115, // [115:115] is the sub-list for method input_type
+	115, // [115:115] is the sub-list for extension type_name
+	115, // [115:115] is the sub-list for extension extendee
+	0,   // [0:115] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7606,13 +7742,14 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_CompleteErasures)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[65].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[66].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   66,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

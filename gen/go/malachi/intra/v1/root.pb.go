@@ -2023,8 +2023,11 @@ type UpdatePolicy struct {
 	// From level 12.
 	Compaction         *bool        `protobuf:"varint,27,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
 	TombstoneRetention *PolicyBound `protobuf:"bytes,28,opt,name=tombstone_retention,json=tombstoneRetention,proto3" json:"tombstone_retention,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// From level 16: the time from which the change is held, unless it is confirmed.
+	Time          int64 `protobuf:"fixed64,29,opt,name=time,proto3" json:"time,omitempty"`
+	Confirmed     bool  `protobuf:"varint,30,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -2253,6 +2256,20 @@ func (x *UpdatePolicy) GetTombstoneRetention() *PolicyBound {
 	return nil
 }
 
+func (x *UpdatePolicy) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *UpdatePolicy) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
+}
+
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
 type PolicyBound struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2371,8 +2388,10 @@ type PolicyRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Version of the policy set when this policy last changed.
-	Version       uint64        `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	Settings      *UpdatePolicy `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
+	Version  uint64        `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	Settings *UpdatePolicy `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
+	// The unconfirmed changes, oldest first; from level 16.
+	Held          []*HeldChange `protobuf:"bytes,4,rep,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2428,6 +2447,85 @@ func (x *PolicyRecord) GetSettings() *UpdatePolicy {
 	return nil
 }
 
+func (x *PolicyRecord) GetHeld() []*HeldChange {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+// An unconfirmed change of a policy, which protected topics do not follow until its end.
+type HeldChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Version of the policy set after the change.
+	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	EndTime int64  `protobuf:"fixed64,2,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
+	// The settings and the `unset` names that undo the change.
+	Undo *UpdatePolicy `protobuf:"bytes,3,opt,name=undo,proto3" json:"undo,omitempty"`
+	// The earlier settings are unknown, or the policy did not exist.
+	KeepsAll      bool `protobuf:"varint,4,opt,name=keeps_all,json=keepsAll,proto3" json:"keeps_all,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldChange) Reset() {
+	*x = HeldChange{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldChange) ProtoMessage() {}
+
+func (x *HeldChange) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldChange.ProtoReflect.Descriptor instead.
+func (*HeldChange) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *HeldChange) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *HeldChange) GetEndTime() int64 {
+	if x != nil {
+		return x.EndTime
+	}
+	return 0
+}
+
+func (x *HeldChange) GetUndo() *UpdatePolicy {
+	if x != nil {
+		return x.Undo
+	}
+	return nil
+}
+
+func (x *HeldChange) GetKeepsAll() bool {
+	if x != nil {
+		return x.KeepsAll
+	}
+	return false
+}
+
 type RootResult struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       RootOutcome            `protobuf:"varint,1,opt,name=outcome,proto3,enum=malachi.internal.v1.RootOutcome" json:"outcome,omitempty"`
@@ -2439,7 +2537,7 @@ type RootResult struct {
 
 func (x *RootResult) Reset() {
 	*x = RootResult{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2451,7 +2549,7 @@ func (x *RootResult) String() string {
 func (*RootResult) ProtoMessage() {}
 
 func (x *RootResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2464,7 +2562,7 @@ func (x *RootResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootResult.ProtoReflect.Descriptor instead.
 func (*RootResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RootResult) GetOutcome() RootOutcome {
@@ -2503,7 +2601,7 @@ type VnodeRecord struct {
 
 func (x *VnodeRecord) Reset() {
 	*x = VnodeRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2515,7 +2613,7 @@ func (x *VnodeRecord) String() string {
 func (*VnodeRecord) ProtoMessage() {}
 
 func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2528,7 +2626,7 @@ func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VnodeRecord.ProtoReflect.Descriptor instead.
 func (*VnodeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *VnodeRecord) GetId() uint32 {
@@ -2590,7 +2688,7 @@ type BrokerRecord struct {
 
 func (x *BrokerRecord) Reset() {
 	*x = BrokerRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2700,7 @@ func (x *BrokerRecord) String() string {
 func (*BrokerRecord) ProtoMessage() {}
 
 func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2713,7 @@ func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokerRecord.ProtoReflect.Descriptor instead.
 func (*BrokerRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BrokerRecord) GetId() uint64 {
@@ -2762,7 +2860,7 @@ type RootSnapshot struct {
 
 func (x *RootSnapshot) Reset() {
 	*x = RootSnapshot{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +2872,7 @@ func (x *RootSnapshot) String() string {
 func (*RootSnapshot) ProtoMessage() {}
 
 func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +2885,7 @@ func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootSnapshot.ProtoReflect.Descriptor instead.
 func (*RootSnapshot) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RootSnapshot) GetLevel() uint32 {
@@ -3046,7 +3144,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\"M\n" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
-	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xab\r\n" +
+	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xdd\r\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3081,7 +3179,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
 	"compaction\x18\x1b \x01(\bH\fR\n" +
 	"compaction\x88\x01\x01\x12Q\n" +
-	"\x13tombstone_retention\x18\x1c \x01(\v2 .malachi.internal.v1.PolicyBoundR\x12tombstoneRetentionB\x15\n" +
+	"\x13tombstone_retention\x18\x1c \x01(\v2 .malachi.internal.v1.PolicyBoundR\x12tombstoneRetention\x12\x12\n" +
+	"\x04time\x18\x1d \x01(\x10R\x04time\x12\x1c\n" +
+	"\tconfirmed\x18\x1e \x01(\bR\tconfirmedB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3104,11 +3204,18 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\fDeletePolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12%\n" +
-	"\x0eexpect_version\x18\x03 \x01(\x04R\rexpectVersion\"{\n" +
+	"\x0eexpect_version\x18\x03 \x01(\x04R\rexpectVersion\"\xb0\x01\n" +
 	"\fPolicyRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12=\n" +
-	"\bsettings\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\bsettings\"z\n" +
+	"\bsettings\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\bsettings\x123\n" +
+	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"\x95\x01\n" +
+	"\n" +
+	"HeldChange\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x19\n" +
+	"\bend_time\x18\x02 \x01(\x10R\aendTime\x125\n" +
+	"\x04undo\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\x04undo\x12\x1b\n" +
+	"\tkeeps_all\x18\x04 \x01(\bR\bkeepsAll\"z\n" +
 	"\n" +
 	"RootResult\x12:\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2 .malachi.internal.v1.RootOutcomeR\aoutcome\x12\x18\n" +
@@ -3213,7 +3320,7 @@ func file_malachi_internal_v1_root_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_root_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(BrokerState)(0),       // 0: malachi.internal.v1.BrokerState
 	(PolicyAcks)(0),        // 1: malachi.internal.v1.PolicyAcks
@@ -3245,14 +3352,15 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*PolicyBound)(nil),    // 27: malachi.internal.v1.PolicyBound
 	(*DeletePolicy)(nil),   // 28: malachi.internal.v1.DeletePolicy
 	(*PolicyRecord)(nil),   // 29: malachi.internal.v1.PolicyRecord
-	(*RootResult)(nil),     // 30: malachi.internal.v1.RootResult
-	(*VnodeRecord)(nil),    // 31: malachi.internal.v1.VnodeRecord
-	(*BrokerRecord)(nil),   // 32: malachi.internal.v1.BrokerRecord
-	(*RootSnapshot)(nil),   // 33: malachi.internal.v1.RootSnapshot
-	(*ChangeAccess)(nil),   // 34: malachi.internal.v1.ChangeAccess
-	(*HashArc)(nil),        // 35: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 36: malachi.internal.v1.Label
-	(*AccessRecord)(nil),   // 37: malachi.internal.v1.AccessRecord
+	(*HeldChange)(nil),     // 30: malachi.internal.v1.HeldChange
+	(*RootResult)(nil),     // 31: malachi.internal.v1.RootResult
+	(*VnodeRecord)(nil),    // 32: malachi.internal.v1.VnodeRecord
+	(*BrokerRecord)(nil),   // 33: malachi.internal.v1.BrokerRecord
+	(*RootSnapshot)(nil),   // 34: malachi.internal.v1.RootSnapshot
+	(*ChangeAccess)(nil),   // 35: malachi.internal.v1.ChangeAccess
+	(*HashArc)(nil),        // 36: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 37: malachi.internal.v1.Label
+	(*AccessRecord)(nil),   // 38: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3274,15 +3382,15 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
-	34, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
+	35, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
 	8,  // 20: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
 	8,  // 21: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
 	8,  // 22: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	35, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	36, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
 	17, // 24: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	36, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	37, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
 	17, // 26: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	36, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	37, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
 	0,  // 28: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
 	1,  // 29: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
 	2,  // 30: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
@@ -3295,22 +3403,24 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	27, // 37: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
 	27, // 38: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
 	26, // 39: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	3,  // 40: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	35, // 41: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 42: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 43: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 44: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	36, // 45: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	31, // 46: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	32, // 47: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 48: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 49: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	37, // 50: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	51, // [51:51] is the sub-list for method output_type
-	51, // [51:51] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	30, // 40: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
+	26, // 41: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
+	3,  // 42: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	36, // 43: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 44: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 45: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 46: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	37, // 47: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	32, // 48: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	33, // 49: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 50: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 51: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	38, // 52: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	53, // [53:53] is the sub-list for method output_type
+	53, // [53:53] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3349,7 +3459,7 @@ func file_malachi_internal_v1_root_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_root_proto_rawDesc), len(file_malachi_internal_v1_root_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

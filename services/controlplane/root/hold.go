@@ -1,0 +1,176 @@
+package root
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/keep"
+)
+
+// heldChange is an unconfirmed change of a policy, stored as the update that undoes it. For a day,
+// a protected topic keeps what it would keep if the change were undone.
+type heldChange struct {
+	version uint64 // the PolicyVersion that the change produced
+	end     storage.Time
+	former  Settings
+	unset   []string // the settings that were inherited
+	// keepsAll means that the earlier settings are unknown, or that the policy did not exist.
+	keepsAll bool
+}
+
+// Keeping describes what a topic keeps at some time.
+type Keeping struct {
+	// Configured follows from the topic's settings, and Enforced adds its hold.
+	Configured, Enforced keep.Rules
+	// HoldEnd is when the two become equal, or 0 if they are.
+	HoldEnd storage.Time
+}
+
+func (k *Keeping) hold(former keep.Rules, end storage.Time) {
+	if k.Configured.LessThan(former) {
+		k.Enforced, k.HoldEnd = k.Enforced.Union(former), max(k.HoldEnd, end)
+	}
+}
+
+// KeepingOf returns what a topic keeps at a time.
+func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
+	p, _ := s.PolicyOf(t)
+	rules := keep.Of(p.Tiers())
+	k := Keeping{Configured: rules, Enforced: rules}
+	if !t.DeletionProtection || rules == (keep.Rules{}) {
+		return k
+	}
+	if now < t.Hold.End {
+		k.hold(t.Hold.Rules, t.Hold.End)
+	}
+	// Undo the held changes of both policies, newest first.
+	own, _ := s.NamedPolicy(t.Policy)
+	base, _ := s.NamedPolicy(DefaultPolicy)
+	if own.Name == DefaultPolicy {
+		own = NamedPolicy{}
+	}
+	for len(own.held)+len(base.held) > 0 {
+		newest := &own
+		if base.lastHeld().version > own.lastHeld().version {
+			newest = &base
+		}
+		c := newest.lastHeld()
+		if c.version <= t.Hold.PolicyVersion {
+			break
+		}
+		newest.held, newest.Settings = newest.held[:len(newest.held)-1], newest.Settings.Change(c.former, c.unset)
+		switch {
+		case now >= c.end:
+		case c.keepsAll:
+			k.hold(keep.Rules{}, c.end)
+		default:
+			former := own.Settings.applyTo(base.Settings.applyTo(s.rules().builtIn))
+			k.hold(keep.Of(former.withOverrides(t).Tiers()), c.end)
+		}
+	}
+	return k
+}
+
+func (p NamedPolicy) lastHeld() heldChange {
+	if len(p.held) == 0 {
+		return heldChange{}
+	}
+	return p.held[len(p.held)-1]
+}
+
+// EnforcedPolicyOf is PolicyOf with the topic's hold applied. Whatever deletes records must use it.
+func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
+	p, _ := s.PolicyOf(t)
+	if k := s.KeepingOf(t, now); k.HoldEnd != 0 {
+		p.RetentionMaxAge, p.RetentionMaxBytes = k.Enforced.Age, k.Enforced.Bytes
+		p.Compaction, p.TombstoneRetention = k.Enforced.Compaction == keep.CompactionOn, k.Enforced.Tombstones
+	}
+	return p
+}
+
+// HoldAfter returns the hold to store with a topic that changes from before to after, or the zero
+// value if the stored one stays. A confirmed change ends the topic's holds.
+func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) keep.Hold {
+	if !after.DeletionProtection || !confirmed &&
+		before.DeletionProtection && before.Policy == after.Policy && before.Overrides == after.Overrides {
+		return keep.Hold{}
+	}
+	h := keep.Hold{PolicyVersion: c.After.PolicyVersion}
+	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time).Configured; {
+	case confirmed:
+	case will.LessThan(was.Configured):
+		h.Rules, h.End = was.Enforced, c.Time+storage.Time(keep.HoldDuration)
+	case will.LessThan(was.Enforced):
+		h.Rules, h.End = was.Enforced, was.HoldEnd
+	}
+	return h
+}
+
+// DeletingSettings returns the names in an update on which keep.Rules depend.
+func DeletingSettings(change Settings, unset []string) []string {
+	return slices.DeleteFunc([]string{
+		"segment_max_bytes", "retention_max_age", "retention_max_bytes", "tiering", "compaction", "tombstone_retention",
+	}, func(name string) bool { return !change.Sets(name) && !slices.Contains(unset, name) })
+}
+
+// heldAfter returns the held changes of the policy p after an update that produces a version.
+func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []heldChange {
+	if c.Time == 0 && !c.Confirmed {
+		return p.held
+	}
+	named := DeletingSettings(c.Change, c.Unset)
+	var held []heldChange
+	for _, h := range p.held {
+		if c.Confirmed { // for the settings that the update names, and no others
+			h.former = h.former.Change(Settings{}, named)
+			h.unset = slices.DeleteFunc(slices.Clone(h.unset), func(s string) bool { return slices.Contains(named, s) })
+			h.keepsAll = false
+		}
+		// An ended change stays behind an earlier one that has not ended, which a wrong clock can
+		// cause, because the earlier settings follow from undoing both.
+		if !h.isEmpty() && (h.end > c.Time || len(held) > 0) {
+			held = append(held, h)
+		}
+	}
+	undo := heldChange{version: version, end: c.Time + storage.Time(keep.HoldDuration), keepsAll: c.Create}
+	next := p.Settings.Change(c.Change, c.Unset)
+	for _, name := range named {
+		switch f := settings[settingIndex(name)]; {
+		case c.Create, f.isEqual(&p.Settings, &next):
+		case f.has(&p.Settings):
+			f.in(&undo.former).Set(f.in(&p.Settings))
+		default:
+			undo.unset = append(undo.unset, name)
+		}
+	}
+	if c.Confirmed || undo.isEmpty() {
+		return held
+	}
+	if held = append(held, undo); len(held) > r.maxHeldChanges {
+		held[1].keepsAll, held[1].end = true, max(held[0].end, held[1].end)
+		held = held[1:]
+	}
+	return held
+}
+
+func (h heldChange) isEmpty() bool { return !h.keepsAll && h.former == Settings{} && len(h.unset) == 0 }
+
+// WithUpdates returns the state after updates that are only planned, without validating them.
+func (s *State) WithUpdates(updates []*UpdatePolicy) *State {
+	if len(updates) == 0 {
+		return s
+	}
+	next := *s
+	next.Policies = slices.Clone(s.Policies)
+	for _, c := range updates {
+		name := cmp.Or(c.Name, DefaultPolicy)
+		i, exists := next.policyIndex(name)
+		if !exists {
+			next.Policies = slices.Insert(next.Policies, i, NamedPolicy{Name: name})
+		}
+		next.Policies[i].Settings = next.Policies[i].Settings.Change(c.Change, c.Unset)
+	}
+	return s.withPolicies(next.Policies, s.PolicyVersion)
+}

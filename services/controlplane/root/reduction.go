@@ -1,0 +1,53 @@
+package root
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/keep"
+)
+
+// Reduction describes a topic that keeps less after a change.
+type Reduction struct {
+	Topic *metadata.Topic // after the change
+	// Before is what was enforced, which includes a hold. After is what the settings say.
+	Before, After keep.Rules
+	// HoldEnd is when After takes full effect, or 0 if it does so immediately.
+	HoldEnd storage.Time
+}
+
+// CompareNames orders reductions by the names of their topics.
+func (r Reduction) CompareNames(other Reduction) int {
+	return strings.Compare(r.Topic.Name, other.Topic.Name)
+}
+
+// Change is a change of the policies, of topics, or of both. Every write of a policy, a binding or
+// an override is judged by it (INV-F1).
+type Change struct {
+	Before, After *State
+	Time          storage.Time
+}
+
+// Compare reports whether a topic keeps less if it changes from before to after, which may be the
+// same. It compares effective settings, because any field can activate or inherit another one.
+func (c Change) Compare(before, after *metadata.Topic) (Reduction, bool) {
+	was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time)
+	// A reduction that is already held is not reported again, unless the change alters it.
+	changed := will.Configured != was.Configured || will.Enforced.LessThan(was.Enforced) || will.HoldEnd < was.HoldEnd
+	return Reduction{after, was.Enforced, will.Configured, will.HoldEnd},
+		changed && will.Configured.LessThan(was.Enforced)
+}
+
+// Reductions returns the topics that keep less under the changed policies, by name.
+func (c Change) Reductions(topics iter.Seq[*metadata.Topic]) (out []Reduction) {
+	for t := range topics {
+		if r, less := c.Compare(t, t); less {
+			out = append(out, r)
+		}
+	}
+	slices.SortFunc(out, Reduction.CompareNames)
+	return out
+}
