@@ -51,6 +51,7 @@ A change can delete records, and needs confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
+		reportTopicChange(std, resp)
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			topicTable(resp.GetTopic())(row)
 			addOverrideRows(resp.GetTopic(), row)

@@ -51,19 +51,25 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		Example: "  malachi policy create week --retention-max-age 7d\n  malachi topic create clicks --policy week",
 		Args:    flags.OneArg("policy"),
 	}
-	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation of --compaction on")
+	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, _, err := read()
+		if err != nil {
+			return err
+		}
+		// The topics of a policy that was deleted by force are still bound to its name.
+		confirmed, err := confirmReductions(cmd, std, *yes,
+			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Create: true})
 		if err == nil && set.GetCompaction() {
-			err = compaction.Confirm(cmd.Context(), std, *yes, "the topics of policy "+args[0])
+			err = compaction.Confirm(cmd.Context(), std, confirmed, "the topics of policy "+args[0])
 		}
 		if err != nil {
 			return err
 		}
 		resp, err := session.Call(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
-			Name: args[0], Settings: set,
+			Name: args[0], Settings: set, ConfirmDeletion: confirmed,
 		})
 		if err == nil {
 			err = checkSupported(set, resp.GetPolicy())
@@ -75,6 +81,7 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: "+
 				"records are deleted as soon as their segment is sealed", args[0])
 		}
+		reportChange(std, resp.GetReductions(), resp.GetPolicy().GetWarnings(), "run `malachi topic bind TOPIC "+args[0]+" --yes`")
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
@@ -110,6 +117,9 @@ func newPolicyList(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		for _, p := range all.GetPolicies() {
+			reportWarnings(std, p.GetWarnings())
+		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
 			row("NAME", "VERSION", "SETS")
 			for _, p := range all.GetPolicies() {
@@ -137,6 +147,7 @@ func newPolicyDescribe(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		reportWarnings(std, resp.GetPolicy().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
@@ -153,8 +164,10 @@ func newPolicyUpdate(std terminal.Streams) *cobra.Command {
 segments too; run "malachi policy preview" first. If the replication settings
 change, open segments are sealed and replaced.
 
+` + confirmsHelp + `
+
 A retention of 0 deletes all records, and compaction all but the last of each
-key. Both need confirmation or --yes.`,
+key. Both always need confirmation or --yes.`,
 		Example: `  malachi policy update default --replication-factor 3
   malachi policy update week --retention-max-age 14d --segment-max-age inherit`,
 		Args: flags.OneArg("policy"), ValidArgsFunction: completePolicy,
@@ -175,11 +188,16 @@ key. Both need confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		if err := confirmUpdate(cmd, std, yes, args[0], set, unset); err != nil {
+		confirmed, err := confirmReductions(cmd, std, yes,
+			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Unset: unset})
+		if err == nil {
+			err = confirmUpdate(cmd, std, confirmed, args[0], set, unset)
+		}
+		if err != nil {
 			return err
 		}
 		resp, err := session.Call(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
-			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset,
+			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset, ConfirmDeletion: confirmed,
 		})
 		if err == nil {
 			err = checkSupported(set, resp.GetPolicy())
@@ -187,6 +205,7 @@ key. Both need confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
+		reportChange(std, resp.GetReductions(), resp.GetPolicy().GetWarnings(), "repeat the command with --yes")
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
@@ -237,9 +256,10 @@ func confirmUpdate(
 func newPolicyPreview(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "preview NAME", Short: "Show what a change would delete, upload and evict",
-		Long: `Show what would immediately be deleted, uploaded and evicted if the policy had
-these settings, or if --topic were bound to it. Nothing is changed. The effect
-of turning compaction on is estimated from a sample of each topic.`,
+		Long: `Show which topics would keep fewer records if the policy had these settings, or
+if --topic were bound to it, and which segments would then be due for deletion,
+upload and eviction. Nothing is changed. The effect of turning compaction on is
+estimated from a sample of each topic.`,
 		Example: "  malachi policy preview week --retention-max-age 3d\n  malachi policy preview week --topic clicks",
 		Args:    flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
@@ -262,8 +282,16 @@ of turning compaction on is estimated from a sample of each topic.`,
 		if err != nil {
 			return err
 		}
+		if out.Value == "table" {
+			reportReductions(std, resp.GetReductions(), "would keep")
+			reportWarnings(std, resp.GetWarnings())
+		}
 		if out.Value == "table" && len(resp.GetTopics()) == 0 {
-			terminal.Say(std.Err, "nothing would be deleted, uploaded or evicted")
+			if resp.GetReductions().GetCount() > 0 {
+				terminal.Say(std.Err, "no sealed segment is due for deletion yet")
+			} else {
+				terminal.Say(std.Err, "nothing would be deleted, uploaded or evicted")
+			}
 			return nil
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {

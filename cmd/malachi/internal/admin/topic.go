@@ -115,6 +115,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		} else if resp.GetTopic().GetKafkaPartitions() < partitions {
 			return errNoPartitions
 		}
+		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
@@ -178,12 +179,14 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			topicTableWithVnode(resp)(row)
 			row()
 			rangeTable(resp.GetRanges()...)(row)
 			addPartitionRows(resp, row)
 			addOverrideRows(resp.GetTopic(), row)
+			addKeepingRows(resp.GetTopic(), row)
 			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()
@@ -256,7 +259,7 @@ or --yes.`,
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
 	fl.Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
-	yes := fl.BoolP("yes", "y", false, "skip the confirmation of --kafka-partitions 0")
+	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, err := parseLabels(labels)
@@ -266,6 +269,9 @@ or --yes.`,
 		req := &v1.UpdateTopicRequest{Name: args[0], ExpectMetaVersion: expect}
 		if fl.Changed("deletion-protection") {
 			req.DeletionProtection = &protect
+			if err := confirmUnprotect(cmd, std, *yes || protect, args[0]); err != nil {
+				return err
+			}
 		}
 		if fl.Changed("ranges") {
 			req.Ranges = &ranges
@@ -306,6 +312,7 @@ or --yes.`,
 		if req.Ranges != nil {
 			terminal.Say(std.Err, "%s", describeResize(resp))
 		}
+		reportReductions(std, resp.GetReductions(), "will keep")
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
@@ -342,7 +349,9 @@ func newTopicBind(std terminal.Streams) *cobra.Command {
 		Long: `Bind a topic, including its existing segments, to another policy. To see what
 that would delete, run "malachi policy preview POLICY --topic TOPIC".
 
-A policy with compaction or a retention of 0 needs confirmation or --yes.`,
+` + confirmsHelp + `
+
+A policy with compaction or a retention of 0 always needs confirmation or --yes.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 2 {
 				return exit.Usage("want a topic and a policy")
@@ -366,21 +375,26 @@ A policy with compaction or a retention of 0 needs confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		if err := confirmZeroRetention(cmd.Context(), std, yes, policy.GetPolicy().GetEffective(),
+		confirmed, err := confirmReductions(cmd, std, yes, &v1.PreviewPolicyRequest{Name: args[1], Topic: args[0]})
+		if err != nil {
+			return err
+		}
+		if err := confirmZeroRetention(cmd.Context(), std, confirmed, policy.GetPolicy().GetEffective(),
 			"topic "+args[0]); err != nil {
 			return err
 		}
 		if policy.GetPolicy().GetEffective().GetCompaction() {
-			if err := compaction.Confirm(cmd.Context(), std, yes, "topic "+args[0]); err != nil {
+			if err := compaction.Confirm(cmd.Context(), std, confirmed, "topic "+args[0]); err != nil {
 				return err
 			}
 		}
 		resp, err := session.Call(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{
-			Name: args[0], Policy: &args[1],
+			Name: args[0], Policy: &args[1], ConfirmDeletion: confirmed,
 		})
 		if err != nil {
 			return err
 		}
+		reportTopicChange(std, resp)
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
