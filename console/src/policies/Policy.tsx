@@ -9,7 +9,7 @@ import { ActionForm, DialogButton } from "../ui/Dialog";
 import { Badge, Card, Page } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import "./policies.css";
-import { ReviewChange } from "./ReviewChange";
+import { ReviewChange, Warnings } from "./ReviewChange";
 import { printSetting, sections, type Setting } from "./settings";
 
 interface Draft {
@@ -49,6 +49,7 @@ export function Policy({ name }: { name: string }): ReactNode {
   );
   return (
     <Page title={name} parent={["Policies", "/policies"]} actions={remove}>
+      <Warnings texts={policy?.warnings ?? []} />
       <Loaded query={query}>
         {({ policy }) =>
           policy &&

@@ -1,4 +1,4 @@
-import type { Policy, PolicyEffect } from "@malachilog/client/v1/admin_pb";
+import type { Policy, PolicyEffect, PreviewPolicyResponse, Reductions } from "@malachilog/client/v1/admin_pb";
 import { useQuery, type UseQueryResult } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { admin, slow } from "../api/client";
@@ -30,18 +30,19 @@ export function ReviewChange({
   const { name, version } = policy;
   const preview = useQuery({
     queryKey: ["preview", name, edits],
-    queryFn: async ({ signal }) =>
-      (await admin.previewPolicy({ name, ...parseChange(edits) }, { signal, ...slow })).topics,
+    queryFn: ({ signal }) =>
+      admin.previewPolicy({ name, ...parseChange(edits), confirmDeletion: true }, { signal, ...slow }),
     refetchInterval: false,
     gcTime: 0,
   });
+  const confirmDeletion = deletesRecords(preview.data);
   return (
     <ActionForm
       submit="Apply"
-      confirm={deletesRecords(preview.data) ? name : undefined}
+      confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits) }, slow);
+        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits), confirmDeletion }, slow);
         onApplied();
       }}
     >
@@ -51,8 +52,37 @@ export function ReviewChange({
   );
 }
 
-export function deletesRecords(topics: PolicyEffect[] = []): boolean {
-  return sum(topics, "deleted", "segments") > 0n || topics.some((t) => t.compaction);
+export function deletesRecords(preview: PreviewPolicyResponse | undefined): boolean {
+  return Boolean(preview?.reductions?.count);
+}
+
+export function Warnings({ texts }: { texts: string[] }): ReactNode {
+  return texts.map((text) => (
+    <Notice key={text} tone="warn">
+      {visible(text.charAt(0).toUpperCase() + text.slice(1))}
+    </Notice>
+  ));
+}
+
+function KeepLess({ reductions: { count, topics } }: { reductions: Reductions }): ReactNode {
+  return (
+    <>
+      <Notice tone="warn">
+        {plural(count, "topic")} will keep fewer records
+        {count > topics.length && `, including these ${topics.length}`}. Deleted records cannot be read again.
+      </Notice>
+      <Table
+        name="reductions"
+        rows={topics}
+        rowId={(t) => t.topic}
+        columns={[
+          { header: "Topic", cell: (t) => t.topic + (t.deletionProtection ? " (protected)" : "") },
+          { header: "Keeps now", cell: (t) => t.before },
+          { header: "After the change", cell: (t) => t.after },
+        ]}
+      />
+    </>
+  );
 }
 
 function describeEstimate({ compaction: c }: PolicyEffect): string {
@@ -61,10 +91,10 @@ function describeEstimate({ compaction: c }: PolicyEffect): string {
   return `${formatCount(c.supersededRecords)} of ${plural(c.sampledRecords, c.complete ? "record" : "sampled record")}`;
 }
 
-export function Effects({ preview }: { preview: UseQueryResult<PolicyEffect[]> }): ReactNode {
+export function Effects({ preview }: { preview: UseQueryResult<PreviewPolicyResponse> }): ReactNode {
   return (
     <Loaded query={preview}>
-      {(topics) => (
+      {({ topics, reductions, warnings }) => (
         <>
           <Stats>
             {kinds.map((kind) => (
@@ -90,7 +120,8 @@ export function Effects({ preview }: { preview: UseQueryResult<PolicyEffect[]> }
                 : []),
             ]}
           />
-          {deletesRecords(topics) && <Notice tone="warn">Deleted records cannot be read again.</Notice>}
+          {reductions && reductions.count > 0 && <KeepLess reductions={reductions} />}
+          <Warnings texts={warnings} />
         </>
       )}
     </Loaded>

@@ -7,10 +7,11 @@ import { admin } from "../api/client";
 import { GroupList } from "../groups/Groups";
 import { formatBytes, formatCount, formatRate, formatSlice, formatTime, visible } from "../lib/format";
 import { StorageMap } from "../map/StorageMap";
+import { Warnings } from "../policies/ReviewChange";
 import { Produce } from "../records/Produce";
 import { Records } from "../records/Records";
 import { DialogButton } from "../ui/Dialog";
-import { Badge, Card, Empty, Facts, Known, Page, Stat, Stats } from "../ui/elements";
+import { Badge, Card, Empty, Facts, Known, Notice, Page, Stat, Stats } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
@@ -136,6 +137,13 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
   ];
   return (
     <>
+      {topic.holdEndTime && (
+        <Notice tone="warn">
+          After an unconfirmed change, deletion is held until {formatTime(topic.holdEndTime)}. To lose nothing, change
+          the setting back before then.
+        </Notice>
+      )}
+      <Warnings texts={topic.warnings} />
       <Card title="Settings">
         <Facts
           rows={[
@@ -143,6 +151,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
             ...Object.entries(topic.overrides)
               .toSorted()
               .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
+            ["Keeps", topic.keeps],
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],

@@ -123,19 +123,20 @@ export function BindTopic({ topic }: { topic: Topic }): ReactNode {
   const [policy, setPolicy] = useState(current);
   const preview = useQuery({
     queryKey: ["binding", name, policy],
-    queryFn: async ({ signal }) =>
-      (await admin.previewPolicy({ name: policy, topic: name }, { signal, ...slow })).topics,
+    queryFn: ({ signal }) =>
+      admin.previewPolicy({ name: policy, topic: name, confirmDeletion: true }, { signal, ...slow }),
     enabled: policy !== current,
     refetchInterval: false,
     gcTime: 0,
   });
+  const confirmDeletion = deletesRecords(preview.data);
   return (
     <ActionForm
       submit="Apply"
-      confirm={deletesRecords(preview.data) ? name : undefined}
+      confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        await admin.updateTopic({ name, policy, expectMetaVersion: await readVersion(shown) }, slow);
+        await admin.updateTopic({ name, policy, confirmDeletion, expectMetaVersion: await readVersion(shown) }, slow);
       }}
     >
       <PolicyField current={current} onChange={setPolicy} />
@@ -178,7 +179,13 @@ export function ProtectTopic({ topic }: { topic: Topic }): ReactNode {
         await admin.updateTopic({ name, deletionProtection: !isProtected }, slow);
       }}
     >
-      <p>A protected topic cannot be deleted. Retention still applies.</p>
+      <p>
+        A protected topic cannot be deleted. Retention still applies, but an unconfirmed change that makes it keep less
+        is held for a day.
+      </p>
+      {topic.holdEndTime && (
+        <Notice tone="warn">Removing the protection ends the hold. The topic then keeps only {topic.keeps}.</Notice>
+      )}
     </ActionForm>
   );
 }
