@@ -15,7 +15,6 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -45,9 +44,9 @@ type cluster struct {
 	mu            sync.Mutex
 	offlineReason string // if set, the plan runs without a broker
 	warnedOffline bool
-	// changes holds the planned policy changes by name, because a topic may be bound to one in the
-	// same apply.
-	changes map[string]*v1.PreviewPolicyRequest
+	// changes holds the planned changes of policies and bindings, because they can delete records
+	// together.
+	changes map[changeKey]*v1.PreviewPolicyRequest
 	// level caches the cluster's feature level, which never decreases.
 	level storage.Level
 	// managed holds the resources in the state. Creating one of them is a replacement.
@@ -68,34 +67,6 @@ func (c *cluster) isManaged(parts ...string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.managed[strings.Join(parts, "/")]
-}
-
-// plannedChange returns a copy of a policy's planned change. Terraform plans the policy first if
-// the topic references it.
-func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if r := c.changes[policy]; r != nil {
-		return proto.CloneOf(r)
-	}
-	return &v1.PreviewPolicyRequest{Name: policy}
-}
-
-// clearPlannedChange forgets an applied change, because Terraform plans dependent resources again
-// during the apply.
-func (c *cluster) clearPlannedChange(policy string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.changes, policy)
-}
-
-func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.changes == nil {
-		c.changes = map[string]*v1.PreviewPolicyRequest{}
-	}
-	c.changes[r.GetName()] = r
 }
 
 // requireLevel fails the plan if the cluster's feature level is too low. If the level is unknown,

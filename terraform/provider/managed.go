@@ -2,17 +2,11 @@ package provider
 
 import (
 	"context"
-	"fmt"
-	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
-
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/values"
 )
 
 // managed is embedded in all resources. Its cluster is nil during validation.
@@ -58,34 +52,4 @@ func (r rule) ValidateSet(ctx context.Context, req validator.SetRequest, resp *v
 		r.ValidateString(ctx, validator.StringRequest{Path: req.Path, ConfigValue: element.(types.String)}, &checked)
 		resp.Diagnostics.Append(checked.Diagnostics...)
 	}
-}
-
-// warnOfDataLoss adds a warning if a change would delete records immediately, or compact topics.
-func warnOfDataLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEffect) {
-	var bytes uint64
-	var of, compacted []string
-	for _, t := range topics {
-		if t.GetCompaction() != nil {
-			compacted = append(compacted, t.GetTopic())
-		}
-		if d := t.GetDeleted(); d.GetSegments() > 0 {
-			bytes += d.GetBytes()
-			of = append(of, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
-		}
-	}
-	if len(of) > 0 {
-		diags.AddWarning(fmt.Sprintf("%s immediately deletes %s of records; this cannot be undone",
-			what, values.RoughSize(bytes)), summarizeTopics(of))
-	}
-	if len(compacted) > 0 {
-		diags.AddWarning(what+" turns compaction on, which deletes all but the last record of each key; "+
-			"this cannot be undone", summarizeTopics(compacted))
-	}
-}
-
-func summarizeTopics(names []string) string {
-	if n := len(names); n > 10 {
-		names = append(names[:10], fmt.Sprintf("%d more", n-10))
-	}
-	return "Topics: " + strings.Join(names, ", ") + "."
 }

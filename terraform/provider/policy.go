@@ -233,17 +233,9 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 		return
 	}
 	call.Settings, call.Unset = diffSettings(now.set, next.set)
-	p.cluster.recordPlannedChange(call)
-	effect, err := callWithRetry(ctx, p.cluster, callTimeout, "preview policy",
-		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
-			return p.cluster.Admin().PreviewPolicy(ctx, call)
-		})
-	switch {
-	case call.Create && reasonOf(err) == v1.Reason_POLICY_NOT_FOUND: // older brokers ignore Create
-	case err != nil:
+	err := p.cluster.planDataLoss(ctx, diags, fmt.Sprintf("the change of policy %s", next.name), call)
+	if err != nil && (!call.Create || reasonOf(err) != v1.Reason_POLICY_NOT_FOUND) { // older brokers ignore Create
 		addSettingErrors(err, diags)
-	default:
-		warnOfDataLoss(diags, fmt.Sprintf("the change of policy %s", next.name), effect.GetTopics())
 	}
 }
 
@@ -323,7 +315,7 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 		addSettingErrors(err, &resp.Diagnostics)
 		return
 	}
-	p.cluster.clearPlannedChange(call.GetName())
+	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
 	resp.State.Raw = req.Plan.Raw // nothing of a policy is computed
 }
 
@@ -363,7 +355,7 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	}
 	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString()}
 	call.Settings, call.Unset = diffSettings(now.set, next.set)
-	_, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy",
+	updated, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy",
 		func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
 			return p.cluster.Admin().UpdatePolicy(ctx, call)
 		})
@@ -371,7 +363,9 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 		addSettingErrors(err, &resp.Diagnostics)
 		return
 	}
-	p.cluster.clearPlannedChange(call.GetName())
+	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
+	// Topics may have been created or bound since the plan.
+	warnOfReductions(&resp.Diagnostics, fmt.Sprintf("the applied change of policy %s", next.name), updated.GetReductions())
 	resp.State.Raw = req.Plan.Raw
 }
 

@@ -161,6 +161,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
+		if now.DeletionProtection.ValueBool() && !next.DeletionProtection.ValueBool() {
+			t.planUnprotect(ctx, now.Name.ValueString(), &resp.Diagnostics)
+		}
 		if !next.KafkaPartitions.Equal(now.KafkaPartitions) {
 			t.planPartitions(ctx, next, &resp.Diagnostics)
 		}
@@ -253,11 +256,7 @@ func countRecords(d *v1.DescribeTopicResponse) (n uint64) {
 func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.Diagnostics) {
 	call := t.cluster.plannedChange(policy)
 	call.Topic = name
-	resp, err := callWithRetry(ctx, t.cluster, callTimeout, "preview policy",
-		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
-			return t.cluster.Admin().PreviewPolicy(ctx, call)
-		})
-	switch {
+	switch err := t.cluster.planDataLoss(ctx, diags, fmt.Sprintf("policy %q", policy), call); {
 	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
 		diags.AddAttributeWarning(path.Root("policy"),
 			fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. "+
@@ -265,8 +264,17 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 			"")
 	case err != nil:
 		diags.AddAttributeError(path.Root("policy"), errorText(err), "")
-	default:
-		warnOfDataLoss(diags, fmt.Sprintf("policy %q", policy), resp.GetTopics())
+	}
+}
+
+// planUnprotect warns if removing a topic's protection ends a hold.
+func (t *topic) planUnprotect(ctx context.Context, name string, diags *diag.Diagnostics) {
+	found, err := t.describeWithRetry(ctx, name)
+	if err != nil {
+		diags.AddError(errorText(err), "")
+	} else if found.GetTopic().GetHoldEndTime() != nil {
+		diags.AddAttributeWarning(path.Root("deletion_protection"), fmt.Sprintf("deletion is held in topic %s: "+
+			"without protection, it immediately keeps only %s", name, found.GetTopic().GetKeeps()), "")
 	}
 }
 
@@ -421,6 +429,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
 				return t.cluster.Admin().UpdateTopic(ctx, call)
 			})
+		t.cluster.clearPlannedChange(changeKey{topic: call.GetName()})
 	}
 	if err != nil || call.Ranges != nil || next.Ranges.Equal(now.Ranges) {
 		return err

@@ -1,0 +1,167 @@
+package provider
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"google.golang.org/protobuf/proto"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
+)
+
+// maxNamedTopics limits the topics in a warning.
+const maxNamedTopics = 10
+
+// changeKey identifies a planned change of a policy, or of a topic's binding.
+type changeKey struct{ policy, topic string }
+
+func keyOf(r *v1.PreviewPolicyRequest) changeKey {
+	if r.GetTopic() != "" {
+		return changeKey{topic: r.GetTopic()}
+	}
+	return changeKey{policy: r.GetName()}
+}
+
+// plannedChange returns a copy of a policy's planned change. Terraform plans the policy first if
+// the topic references it.
+func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return proto.CloneOf(cmp.Or(c.changes[changeKey{policy: policy}], &v1.PreviewPolicyRequest{Name: policy}))
+}
+
+// clearPlannedChange forgets an applied change, because Terraform plans dependent resources again
+// during the apply.
+func (c *cluster) clearPlannedChange(key changeKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.changes, key)
+}
+
+// recordPlannedChange returns the changes that were planned before r and can combine with it.
+// Terraform plans resources concurrently, so whichever comes last sees all of them.
+func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) (earlier []*v1.PreviewPolicyRequest) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for key, other := range c.changes {
+		switch {
+		case key == keyOf(r):
+		case key.policy == defaultPolicy, // all others inherit from it
+			r.GetTopic() == "" && (r.GetName() == defaultPolicy || r.GetName() == other.GetName()):
+			earlier = append(earlier, other)
+		}
+	}
+	if c.changes == nil {
+		c.changes = map[changeKey]*v1.PreviewPolicyRequest{}
+	}
+	c.changes[keyOf(r)] = proto.CloneOf(r)
+	return earlier
+}
+
+func (c *cluster) preview(ctx context.Context, call *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
+	return callWithRetry(ctx, c, callTimeout, "preview policy",
+		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
+			return c.Admin().PreviewPolicy(ctx, call)
+		})
+}
+
+// planDataLoss validates a change, and warns of the records that it deletes, alone or after the
+// plan's other changes. what is the subject of the warnings.
+func (c *cluster) planDataLoss(
+	ctx context.Context, diags *diag.Diagnostics, what string, call *v1.PreviewPolicyRequest,
+) error {
+	earlier := c.recordPlannedChange(call)
+	alone, err := c.preview(ctx, call)
+	if err != nil {
+		return err
+	}
+	warnOfDataLoss(diags, what, alone)
+	if len(earlier) == 0 {
+		return nil
+	}
+	call = proto.CloneOf(call)
+	call.Assume, call.OnlyReductions = earlier, true
+	together, err := c.preview(ctx, call)
+	if err != nil || together.GetReductions() == nil {
+		diags.AddWarning(what+" was not checked for data loss together with the plan's other policy changes",
+			"Apply the change of policy \"default\" separately, and plan again.")
+		return nil //nolint:nilerr // Terraform may apply the changes in an order that is valid
+	}
+	if !slices.Equal(describeReductions(together.GetReductions()), describeReductions(alone.GetReductions())) {
+		warnOfReductions(diags, "with the plan's other changes, "+what, together.GetReductions())
+	}
+	for _, w := range together.GetWarnings() {
+		diags.AddWarning(w, "") // duplicates are dropped
+	}
+	return nil
+}
+
+// warnOfDataLoss adds a warning if a change would make topics keep less, delete records that are
+// stored now, or compact topics.
+func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
+	var bytes uint64
+	var of, compacted []string
+	for _, t := range preview.GetTopics() {
+		if t.GetCompaction() != nil {
+			compacted = append(compacted, t.GetTopic())
+		}
+		if d := t.GetDeleted(); d.GetSegments() > 0 {
+			bytes += d.GetBytes()
+			of = append(of, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
+		}
+	}
+	warnOfReductions(diags, what, preview.GetReductions())
+	if len(of) > 0 {
+		when := "immediately "
+		if preview.GetReductions().GetHeldCount() > 0 {
+			when = ""
+		}
+		diags.AddWarning(fmt.Sprintf("%s %sdeletes %s of records; this cannot be undone",
+			what, when, values.RoughSize(bytes)), summarizeTopics(of))
+	}
+	if len(compacted) > 0 {
+		diags.AddWarning(what+" turns compaction on, which deletes all but the last record of each key; "+
+			"this cannot be undone", summarizeTopics(compacted))
+	}
+	for _, w := range preview.GetWarnings() {
+		diags.AddWarning(w, "")
+	}
+}
+
+// warnOfReductions names the topics that keep less after a change.
+func warnOfReductions(diags *diag.Diagnostics, what string, r *v1.Reductions) {
+	if r.GetCount() == 0 {
+		return
+	}
+	detail := strings.Join(describeReductions(r), "\n")
+	if r.GetHeldCount() > 0 {
+		detail += "\nProtected topics keep their records for a day after the apply. Reverting the change within " +
+			"that day loses none of them."
+	} else if slices.ContainsFunc(r.GetTopics(), (*v1.Reduction).GetDeletionProtection) {
+		detail += "\nBelow feature level 16, the apply fails for a protected topic: run `malachi cluster level 16` " +
+			"first, or make the change with the CLI and --yes."
+	}
+	diags.AddWarning(what+" makes topics keep fewer records", detail)
+}
+
+func describeReductions(r *v1.Reductions) (lines []string) {
+	for _, t := range r.GetTopics()[:min(len(r.GetTopics()), maxNamedTopics)] {
+		lines = append(lines, fmt.Sprintf("Topic %s keeps %s, instead of %s.", t.GetTopic(), t.GetAfter(), t.GetBefore()))
+	}
+	if more := int(r.GetCount()) - len(lines); more > 0 {
+		lines = append(lines, fmt.Sprintf("%d more topics keep fewer records.", more))
+	}
+	return lines
+}
+
+func summarizeTopics(names []string) string {
+	if n := len(names); n > maxNamedTopics {
+		names = append(names[:maxNamedTopics], fmt.Sprintf("%d more", n-maxNamedTopics))
+	}
+	return "Topics: " + strings.Join(names, ", ") + "."
+}
