@@ -2778,9 +2778,12 @@ type Redundancy struct {
 	Brokers []*FailureImpact `protobuf:"bytes,2,rep,name=brokers,proto3" json:"brokers,omitempty"`
 	// The effect of a failure of each zone with a live broker. A zone is a value of the attribute that
 	// the policy "default" spreads by.
-	Zones         []*FailureImpact `protobuf:"bytes,3,rep,name=zones,proto3" json:"zones,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Zones []*FailureImpact `protobuf:"bytes,3,rep,name=zones,proto3" json:"zones,omitempty"`
+	// Open segments with a follower that is behind. If another of their brokers fails, writes to them
+	// pause until the follower has caught up.
+	LaggingSegments int64 `protobuf:"varint,4,opt,name=lagging_segments,json=laggingSegments,proto3" json:"lagging_segments,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Redundancy) Reset() {
@@ -2832,6 +2835,13 @@ func (x *Redundancy) GetZones() []*FailureImpact {
 		return x.Zones
 	}
 	return nil
+}
+
+func (x *Redundancy) GetLaggingSegments() int64 {
+	if x != nil {
+		return x.LaggingSegments
+	}
+	return 0
 }
 
 // The effect that the failure of one broker or zone would have now.
@@ -5915,14 +5925,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n" +
 	"\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n" +
 	"\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x06 \x01(\tR\x05group\"\xb0\x01\n" +
+	"\x05group\x18\x06 \x01(\tR\x05group\"\xdb\x01\n" +
 	"\n" +
 	"Redundancy\x12<\n" +
 	"\n" +
 	"improvable\x18\x01 \x01(\v2\x1c.malachi.v1.RedundancyCountsR\n" +
 	"improvable\x123\n" +
 	"\abrokers\x18\x02 \x03(\v2\x19.malachi.v1.FailureImpactR\abrokers\x12/\n" +
-	"\x05zones\x18\x03 \x03(\v2\x19.malachi.v1.FailureImpactR\x05zones\"r\n" +
+	"\x05zones\x18\x03 \x03(\v2\x19.malachi.v1.FailureImpactR\x05zones\x12)\n" +
+	"\x10lagging_segments\x18\x04 \x01(\x03R\x0flaggingSegments\"r\n" +
 	"\rFailureImpact\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\bcan_fail\x18\x02 \x01(\bR\acanFail\x122\n" +

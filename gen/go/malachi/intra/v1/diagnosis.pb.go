@@ -77,8 +77,10 @@ type ExamineResponse struct {
 	// The first measurement of consumer lag has not finished.
 	LagUnknown bool `protobuf:"varint,9,opt,name=lag_unknown,json=lagUnknown,proto3" json:"lag_unknown,omitempty"`
 	// The current minute, followed by the earlier ones.
-	Minutes       []*MinuteCounts    `protobuf:"bytes,10,rep,name=minutes,proto3" json:"minutes,omitempty"`
-	Compaction    *CompactionBacklog `protobuf:"bytes,11,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	Minutes    []*MinuteCounts    `protobuf:"bytes,10,rep,name=minutes,proto3" json:"minutes,omitempty"`
+	Compaction *CompactionBacklog `protobuf:"bytes,11,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// Set if the broker has saved data that a cluster recovery left out. It says what to do.
+	SalvageAdvice string `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -188,6 +190,13 @@ func (x *ExamineResponse) GetCompaction() *CompactionBacklog {
 		return x.Compaction
 	}
 	return nil
+}
+
+func (x *ExamineResponse) GetSalvageAdvice() string {
+	if x != nil {
+		return x.SalvageAdvice
+	}
+	return ""
 }
 
 // The compaction and erasure work of the topics that a broker coordinates.
@@ -439,7 +448,7 @@ var File_malachi_internal_v1_diagnosis_proto protoreflect.FileDescriptor
 const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"\x10\n" +
-	"\x0eExamineRequest\"\xd0\x05\n" +
+	"\x0eExamineRequest\"\xf7\x05\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -456,7 +465,8 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	" \x03(\v2!.malachi.internal.v1.MinuteCountsR\aminutes\x12F\n" +
 	"\n" +
 	"compaction\x18\v \x01(\v2&.malachi.internal.v1.CompactionBacklogR\n" +
-	"compaction\x1a?\n" +
+	"compaction\x12%\n" +
+	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +

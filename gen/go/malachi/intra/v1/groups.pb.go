@@ -175,7 +175,9 @@ type NumbersResponse struct {
 	// The broker was permanently removed from the cluster.
 	Removed bool `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Replica number by group. Groups without a quorum are omitted.
-	Numbers       map[uint64]uint32 `protobuf:"bytes,2,rep,name=numbers,proto3" json:"numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	Numbers map[uint64]uint32 `protobuf:"bytes,2,rep,name=numbers,proto3" json:"numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The cluster recoveries that ran on the responding broker.
+	Recoveries    []*GroupRecovery `protobuf:"bytes,3,rep,name=recoveries,proto3" json:"recoveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -224,6 +226,84 @@ func (x *NumbersResponse) GetNumbers() map[uint64]uint32 {
 	return nil
 }
 
+func (x *NumbersResponse) GetRecoveries() []*GroupRecovery {
+	if x != nil {
+		return x.Recoveries
+	}
+	return nil
+}
+
+// Says where a cluster recovery cut the log of a Raft group.
+type GroupRecovery struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The last entry that was kept.
+	Term  uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	Entry uint64 `protobuf:"varint,3,opt,name=entry,proto3" json:"entry,omitempty"`
+	// The ID of the replica that the recovery created.
+	Replica       uint64 `protobuf:"varint,4,opt,name=replica,proto3" json:"replica,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupRecovery) Reset() {
+	*x = GroupRecovery{}
+	mi := &file_malachi_internal_v1_groups_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupRecovery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupRecovery) ProtoMessage() {}
+
+func (x *GroupRecovery) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_groups_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupRecovery.ProtoReflect.Descriptor instead.
+func (*GroupRecovery) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_groups_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GroupRecovery) GetGroup() uint64 {
+	if x != nil {
+		return x.Group
+	}
+	return 0
+}
+
+func (x *GroupRecovery) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *GroupRecovery) GetEntry() uint64 {
+	if x != nil {
+		return x.Entry
+	}
+	return 0
+}
+
+func (x *GroupRecovery) GetReplica() uint64 {
+	if x != nil {
+		return x.Replica
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_groups_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_groups_proto_rawDesc = "" +
@@ -236,13 +316,21 @@ const file_malachi_internal_v1_groups_proto_rawDesc = "" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\"(\n" +
 	"\x0eNumbersRequest\x12\x16\n" +
-	"\x06broker\x18\x01 \x01(\x06R\x06broker\"\xb4\x01\n" +
+	"\x06broker\x18\x01 \x01(\x06R\x06broker\"\xf8\x01\n" +
 	"\x0fNumbersResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\bR\aremoved\x12K\n" +
-	"\anumbers\x18\x02 \x03(\v21.malachi.internal.v1.NumbersResponse.NumbersEntryR\anumbers\x1a:\n" +
+	"\anumbers\x18\x02 \x03(\v21.malachi.internal.v1.NumbersResponse.NumbersEntryR\anumbers\x12B\n" +
+	"\n" +
+	"recoveries\x18\x03 \x03(\v2\".malachi.internal.v1.GroupRecoveryR\n" +
+	"recoveries\x1a:\n" +
 	"\fNumbersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x012\xc4\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"i\n" +
+	"\rGroupRecovery\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
+	"\x05entry\x18\x03 \x01(\x04R\x05entry\x12\x18\n" +
+	"\areplica\x18\x04 \x01(\x04R\areplica2\xc4\x01\n" +
 	"\fGroupService\x12Y\n" +
 	"\aReplica\x12#.malachi.internal.v1.ReplicaRequest\x1a$.malachi.internal.v1.ReplicaResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\aNumbers\x12#.malachi.internal.v1.NumbersRequest\x1a$.malachi.internal.v1.NumbersResponse\"\x03\x90\x02\x01B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
@@ -259,25 +347,27 @@ func file_malachi_internal_v1_groups_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_groups_proto_rawDescData
 }
 
-var file_malachi_internal_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_malachi_internal_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_malachi_internal_v1_groups_proto_goTypes = []any{
 	(*ReplicaRequest)(nil),  // 0: malachi.internal.v1.ReplicaRequest
 	(*ReplicaResponse)(nil), // 1: malachi.internal.v1.ReplicaResponse
 	(*NumbersRequest)(nil),  // 2: malachi.internal.v1.NumbersRequest
 	(*NumbersResponse)(nil), // 3: malachi.internal.v1.NumbersResponse
-	nil,                     // 4: malachi.internal.v1.NumbersResponse.NumbersEntry
+	(*GroupRecovery)(nil),   // 4: malachi.internal.v1.GroupRecovery
+	nil,                     // 5: malachi.internal.v1.NumbersResponse.NumbersEntry
 }
 var file_malachi_internal_v1_groups_proto_depIdxs = []int32{
-	4, // 0: malachi.internal.v1.NumbersResponse.numbers:type_name -> malachi.internal.v1.NumbersResponse.NumbersEntry
-	0, // 1: malachi.internal.v1.GroupService.Replica:input_type -> malachi.internal.v1.ReplicaRequest
-	2, // 2: malachi.internal.v1.GroupService.Numbers:input_type -> malachi.internal.v1.NumbersRequest
-	1, // 3: malachi.internal.v1.GroupService.Replica:output_type -> malachi.internal.v1.ReplicaResponse
-	3, // 4: malachi.internal.v1.GroupService.Numbers:output_type -> malachi.internal.v1.NumbersResponse
-	3, // [3:5] is the sub-list for method output_type
-	1, // [1:3] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	5, // 0: malachi.internal.v1.NumbersResponse.numbers:type_name -> malachi.internal.v1.NumbersResponse.NumbersEntry
+	4, // 1: malachi.internal.v1.NumbersResponse.recoveries:type_name -> malachi.internal.v1.GroupRecovery
+	0, // 2: malachi.internal.v1.GroupService.Replica:input_type -> malachi.internal.v1.ReplicaRequest
+	2, // 3: malachi.internal.v1.GroupService.Numbers:input_type -> malachi.internal.v1.NumbersRequest
+	1, // 4: malachi.internal.v1.GroupService.Replica:output_type -> malachi.internal.v1.ReplicaResponse
+	3, // 5: malachi.internal.v1.GroupService.Numbers:output_type -> malachi.internal.v1.NumbersResponse
+	4, // [4:6] is the sub-list for method output_type
+	2, // [2:4] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_groups_proto_init() }
@@ -291,7 +381,7 @@ func file_malachi_internal_v1_groups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_groups_proto_rawDesc), len(file_malachi_internal_v1_groups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
