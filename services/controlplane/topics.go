@@ -22,6 +22,7 @@ type NewTopic struct {
 	Name               string
 	InitialRanges      int // 0 means 1
 	Partitions         int // 0 means elastic
+	Partitioner        partition.Partitioner
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // name of the policy that it is bound to; empty: "default"
@@ -34,10 +35,11 @@ type NewTopic struct {
 // TopicUpdate is what UpdateTopic changes.
 type TopicUpdate struct {
 	Name               string
-	ExpectVersion      uint64             // 0: any
-	Labels             *map[string]string // nil: leave; else replaces all
-	DeletionProtection *bool              // nil: leave
-	Policy             *string            // nil: leave; empty: "default"
+	ExpectVersion      uint64                 // 0: any
+	Labels             *map[string]string     // nil: leave; else replaces all
+	DeletionProtection *bool                  // nil: leave
+	Policy             *string                // nil: leave; empty: "default"
+	Partitioner        *partition.Partitioner // nil: leave
 	// Overrides, if not nil, derives the new overrides from the topic that is changed.
 	Overrides func(*metadata.Topic) (override.Set, error)
 	Consent
@@ -77,11 +79,15 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if n.Partitions > 0 && n.InitialRanges > 1 {
 		return nil, fmt.Errorf("give either ranges or Kafka partitions: %w", storage.ErrInvalid)
 	}
+	if n.Partitions == 0 && n.Partitioner != partition.XXHash {
+		return nil, fmt.Errorf("a partitioner needs Kafka partitions: give their number too: %w", storage.ErrInvalid)
+	}
 	if err := c.checkDiskSpace(); err != nil {
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
-		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Overrides: n.Overrides, Time: c.core.now()}
+		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Partitioner: n.Partitioner,
+		Overrides: n.Overrides, Time: c.core.now()}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
@@ -199,7 +205,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 	}
-	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil && u.Overrides == nil {
+	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil && u.Overrides == nil && u.Partitioner == nil {
 		return nil, fmt.Errorf("nothing to change: %w", storage.ErrInvalid)
 	}
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
@@ -220,6 +226,9 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		}
 		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: u.ExpectVersion, Labels: u.Labels,
 			DeletionProtection: u.DeletionProtection, Policy: u.Policy}
+		if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as for overrides below
+			cmd.Partitioner = u.Partitioner
+		}
 		if cmd.ExpectVersion == 0 {
 			cmd.ExpectVersion = t.MetaVersion
 		}

@@ -27,8 +27,8 @@ const (
 	Jump = 1 << 44
 )
 
-// Topic is the partitioning of a topic. It is zero unless the topic, or a deleted one with its name,
-// has ever been partitioned.
+// Topic is the partitioning of a topic. Apart from its partitioner, it is zero unless the topic, or a
+// deleted one with its name, has ever been partitioned.
 type Topic struct {
 	// Count is the number of partitions, or 0 if the topic is elastic.
 	Count int
@@ -38,6 +38,8 @@ type Topic struct {
 	// Floor is the first offset of a new partition. It is above the offsets that a restore has lost,
 	// and those of deleted topics with the same name.
 	Floor int64
+	// Partitioner places the keys of native writers. It stays while the topic is elastic.
+	Partitioner Partitioner
 }
 
 // Range is the place of a range in a partition.
@@ -94,7 +96,9 @@ func (t Topic) AfterConversion(e Extent, restores int) (_ Topic, ok bool) {
 			t.Floor = e.skipLost(t.Floor)
 		}
 	}
-	return Topic{Count: 1, Epoch: t.Epoch + 1, Floor: t.Floor}, add(t.Floor, uint64(e.Length)) < MaxOffset/2
+	t.Count = 1
+	t.Epoch++
+	return t, add(t.Floor, uint64(e.Length)) < MaxOffset/2
 }
 
 // NextFloor returns the lowest offset that a later topic with t's name can use.
@@ -136,6 +140,10 @@ func SliceOf(number int32, count int) storage.Slice {
 	return storage.Slice{Prefix: uint32(PositionOf(number) >> (64 - depth)), Depth: uint8(depth)}
 }
 
+// WidestSlice returns the slice that a partition has when it is added. A batch that is pinned to it
+// stays in the partition, however many are added later.
+func WidestSlice(number int32) storage.Slice { return SliceOf(number, int(number)+1) }
+
 // NextToSplit returns the partition whose upper half becomes partition count, which is not 0.
 func NextToSplit(count int) int32 { return int32(count - 1<<(bits.Len(uint(count))-1)) }
 
@@ -144,12 +152,21 @@ func (t Topic) ToProto() *intrav1.TopicPartitions {
 	if t == (Topic{}) {
 		return nil
 	}
-	return &intrav1.TopicPartitions{Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor}
+	return &intrav1.TopicPartitions{
+		Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor, Partitioner: uint32(t.Partitioner),
+	}
 }
 
 // TopicFromProto is the inverse of Topic.ToProto.
 func TopicFromProto(p *intrav1.TopicPartitions) Topic {
-	return Topic{Count: int(p.GetCount()), Epoch: p.GetEpoch(), Floor: p.GetFloor()}
+	return Topic{
+		Count: int(
+			p.GetCount(),
+		),
+		Epoch:       p.GetEpoch(),
+		Floor:       p.GetFloor(),
+		Partitioner: Partitioner(p.GetPartitioner()),
+	}
 }
 
 // ToProto returns nil for the zero value.
@@ -168,8 +185,10 @@ func RangeFromProto(p *intrav1.RangePartition) Range {
 // Allows reports whether t is valid, and can have a range with this place and slice.
 func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
 	switch {
+	case !t.Partitioner.IsValid():
+		return false
 	case t.Epoch == 0:
-		return t == Topic{} && r == Range{}
+		return t == Topic{Partitioner: t.Partitioner} && r == Range{}
 	case t.Count > Max || min(t.Floor, r.Base, int64(r.Number)) < 0 || max(t.Floor, r.Base) >= MaxOffset:
 		return false
 	}

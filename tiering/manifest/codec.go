@@ -26,6 +26,7 @@ const (
 	foldedVersion      = 2 // of a topic with folded entries
 	compactedVersion   = 3 // of a topic with compaction state
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
+	partitionerVersion = 5 // of a topic with a Kafka partitioner
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -127,7 +128,7 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n, newest := len(b), uint16(formatVersion)
 	if kind == kindTopic {
-		newest = partitionedVersion
+		newest = partitionerVersion
 	}
 	if kind == kindGroups {
 		newest = offsetsVersion

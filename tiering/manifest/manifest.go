@@ -244,6 +244,9 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
+	if t.Partitions.Partitioner != partition.XXHash {
+		return partitionerVersion
+	}
 	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {
 		return partitionedVersion
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -34,6 +35,7 @@ func Encode(cmd Command) ([]byte, error) {
 			Name:               c.Name,
 			InitialRanges:      uint32(c.InitialRanges),
 			Partitions:         uint32(c.Partitions),
+			Partitioner:        uint32(c.Partitioner),
 			Overrides:          c.Overrides.ToProto(),
 			Hold:               c.Hold.ToProto(),
 			Labels:             labelsToProto(c.Labels),
@@ -42,7 +44,8 @@ func Encode(cmd Command) ([]byte, error) {
 			Policy:             c.Policy}}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
-			DeletionProtection: c.DeletionProtection, Policy: c.Policy, Hold: c.Hold.ToProto()}
+			DeletionProtection: c.DeletionProtection, Policy: c.Policy, Hold: c.Hold.ToProto(),
+			Partitioner: (*uint32)(c.Partitioner)}
 		if c.Overrides != nil {
 			u.Overrides = cmp.Or(c.Overrides.ToProto(), &intrav1.TopicOverrides{})
 		}
@@ -157,7 +160,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
 			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Labels: d.decodeLabels(c.Labels),
 			DeletionProtection: c.DeletionProtection, Hold: keep.HoldFromProto(c.Hold),
-			Time: storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
+			Partitioner: partition.Partitioner(c.Partitioner),
+			Time:        storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		u := &UpdateTopic{
@@ -168,6 +172,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			DeletionProtection: c.DeletionProtection,
 			Policy:             c.Policy,
 			Hold:               keep.HoldFromProto(c.Hold),
+			Partitioner:        (*partition.Partitioner)(c.Partitioner),
 		}
 		if c.Overrides != nil {
 			u.Overrides = new(override.FromProto(c.Overrides))

@@ -7,6 +7,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -40,6 +41,7 @@ type CreateTopic struct {
 	Name               string
 	InitialRanges      int
 	Partitions         int // if not 0, the topic has that many partitions instead
+	Partitioner        partition.Partitioner
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // empty means "default"
@@ -60,6 +62,7 @@ type UpdateTopic struct {
 	DeletionProtection *bool
 	Policy             *string
 	Overrides          *override.Set
+	Partitioner        *partition.Partitioner
 	Hold               keep.Hold // if not zero, replaces the hold
 }
 

@@ -28,6 +28,9 @@ func LevelOf(cmd Command) storage.Level {
 	if hasHold(cmd) {
 		return keep.Level
 	}
+	if needsPartitionerLevel(cmd) {
+		return partition.LevelPartitioner
+	}
 	if needsKafkaGroupLevel(cmd) {
 		return group.LevelKafka
 	}

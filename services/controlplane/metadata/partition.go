@@ -30,6 +30,37 @@ func (r *Range) KeySlice() storage.Slice {
 // finished becoming elastic.
 func (t *Topic) IsPinned() bool { return len(t.owners) > 0 && t.owners[0].Partition.Pinned }
 
+// PartitionOf returns the Kafka partition that has the records of a range, or nil if the topic is
+// elastic.
+func (t *Topic) PartitionOf(r *Range) *int32 {
+	if t.Partitions.Count == 0 {
+		return nil
+	}
+	return new(r.Partition.Number)
+}
+
+// IsRepartitioned reports whether the topic has several partitions, and retains records from before
+// it had that many.
+func (t *Topic) IsRepartitioned() bool {
+	return t.Partitions.Count > 1 && slices.ContainsFunc(t.ranges, func(r *Range) bool {
+		return r.SealedEnd.Holds(r.Start) &&
+			(!r.Partition.Pinned || r.Slice != partition.SliceOf(r.Partition.Number, t.Partitions.Count))
+	})
+}
+
+// needsPartitionerLevel reports whether a command has a partitioner.
+func needsPartitionerLevel(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *CreateTopic:
+		return c.Partitioner != partition.XXHash
+	case *UpdateTopic:
+		return c.Partitioner != nil
+	case *ImportTopic:
+		return c.Topic != nil && c.Topic.Partitions.Partitioner != partition.XXHash
+	}
+	return false
+}
+
 // Partition lists the ranges of a Kafka partition by offset. Its methods use Kafka offsets.
 type Partition []*Range
 

@@ -85,6 +85,9 @@ func (b *Rebuild) Put(t *Topic) {
 	if t.needsPartitionLevel() {
 		b.st.level = max(b.st.level, partition.Level)
 	}
+	if t.Partitions.Partitioner != partition.XXHash {
+		b.st.level = max(b.st.level, partition.LevelPartitioner)
+	}
 	if t.Compaction.Attempt > 0 {
 		b.st.level = max(b.st.level, compaction.Level)
 	}

@@ -29,6 +29,9 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if err := ValidPartitions(int64(c.Partitions)); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
+	if !c.Partitioner.IsValid() {
+		return reject(OutcomeInvalid, "unknown partitioner")
+	}
 	if err := s.rules().validLabels(c.Labels); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
@@ -71,6 +74,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if c.Partitions > 0 {
 		t.createPartitions(c.Partitions)
 	}
+	t.Partitions.Partitioner = c.Partitioner
 	t.owners = ownersOf(t.ranges)
 	s.startAtFloor(t)
 	s.put(t)
@@ -85,7 +89,7 @@ func settingsHash(c *CreateTopic) uint64 {
 	num := func(n int) {
 		_, _ = h.Write([]byte{byte(n), byte(n >> 8), byte(n >> 16), byte(n >> 24)})
 	}
-	num(c.InitialRanges | c.Partitions<<16)
+	num(c.InitialRanges | c.Partitions<<16 | int(c.Partitioner)<<28)
 	if c.DeletionProtection {
 		num(1)
 	} else {
@@ -136,6 +140,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 			return reject(OutcomeInvalid, err.Error())
 		}
 	}
+	if c.Partitioner != nil && !c.Partitioner.IsValid() {
+		return reject(OutcomeInvalid, "unknown partitioner")
+	}
 	for _, u := range t.updates {
 		if u.nonce == c.Nonce {
 			return Result{Outcome: OutcomeOK, Already: true, UID: t.UID, MetaVersion: u.version}
@@ -148,6 +155,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	}
 	next := c.ApplyTo(t)
 	next.MetaVersion++
+	if c.Partitioner != nil {
+		next.Partitions.Partitioner = *c.Partitioner
+	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {
 		next.updates = next.updates[n-most:]

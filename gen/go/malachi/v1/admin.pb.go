@@ -274,7 +274,14 @@ type Topic struct {
 	// Set while an unconfirmed change is held: until then, the topic also keeps what it kept before.
 	HoldEndTime *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
 	// Settings that may not do what their author expects, as text for people.
-	Warnings      []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// How Malachi's own writers choose the Kafka partition of a key: `xxhash`, `murmur2` (the default
+	// of Java clients) or `crc32` (the default of librdkafka). It has no effect on an elastic topic,
+	// and is then empty instead of `xxhash`.
+	Partitioner string `protobuf:"bytes,23,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
+	// The topic has records from before it had its current number of Kafka partitions, so a key can
+	// be in more than one partition.
+	Repartitioned bool `protobuf:"varint,24,opt,name=repartitioned,proto3" json:"repartitioned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -414,6 +421,20 @@ func (x *Topic) GetWarnings() []string {
 	return nil
 }
 
+func (x *Topic) GetPartitioner() string {
+	if x != nil {
+		return x.Partitioner
+	}
+	return ""
+}
+
+func (x *Topic) GetRepartitioned() bool {
+	if x != nil {
+		return x.Repartitioned
+	}
+	return false
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter, a digit or `_`.
@@ -434,7 +455,10 @@ type CreateTopicRequest struct {
 	KafkaPartitions int32 `protobuf:"varint,8,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
 	// keep records longer than it does.
-	Overrides     map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// With `kafka_partitions`: the partitioner, as in Topic. The default is `xxhash`. The others need
+	// feature level 16.
+	Partitioner   string `protobuf:"bytes,10,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -530,6 +554,13 @@ func (x *CreateTopicRequest) GetOverrides() map[string]string {
 		return x.Overrides
 	}
 	return nil
+}
+
+func (x *CreateTopicRequest) GetPartitioner() string {
+	if x != nil {
+		return x.Partitioner
+	}
+	return ""
 }
 
 type CreateTopicResponse struct {
@@ -1541,8 +1572,10 @@ type UpdateTopicRequest struct {
 	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
 	// request is refused below feature level 16. Together with `policy`, it ends a hold.
 	ConfirmDeletion bool `protobuf:"varint,20,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Changes the partitioner, as in Topic. Existing records stay in their partitions.
+	Partitioner   *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
@@ -1638,6 +1671,13 @@ func (x *UpdateTopicRequest) GetConfirmDeletion() bool {
 	return false
 }
 
+func (x *UpdateTopicRequest) GetPartitioner() string {
+	if x != nil && x.Partitioner != nil {
+		return *x.Partitioner
+	}
+	return ""
+}
+
 type LabelSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1690,7 +1730,10 @@ type UpdateTopicResponse struct {
 	// Number of merges performed.
 	Merges int32 `protobuf:"varint,3,opt,name=merges,proto3" json:"merges,omitempty"`
 	// Names the topic if it now keeps less.
-	Reductions    *Reductions `protobuf:"bytes,20,opt,name=reductions,proto3" json:"reductions,omitempty"`
+	Reductions *Reductions `protobuf:"bytes,20,opt,name=reductions,proto3" json:"reductions,omitempty"`
+	// Set if the change can put a key into another Kafka partition than its earlier records, or
+	// restricts conditional appends. Show it to the user.
+	OrderWarning  string `protobuf:"bytes,21,opt,name=order_warning,json=orderWarning,proto3" json:"order_warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1751,6 +1794,13 @@ func (x *UpdateTopicResponse) GetReductions() *Reductions {
 		return x.Reductions
 	}
 	return nil
+}
+
+func (x *UpdateTopicResponse) GetOrderWarning() string {
+	if x != nil {
+		return x.OrderWarning
+	}
+	return ""
 }
 
 type DeleteTopicRequest struct {
@@ -5669,7 +5719,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xdd\x05\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xa5\x06\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -5687,13 +5737,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\toverrides\x18\f \x03(\v2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n" +
 	"\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n" +
 	"\rhold_end_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x12\x1a\n" +
-	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x1a9\n" +
+	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12 \n" +
+	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
+	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x87\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa9\x04\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n" +
@@ -5703,7 +5755,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06policy\x18\x06 \x01(\tR\x06policy\x12\"\n" +
 	"\rif_not_exists\x18\a \x01(\bR\vifNotExists\x12)\n" +
 	"\x10kafka_partitions\x18\b \x01(\x05R\x0fkafkaPartitions\x12K\n" +
-	"\toverrides\x18\t \x03(\v2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x1a9\n" +
+	"\toverrides\x18\t \x03(\v2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x12 \n" +
+	"\vpartitioner\x18\n" +
+	" \x01(\tR\vpartitioner\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
@@ -5791,7 +5845,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\x9f\x04\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xd6\x04\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -5801,26 +5855,29 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n" +
 	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n" +
 	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n" +
-	"\x10confirm_deletion\x18\x14 \x01(\bR\x0fconfirmDeletion\x1a<\n" +
+	"\x10confirm_deletion\x18\x14 \x01(\bR\x0fconfirmDeletion\x12%\n" +
+	"\vpartitioner\x18\x15 \x01(\tH\x04R\vpartitioner\x88\x01\x01\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\t\n" +
 	"\a_rangesB\x13\n" +
-	"\x11_kafka_partitions\"\x7f\n" +
+	"\x11_kafka_partitionsB\x0e\n" +
+	"\f_partitioner\"\x7f\n" +
 	"\bLabelSet\x128\n" +
 	"\x06labels\x18\x01 \x03(\v2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa6\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcb\x01\n" +
 	"\x13UpdateTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12\x16\n" +
 	"\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n" +
 	"\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n" +
 	"\n" +
 	"reductions\x18\x14 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
-	"reductions\"j\n" +
+	"reductions\x12#\n" +
+	"\rorder_warning\x18\x15 \x01(\tR\forderWarning\"j\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +

@@ -515,9 +515,12 @@ func (*Payload_Json) isPayload_Form() {}
 
 // One header of a record. Order and repeated keys are kept.
 type Header struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value         *Payload               `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value *Payload               `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// Marks the value as null, which Kafka distinguishes from an empty one. `value` is then empty.
+	// Below feature level 16, a broker can store an empty value instead.
+	Null          bool `protobuf:"varint,3,opt,name=null,proto3" json:"null,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -566,6 +569,13 @@ func (x *Header) GetValue() *Payload {
 	return nil
 }
 
+func (x *Header) GetNull() bool {
+	if x != nil {
+		return x.Null
+	}
+	return false
+}
+
 // A record to produce.
 type Record struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -578,9 +588,17 @@ type Record struct {
 	// The topic that the record was read from, set by `malachi consume -o json` when it reads several
 	// topics. Produce ignores it: records always go to the topic of the request.
 	Topic string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Marks the key as deleted. A tombstone has no value. It needs feature level 11: older brokers
-	// ignore this field in binary requests, and store an empty value.
-	Tombstone     bool `protobuf:"varint,6,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
+	// Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing. It
+	// needs feature level 11: older brokers ignore this field in binary requests, and store an empty
+	// value.
+	Tombstone bool `protobuf:"varint,6,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
+	// The Kafka partition that the record was read from, set by `malachi consume -o json`. Produce
+	// ignores it.
+	Partition *int32 `protobuf:"varint,7,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	// The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
+	// tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
+	// ignore this field in binary requests.
+	ToPartition   *int32 `protobuf:"varint,8,opt,name=to_partition,json=toPartition,proto3,oneof" json:"to_partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -655,6 +673,20 @@ func (x *Record) GetTombstone() bool {
 		return x.Tombstone
 	}
 	return false
+}
+
+func (x *Record) GetPartition() int32 {
+	if x != nil && x.Partition != nil {
+		return *x.Partition
+	}
+	return 0
+}
+
+func (x *Record) GetToPartition() int32 {
+	if x != nil && x.ToPartition != nil {
+		return *x.ToPartition
+	}
+	return 0
 }
 
 // The cause of a failed call, attached as a detail to every Connect error.
@@ -861,17 +893,23 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04data\x18\x01 \x01(\fH\x00R\x04data\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12,\n" +
 	"\x04json\x18\x03 \x01(\v2\x16.google.protobuf.ValueH\x00R\x04jsonB\x06\n" +
-	"\x04form\"E\n" +
+	"\x04form\"Y\n" +
 	"\x06Header\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
-	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\"\xec\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12\x12\n" +
+	"\x04null\x18\x03 \x01(\bR\x04null\"\xd6\x02\n" +
 	"\x06Record\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
 	"\aheaders\x18\x03 \x03(\v2\x12.malachi.v1.HeaderR\aheaders\x12.\n" +
 	"\x04time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n" +
 	"\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n" +
-	"\ttombstone\x18\x06 \x01(\bR\ttombstone\"\x9e\x02\n" +
+	"\ttombstone\x18\x06 \x01(\bR\ttombstone\x12!\n" +
+	"\tpartition\x18\a \x01(\x05H\x00R\tpartition\x88\x01\x01\x12&\n" +
+	"\fto_partition\x18\b \x01(\x05H\x01R\vtoPartition\x88\x01\x01B\f\n" +
+	"\n" +
+	"_partitionB\x0f\n" +
+	"\r_to_partition\"\x9e\x02\n" +
 	"\vErrorDetail\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n" +
 	"\bmetadata\x18\x02 \x03(\v2%.malachi.v1.ErrorDetail.MetadataEntryR\bmetadata\x12:\n" +
@@ -1017,6 +1055,7 @@ func file_malachi_v1_common_proto_init() {
 		(*Payload_Text)(nil),
 		(*Payload_Json)(nil),
 	}
+	file_malachi_v1_common_proto_msgTypes[2].OneofWrappers = []any{}
 	file_malachi_v1_common_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -155,7 +155,9 @@ type ProduceIfResponse struct {
 	// The request was a retry, and was already stored.
 	Duplicate bool `protobuf:"varint,3,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// Routing hint: base URL of the range's primary, if it is another broker.
-	Server        string `protobuf:"bytes,4,opt,name=server,proto3" json:"server,omitempty"`
+	Server string `protobuf:"bytes,4,opt,name=server,proto3" json:"server,omitempty"`
+	// As in ProduceResult.
+	Warning       string `protobuf:"bytes,5,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -218,6 +220,13 @@ func (x *ProduceIfResponse) GetServer() string {
 	return ""
 }
 
+func (x *ProduceIfResponse) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
+}
+
 var File_malachi_v1_conditional_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_conditional_proto_rawDesc = "" +
@@ -232,13 +241,14 @@ const file_malachi_v1_conditional_proto_rawDesc = "" +
 	"\n" +
 	"if_last_id\x18\x05 \x01(\tH\x00R\bifLastId\x12\x1d\n" +
 	"\tif_absent\x18\x06 \x01(\bH\x00R\bifAbsentB\v\n" +
-	"\tcondition\"\x98\x01\n" +
+	"\tcondition\"\xb2\x01\n" +
 	"\x11ProduceIfResponse\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12;\n" +
 	"\vappend_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"appendTime\x12\x1c\n" +
 	"\tduplicate\x18\x03 \x01(\bR\tduplicate\x12\x16\n" +
-	"\x06server\x18\x04 \x01(\tR\x06server2^\n" +
+	"\x06server\x18\x04 \x01(\tR\x06server\x12\x18\n" +
+	"\awarning\x18\x05 \x01(\tR\awarning2^\n" +
 	"\x12ConditionalService\x12H\n" +
 	"\tProduceIf\x12\x1c.malachi.v1.ProduceIfRequest\x1a\x1d.malachi.v1.ProduceIfResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 

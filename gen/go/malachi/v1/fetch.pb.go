@@ -563,7 +563,9 @@ type FetchedRecord struct {
 	// The full size of the value, set only if `ReadLastRequest.max_value_bytes` truncated it.
 	ValueBytes *int32 `protobuf:"varint,7,opt,name=value_bytes,json=valueBytes,proto3,oneof" json:"value_bytes,omitempty"`
 	// Whether the record marks its key as deleted. Its value is then empty.
-	Tombstone     bool `protobuf:"varint,8,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
+	Tombstone bool `protobuf:"varint,8,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
+	// The Kafka partition that holds the record; unset if the topic is elastic.
+	Partition     *int32 `protobuf:"varint,9,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -654,12 +656,21 @@ func (x *FetchedRecord) GetTombstone() bool {
 	return false
 }
 
+func (x *FetchedRecord) GetPartition() int32 {
+	if x != nil && x.Partition != nil {
+		return *x.Partition
+	}
+	return 0
+}
+
 type RawBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In Malachi's batch format.
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	// Skip the records at this many leading offsets, because an earlier page delivered them.
-	SkipRecords   int32 `protobuf:"varint,2,opt,name=skip_records,json=skipRecords,proto3" json:"skip_records,omitempty"`
+	SkipRecords int32 `protobuf:"varint,2,opt,name=skip_records,json=skipRecords,proto3" json:"skip_records,omitempty"`
+	// The Kafka partition that holds the batch; unset if the topic is elastic.
+	Partition     *int32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -704,6 +715,13 @@ func (x *RawBatch) GetData() []byte {
 func (x *RawBatch) GetSkipRecords() int32 {
 	if x != nil {
 		return x.SkipRecords
+	}
+	return 0
+}
+
+func (x *RawBatch) GetPartition() int32 {
+	if x != nil && x.Partition != nil {
+		return *x.Partition
 	}
 	return 0
 }
@@ -1326,7 +1344,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x05R\arecords\"\xe0\x02\n" +
+	"\arecords\x18\x03 \x01(\x05R\arecords\"\x91\x03\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -1337,11 +1355,17 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x02id\x18\x06 \x01(\tR\x02id\x12$\n" +
 	"\vvalue_bytes\x18\a \x01(\x05H\x00R\n" +
 	"valueBytes\x88\x01\x01\x12\x1c\n" +
-	"\ttombstone\x18\b \x01(\bR\ttombstoneB\x0e\n" +
-	"\f_value_bytes\"A\n" +
+	"\ttombstone\x18\b \x01(\bR\ttombstone\x12!\n" +
+	"\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01B\x0e\n" +
+	"\f_value_bytesB\f\n" +
+	"\n" +
+	"_partition\"r\n" +
 	"\bRawBatch\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
-	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\"\xf5\x02\n" +
+	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\x12!\n" +
+	"\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01B\f\n" +
+	"\n" +
+	"_partition\"\xf5\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1491,6 +1515,7 @@ func file_malachi_v1_fetch_proto_init() {
 	}
 	file_malachi_v1_fetch_proto_msgTypes[3].OneofWrappers = []any{}
 	file_malachi_v1_fetch_proto_msgTypes[5].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[6].OneofWrappers = []any{}
 	file_malachi_v1_fetch_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

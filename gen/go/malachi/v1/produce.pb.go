@@ -293,7 +293,10 @@ type ProduceResult struct {
 	Ranges int32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Routing hint, with `producer` and a `Malachi-Zone` header: a `sequence` for the next request
 	// that is likely to send its keyless records to a primary in that zone. Otherwise 0.
-	NextSequence  uint64 `protobuf:"varint,10,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
+	NextSequence uint64 `protobuf:"varint,10,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
+	// Set if consumers may read the records of a key out of order, because the key is in several Kafka
+	// partitions. It says why, and what to do. Show it to the user.
+	Warning       string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +399,13 @@ func (x *ProduceResult) GetNextSequence() uint64 {
 		return x.NextSequence
 	}
 	return 0
+}
+
+func (x *ProduceResult) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 // The outcome for the part of a batch that belongs to one range.
@@ -572,7 +582,8 @@ type GetRoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unique ID of the topic. It changes if the topic is deleted and created again.
 	TopicUid string `protobuf:"bytes,1,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
-	// Slices of the active ranges, in order. Together they cover the keyspace.
+	// Slices of the active ranges, in order. Together they cover the keyspace. If the topic has a
+	// Kafka partitioner, slices do not predict the range of a key, and there can be a single route.
 	Routes []*Route `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"`
 	// Increases with every change to the topic.
 	MetaVersion uint64 `protobuf:"varint,3,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
@@ -581,9 +592,11 @@ type GetRoutesResponse struct {
 	// The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
 	// honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
 	// duplicates. Send a tombstone only from level 11: an older broker would store an empty value.
-	Level         uint32 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Level uint32 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
+	// Number of Kafka partitions; 0 if the topic is elastic.
+	KafkaPartitions int32 `protobuf:"varint,6,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *GetRoutesResponse) Reset() {
@@ -647,6 +660,13 @@ func (x *GetRoutesResponse) GetServers() []string {
 func (x *GetRoutesResponse) GetLevel() uint32 {
 	if x != nil {
 		return x.Level
+	}
+	return 0
+}
+
+func (x *GetRoutesResponse) GetKafkaPartitions() int32 {
+	if x != nil {
+		return x.KafkaPartitions
 	}
 	return 0
 }
@@ -789,7 +809,7 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n" +
 	"\abatches\x18\x02 \x03(\fR\abatches\"J\n" +
 	"\x13ProduceManyResponse\x123\n" +
-	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xfe\x02\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\x98\x03\n" +
 	"\rProduceResult\x12!\n" +
 	"\frecord_count\x18\x01 \x01(\x05R\vrecordCount\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x05R\x05index\x12%\n" +
@@ -802,7 +822,8 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\x05parts\x18\b \x03(\v2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n" +
 	"\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n" +
 	"\rnext_sequence\x18\n" +
-	" \x01(\x04R\fnextSequence\"\xa1\x01\n" +
+	" \x01(\x04R\fnextSequence\x12\x18\n" +
+	"\awarning\x18\v \x01(\tR\awarning\"\xa1\x01\n" +
 	"\vProducePart\x12%\n" +
 	"\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n" +
 	"\x05error\x18\x02 \x01(\v2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n" +
@@ -813,13 +834,14 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12/\n" +
 	"\x06detail\x18\x03 \x01(\v2\x17.malachi.v1.ErrorDetailR\x06detail\"(\n" +
 	"\x10GetRoutesRequest\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\"\xae\x01\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\"\xd9\x01\n" +
 	"\x11GetRoutesResponse\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\tR\btopicUid\x12)\n" +
 	"\x06routes\x18\x02 \x03(\v2\x11.malachi.v1.RouteR\x06routes\x12!\n" +
 	"\fmeta_version\x18\x03 \x01(\x04R\vmetaVersion\x12\x18\n" +
 	"\aservers\x18\x04 \x03(\tR\aservers\x12\x14\n" +
-	"\x05level\x18\x05 \x01(\rR\x05level\"i\n" +
+	"\x05level\x18\x05 \x01(\rR\x05level\x12)\n" +
+	"\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions\"i\n" +
 	"\x05Route\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n" +
 	"\tpreferred\x18\x02 \x01(\bR\tpreferred\x12\x16\n" +

@@ -53,7 +53,7 @@ class Payload(Message[_PayloadFields]):
 
         form: Oneof[Literal["data"], bytes] | Oneof[Literal["text"], str] | Oneof[Literal["json"], Value] | None
 
-_HeaderFields: TypeAlias = Literal["key", "value"]
+_HeaderFields: TypeAlias = Literal["key", "value", "null"]
 
 class Header(Message[_HeaderFields]):
     """
@@ -72,9 +72,16 @@ class Header(Message[_HeaderFields]):
             ```proto
             optional malachi.v1.Payload value = 2;
             ```
+        null:
+            Marks the value as null, which Kafka distinguishes from an empty one. `value` is then empty.
+            Below feature level 16, a broker can store an empty value instead.
+
+            ```proto
+            bool null = 3;
+            ```
     """
 
-    __slots__ = ("key", "value")
+    __slots__ = ("key", "value", "null")
 
     if TYPE_CHECKING:
 
@@ -83,13 +90,15 @@ class Header(Message[_HeaderFields]):
             *,
             key: str = "",
             value: Payload | None = None,
+            null: bool = False,
         ) -> None:
             pass
 
         key: str
         value: Payload | None
+        null: bool
 
-_RecordFields: TypeAlias = Literal["key", "value", "headers", "time", "topic", "tombstone"]
+_RecordFields: TypeAlias = Literal["key", "value", "headers", "time", "topic", "tombstone", "partition", "to_partition"]
 
 class Record(Message[_RecordFields]):
     """
@@ -128,15 +137,31 @@ class Record(Message[_RecordFields]):
             string topic = 5;
             ```
         tombstone:
-            Marks the key as deleted. A tombstone has no value. It needs feature level 11: older brokers
-            ignore this field in binary requests, and store an empty value.
+            Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing. It
+            needs feature level 11: older brokers ignore this field in binary requests, and store an empty
+            value.
 
             ```proto
             bool tombstone = 6;
             ```
+        partition:
+            The Kafka partition that the record was read from, set by `malachi consume -o json`. Produce
+            ignores it.
+
+            ```proto
+            optional int32 partition = 7;
+            ```
+        to_partition:
+            The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
+            tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
+            ignore this field in binary requests.
+
+            ```proto
+            optional int32 to_partition = 8;
+            ```
     """
 
-    __slots__ = ("key", "value", "headers", "time", "topic", "tombstone")
+    __slots__ = ("key", "value", "headers", "time", "topic", "tombstone", "partition", "to_partition")
 
     if TYPE_CHECKING:
 
@@ -149,6 +174,8 @@ class Record(Message[_RecordFields]):
             time: Timestamp | None = None,
             topic: str = "",
             tombstone: bool = False,
+            partition: int | None = None,
+            to_partition: int | None = None,
         ) -> None:
             pass
 
@@ -158,6 +185,8 @@ class Record(Message[_RecordFields]):
         time: Timestamp | None
         topic: str
         tombstone: bool
+        partition: int
+        to_partition: int
 
 _ErrorDetailFields: TypeAlias = Literal["reason", "metadata", "retry_delay", "outcome_unknown"]
 
@@ -787,7 +816,7 @@ class Reason(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/common.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto"k\n\x07Payload\x12\x14\n\x04data\x18\x01 \x01(\x0cH\x00R\x04data\x12\x14\n\x04text\x18\x02 \x01(\tH\x00R\x04text\x12,\n\x04json\x18\x03 \x01(\x0b2\x16.google.protobuf.ValueH\x00R\x04jsonB\x06\n\x04form"E\n\x06Header\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value"\xec\x01\n\x06Record\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n\ttombstone\x18\x06 \x01(\x08R\ttombstone"\x9e\x02\n\x0bErrorDetail\x12*\n\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n\x08metadata\x18\x02 \x03(\x0b2%.malachi.v1.ErrorDetail.MetadataEntryR\x08metadata\x12:\n\x0bretry_delay\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\nretryDelay\x12\'\n\x0foutcome_unknown\x18\x04 \x01(\x08R\x0eoutcomeUnknown\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"I\n\x0bPageRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\x05R\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken"\xb4\x01\n\x03Gap\x12(\n\x04kind\x18\x01 \x01(\x0e2\x14.malachi.v1.Gap.KindR\x04kind\x12\x1d\n\x07offsets\x18\x02 \x01(\x04H\x00R\x07offsets\x88\x01\x01\x12\x14\n\x05range\x18\x03 \x01(\tR\x05range"B\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07TRIMMED\x10\x01\x12\x08\n\x04LOST\x10\x02\x12\r\n\tCOMPACTED\x10\x03B\n\n\x08_offsets*K\n\x08Encoding\x12\x18\n\x14ENCODING_UNSPECIFIED\x10\x00\x12\x08\n\x04TEXT\x10\x01\x12\x08\n\x04JSON\x10\x02\x12\x08\n\x04DATA\x10\x03\x12\x07\n\x03RAW\x10\x04*\x89\x08\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n\x10INVALID_ARGUMENT\x10\x01\x12\x16\n\x12INVALID_TOPIC_NAME\x10\x02\x12\x12\n\x0eINVALID_CURSOR\x10\x03\x12\x0e\n\nBEYOND_END\x10\x04\x12\x11\n\rUNKNOWN_RANGE\x10\x05\x12\x11\n\rINVALID_BATCH\x10\x06\x12\x12\n\x0eINVALID_RECORD\x10\x07\x12\x17\n\x13INVALID_JSON_NUMBER\x10\x08\x12\x12\n\x0eLIMIT_EXCEEDED\x10\t\x12\x11\n\rUNKNOWN_CODEC\x10\n\x12\x13\n\x0fTOPIC_NOT_FOUND\x10\x14\x12\x10\n\x0cTOPIC_EXISTS\x10\x15\x12\x0c\n\x08CONFLICT\x10\x16\x12\x15\n\x11SEGMENT_NOT_FOUND\x10\x17\x12\x13\n\x0fRANGE_NOT_FOUND\x10\x18\x12\x14\n\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n\x10POLICY_NOT_FOUND\x10\x1a\x12\x15\n\x11POLICY_UNRESOLVED\x10\x1b\x12\x13\n\x0fGROUP_NOT_FOUND\x10\x1c\x12\x0f\n\x0bUNAVAILABLE\x10(\x12\r\n\tNO_QUORUM\x10)\x12\x0f\n\x0bSTALE_ROUTE\x10*\x12\x0e\n\nOVERLOADED\x10+\x12\r\n\tDISK_FULL\x10,\x12\x12\n\x0eSTORAGE_FAILED\x10-\x12\x11\n\rSHUTTING_DOWN\x10.\x12\x0c\n\x08DEADLINE\x10/\x12\x11\n\rRANGE_BLOCKED\x100\x12\x11\n\rWRONG_CLUSTER\x101\x12\r\n\tDATA_LOST\x10<\x12\x10\n\x0cDATA_TRIMMED\x10=\x12\x10\n\x0cDATA_CORRUPT\x10>\x12\x12\n\x0eSTALE_SEQUENCE\x10P\x12\x13\n\x0fFENCED_PRODUCER\x10Q\x12\x0b\n\x07RESPLIT\x10R\x12\x14\n\x10CONDITION_FAILED\x10S\x12\x0f\n\x0bMEMBER_GONE\x10Z\x12\r\n\tNOT_OWNER\x10[\x12\x15\n\x11GROUP_HAS_MEMBERS\x10\\\x12\x13\n\x0fVNODE_NOT_FOUND\x10o\x12\x16\n\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n\x0bTOKEN_TAKEN\x10q\x12\x15\n\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n\rARC_TOO_LARGE\x10s\x12\x13\n\x0fUNAUTHENTICATED\x10x\x12\x11\n\rTOKEN_EXPIRED\x10y\x12\x15\n\x11PERMISSION_DENIED\x10z\x12\x12\n\x0eUSER_NOT_FOUND\x10{\x12\x0f\n\x0bUSER_EXISTS\x10|\x12\x14\n\x10RECORD_NOT_FOUND\x10}\x12\x0c\n\x08INTERNAL\x10d\x12\x11\n\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/common.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto"k\n\x07Payload\x12\x14\n\x04data\x18\x01 \x01(\x0cH\x00R\x04data\x12\x14\n\x04text\x18\x02 \x01(\tH\x00R\x04text\x12,\n\x04json\x18\x03 \x01(\x0b2\x16.google.protobuf.ValueH\x00R\x04jsonB\x06\n\x04form"Y\n\x06Header\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12\x12\n\x04null\x18\x03 \x01(\x08R\x04null"\xd6\x02\n\x06Record\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n\ttombstone\x18\x06 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\x07 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12&\n\x0cto_partition\x18\x08 \x01(\x05H\x01R\x0btoPartition\x88\x01\x01B\x0c\n\n_partitionB\x0f\n\r_to_partition"\x9e\x02\n\x0bErrorDetail\x12*\n\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n\x08metadata\x18\x02 \x03(\x0b2%.malachi.v1.ErrorDetail.MetadataEntryR\x08metadata\x12:\n\x0bretry_delay\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\nretryDelay\x12\'\n\x0foutcome_unknown\x18\x04 \x01(\x08R\x0eoutcomeUnknown\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"I\n\x0bPageRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\x05R\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken"\xb4\x01\n\x03Gap\x12(\n\x04kind\x18\x01 \x01(\x0e2\x14.malachi.v1.Gap.KindR\x04kind\x12\x1d\n\x07offsets\x18\x02 \x01(\x04H\x00R\x07offsets\x88\x01\x01\x12\x14\n\x05range\x18\x03 \x01(\tR\x05range"B\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07TRIMMED\x10\x01\x12\x08\n\x04LOST\x10\x02\x12\r\n\tCOMPACTED\x10\x03B\n\n\x08_offsets*K\n\x08Encoding\x12\x18\n\x14ENCODING_UNSPECIFIED\x10\x00\x12\x08\n\x04TEXT\x10\x01\x12\x08\n\x04JSON\x10\x02\x12\x08\n\x04DATA\x10\x03\x12\x07\n\x03RAW\x10\x04*\x89\x08\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n\x10INVALID_ARGUMENT\x10\x01\x12\x16\n\x12INVALID_TOPIC_NAME\x10\x02\x12\x12\n\x0eINVALID_CURSOR\x10\x03\x12\x0e\n\nBEYOND_END\x10\x04\x12\x11\n\rUNKNOWN_RANGE\x10\x05\x12\x11\n\rINVALID_BATCH\x10\x06\x12\x12\n\x0eINVALID_RECORD\x10\x07\x12\x17\n\x13INVALID_JSON_NUMBER\x10\x08\x12\x12\n\x0eLIMIT_EXCEEDED\x10\t\x12\x11\n\rUNKNOWN_CODEC\x10\n\x12\x13\n\x0fTOPIC_NOT_FOUND\x10\x14\x12\x10\n\x0cTOPIC_EXISTS\x10\x15\x12\x0c\n\x08CONFLICT\x10\x16\x12\x15\n\x11SEGMENT_NOT_FOUND\x10\x17\x12\x13\n\x0fRANGE_NOT_FOUND\x10\x18\x12\x14\n\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n\x10POLICY_NOT_FOUND\x10\x1a\x12\x15\n\x11POLICY_UNRESOLVED\x10\x1b\x12\x13\n\x0fGROUP_NOT_FOUND\x10\x1c\x12\x0f\n\x0bUNAVAILABLE\x10(\x12\r\n\tNO_QUORUM\x10)\x12\x0f\n\x0bSTALE_ROUTE\x10*\x12\x0e\n\nOVERLOADED\x10+\x12\r\n\tDISK_FULL\x10,\x12\x12\n\x0eSTORAGE_FAILED\x10-\x12\x11\n\rSHUTTING_DOWN\x10.\x12\x0c\n\x08DEADLINE\x10/\x12\x11\n\rRANGE_BLOCKED\x100\x12\x11\n\rWRONG_CLUSTER\x101\x12\r\n\tDATA_LOST\x10<\x12\x10\n\x0cDATA_TRIMMED\x10=\x12\x10\n\x0cDATA_CORRUPT\x10>\x12\x12\n\x0eSTALE_SEQUENCE\x10P\x12\x13\n\x0fFENCED_PRODUCER\x10Q\x12\x0b\n\x07RESPLIT\x10R\x12\x14\n\x10CONDITION_FAILED\x10S\x12\x0f\n\x0bMEMBER_GONE\x10Z\x12\r\n\tNOT_OWNER\x10[\x12\x15\n\x11GROUP_HAS_MEMBERS\x10\\\x12\x13\n\x0fVNODE_NOT_FOUND\x10o\x12\x16\n\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n\x0bTOKEN_TAKEN\x10q\x12\x15\n\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n\rARC_TOO_LARGE\x10s\x12\x13\n\x0fUNAUTHENTICATED\x10x\x12\x11\n\rTOKEN_EXPIRED\x10y\x12\x15\n\x11PERMISSION_DENIED\x10z\x12\x12\n\x0eUSER_NOT_FOUND\x10{\x12\x0f\n\x0bUSER_EXISTS\x10|\x12\x14\n\x10RECORD_NOT_FOUND\x10}\x12\x0c\n\x08INTERNAL\x10d\x12\x11\n\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         struct_pb.desc(),

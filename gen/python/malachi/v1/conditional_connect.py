@@ -42,9 +42,13 @@ class ConditionalService(Protocol):
         declared lost, do not.
 
         If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-        `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-        cannot be determined, the call fails with a retryable error, for example while the key index is
-        being built. Like Produce, it waits for a failover until its deadline.
+        `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+        `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+        the call fails with a retryable error, for example while the key index is being built. Like
+        Produce, it waits for a failover until its deadline.
+
+        In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+        The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
         sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
@@ -125,9 +129,13 @@ class ConditionalServiceClient(ConnectClient):
         declared lost, do not.
 
         If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-        `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-        cannot be determined, the call fails with a retryable error, for example while the key index is
-        being built. Like Produce, it waits for a failover until its deadline.
+        `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+        `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+        the call fails with a retryable error, for example while the key index is being built. Like
+        Produce, it waits for a failover until its deadline.
+
+        In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+        The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
         sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
@@ -172,9 +180,13 @@ class ConditionalServiceSync(Protocol):
         declared lost, do not.
 
         If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-        `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-        cannot be determined, the call fails with a retryable error, for example while the key index is
-        being built. Like Produce, it waits for a failover until its deadline.
+        `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+        `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+        the call fails with a retryable error, for example while the key index is being built. Like
+        Produce, it waits for a failover until its deadline.
+
+        In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+        The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
         sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
@@ -253,9 +265,13 @@ class ConditionalServiceClientSync(ConnectClientSync):
         declared lost, do not.
 
         If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-        `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-        cannot be determined, the call fails with a retryable error, for example while the key index is
-        being built. Like Produce, it waits for a failover until its deadline.
+        `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+        `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+        the call fails with a retryable error, for example while the key index is being built. Like
+        Produce, it waits for a failover until its deadline.
+
+        In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+        The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
         sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.

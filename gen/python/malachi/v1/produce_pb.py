@@ -205,7 +205,7 @@ class ProduceManyResponse(Message[_ProduceManyResponseFields]):
 
         results: list[ProduceResult]
 
-_ProduceResultFields: TypeAlias = Literal["record_count", "index", "record_indexes", "error", "append_time", "duplicate", "server", "parts", "ranges", "next_sequence"]
+_ProduceResultFields: TypeAlias = Literal["record_count", "index", "record_indexes", "error", "append_time", "duplicate", "server", "parts", "ranges", "next_sequence", "warning"]
 
 class ProduceResult(Message[_ProduceResultFields]):
     """
@@ -277,9 +277,16 @@ class ProduceResult(Message[_ProduceResultFields]):
             ```proto
             uint64 next_sequence = 10;
             ```
+        warning:
+            Set if consumers may read the records of a key out of order, because the key is in several Kafka
+            partitions. It says why, and what to do. Show it to the user.
+
+            ```proto
+            string warning = 11;
+            ```
     """
 
-    __slots__ = ("record_count", "index", "record_indexes", "error", "append_time", "duplicate", "server", "parts", "ranges", "next_sequence")
+    __slots__ = ("record_count", "index", "record_indexes", "error", "append_time", "duplicate", "server", "parts", "ranges", "next_sequence", "warning")
 
     if TYPE_CHECKING:
 
@@ -296,6 +303,7 @@ class ProduceResult(Message[_ProduceResultFields]):
             parts: list[ProducePart] | None = None,
             ranges: int = 0,
             next_sequence: int = 0,
+            warning: str = "",
         ) -> None:
             pass
 
@@ -309,6 +317,7 @@ class ProduceResult(Message[_ProduceResultFields]):
         parts: list[ProducePart]
         ranges: int
         next_sequence: int
+        warning: str
 
 _ProducePartFields: TypeAlias = Literal["record_indexes", "error", "append_time"]
 
@@ -430,7 +439,7 @@ class GetRoutesRequest(Message[_GetRoutesRequestFields]):
 
         topic: str
 
-_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers", "level"]
+_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions"]
 
 class GetRoutesResponse(Message[_GetRoutesResponseFields]):
     """
@@ -446,7 +455,8 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             string topic_uid = 1;
             ```
         routes:
-            Slices of the active ranges, in order. Together they cover the keyspace.
+            Slices of the active ranges, in order. Together they cover the keyspace. If the topic has a
+            Kafka partitioner, slices do not predict the range of a key, and there can be a single route.
 
             ```proto
             repeated malachi.v1.Route routes = 2;
@@ -471,9 +481,15 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             ```proto
             uint32 level = 5;
             ```
+        kafka_partitions:
+            Number of Kafka partitions; 0 if the topic is elastic.
+
+            ```proto
+            int32 kafka_partitions = 6;
+            ```
     """
 
-    __slots__ = ("topic_uid", "routes", "meta_version", "servers", "level")
+    __slots__ = ("topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions")
 
     if TYPE_CHECKING:
 
@@ -485,6 +501,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             meta_version: int = 0,
             servers: list[str] | None = None,
             level: int = 0,
+            kafka_partitions: int = 0,
         ) -> None:
             pass
 
@@ -493,6 +510,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
         meta_version: int
         servers: list[str]
         level: int
+        kafka_partitions: int
 
 _RouteFields: TypeAlias = Literal["slice", "preferred", "server"]
 
@@ -583,7 +601,7 @@ class KeySlice(Message[_KeySliceFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xcb\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"F\n\x12ProduceManyRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n\x07batches\x18\x02 \x03(\x0cR\x07batches"J\n\x13ProduceManyResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xfe\x02\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xae\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x012a\n\rBundleService\x12P\n\x0bProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xcb\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"F\n\x12ProduceManyRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n\x07batches\x18\x02 \x03(\x0cR\x07batches"J\n\x13ProduceManyResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\x98\x03\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence\x12\x18\n\x07warning\x18\x0b \x01(\tR\x07warning"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xd9\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level\x12)\n\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x012a\n\rBundleService\x12P\n\x0bProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/conditional.proto.
  */
 export const file_malachi_v1_conditional: GenFile = /*@__PURE__*/
-  fileDesc("ChxtYWxhY2hpL3YxL2NvbmRpdGlvbmFsLnByb3RvEgptYWxhY2hpLnYxIqIBChBQcm9kdWNlSWZSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIQCghwcm9kdWNlchgDIAEoCRIQCghzZXF1ZW5jZRgEIAEoBBIUCgppZl9sYXN0X2lkGAUgASgJSAASEwoJaWZfYWJzZW50GAYgASgISABCCwoJY29uZGl0aW9uInQKEVByb2R1Y2VJZlJlc3BvbnNlEgsKA2lkcxgBIAMoCRIvCgthcHBlbmRfdGltZRgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAMgASgIEg4KBnNlcnZlchgEIAEoCTJeChJDb25kaXRpb25hbFNlcnZpY2USSAoJUHJvZHVjZUlmEhwubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXF1ZXN0Gh0ubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChxtYWxhY2hpL3YxL2NvbmRpdGlvbmFsLnByb3RvEgptYWxhY2hpLnYxIqIBChBQcm9kdWNlSWZSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIQCghwcm9kdWNlchgDIAEoCRIQCghzZXF1ZW5jZRgEIAEoBBIUCgppZl9sYXN0X2lkGAUgASgJSAASEwoJaWZfYWJzZW50GAYgASgISABCCwoJY29uZGl0aW9uIoUBChFQcm9kdWNlSWZSZXNwb25zZRILCgNpZHMYASADKAkSLwoLYXBwZW5kX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgDIAEoCBIOCgZzZXJ2ZXIYBCABKAkSDwoHd2FybmluZxgFIAEoCTJeChJDb25kaXRpb25hbFNlcnZpY2USSAoJUHJvZHVjZUlmEhwubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXF1ZXN0Gh0ubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceIfRequest
@@ -112,6 +112,13 @@ export type ProduceIfResponse = Message<"malachi.v1.ProduceIfResponse"> & {
    * @generated from field: string server = 4;
    */
   server: string;
+
+  /**
+   * As in ProduceResult.
+   *
+   * @generated from field: string warning = 5;
+   */
+  warning: string;
 };
 
 /**
@@ -134,9 +141,13 @@ export const ConditionalService: GenService<{
    * declared lost, do not.
    *
    * If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-   * `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-   * cannot be determined, the call fails with a retryable error, for example while the key index is
-   * being built. Like Produce, it waits for a failover until its deadline.
+   * `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+   * `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+   * the call fails with a retryable error, for example while the key index is being built. Like
+   * Produce, it waits for a failover until its deadline.
+   *
+   * In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+   * The call fails with CONFLICT if another partition holds a value of the key.
    *
    * The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
    * sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.

@@ -162,9 +162,11 @@ type AppendIfResponse struct {
 	//	*AppendIfResponse_Error
 	Outcome isAppendIfResponse_Outcome `protobuf_oneof:"outcome"`
 	// Bytes to charge to the client.
-	Cost          uint64 `protobuf:"varint,5,opt,name=cost,proto3" json:"cost,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Cost uint64 `protobuf:"varint,5,opt,name=cost,proto3" json:"cost,omitempty"`
+	// With last_id: that record is a tombstone in the segment.
+	LastIsTombstone bool `protobuf:"varint,6,opt,name=last_is_tombstone,json=lastIsTombstone,proto3" json:"last_is_tombstone,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AppendIfResponse) Reset() {
@@ -247,6 +249,13 @@ func (x *AppendIfResponse) GetCost() uint64 {
 	return 0
 }
 
+func (x *AppendIfResponse) GetLastIsTombstone() bool {
+	if x != nil {
+		return x.LastIsTombstone
+	}
+	return false
+}
+
 type isAppendIfResponse_Outcome interface {
 	isAppendIfResponse_Outcome()
 }
@@ -291,14 +300,15 @@ const file_malachi_internal_v1_conditional_proto_rawDesc = "" +
 	"\n" +
 	"KeyHistory\x12\x10\n" +
 	"\x03end\x18\x01 \x01(\x04R\x03end\x12\x17\n" +
-	"\alast_id\x18\x02 \x01(\tR\x06lastId\"\xe9\x01\n" +
+	"\alast_id\x18\x02 \x01(\tR\x06lastId\"\x95\x02\n" +
 	"\x10AppendIfResponse\x12@\n" +
 	"\bappended\x18\x01 \x01(\v2\".malachi.internal.v1.ForwardAnswerH\x00R\bappended\x12\x19\n" +
 	"\alast_id\x18\x02 \x01(\tH\x00R\x06lastId\x12!\n" +
 	"\vhistory_end\x18\x03 \x01(\x04H\x00R\n" +
 	"historyEnd\x126\n" +
 	"\x05error\x18\x04 \x01(\v2\x1e.malachi.internal.v1.PeerErrorH\x00R\x05error\x12\x12\n" +
-	"\x04cost\x18\x05 \x01(\x04R\x04costB\t\n" +
+	"\x04cost\x18\x05 \x01(\x04R\x04cost\x12*\n" +
+	"\x11last_is_tombstone\x18\x06 \x01(\bR\x0flastIsTombstoneB\t\n" +
 	"\aoutcome2q\n" +
 	"\x16ConditionalPeerService\x12W\n" +
 	"\bAppendIf\x12$.malachi.internal.v1.AppendIfRequest\x1a%.malachi.internal.v1.AppendIfResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"

@@ -2044,7 +2044,9 @@ type CreateTopic struct {
 	Partitions uint32          `protobuf:"varint,9,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	Overrides  *TopicOverrides `protobuf:"bytes,10,opt,name=overrides,proto3" json:"overrides,omitempty"`
 	// From level 16.
-	Hold          *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
+	Hold *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
+	// From level 16.
+	Partitioner   uint32 `protobuf:"varint,17,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2156,6 +2158,13 @@ func (x *CreateTopic) GetHold() *TopicHold {
 	return nil
 }
 
+func (x *CreateTopic) GetPartitioner() uint32 {
+	if x != nil {
+		return x.Partitioner
+	}
+	return 0
+}
+
 type Label struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2222,7 +2231,9 @@ type UpdateTopic struct {
 	// Replaces all overrides if set; from level 14.
 	Overrides *TopicOverrides `protobuf:"bytes,9,opt,name=overrides,proto3" json:"overrides,omitempty"`
 	// Replaces the hold if set; from level 16.
-	Hold          *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
+	Hold *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
+	// From level 16.
+	Partitioner   *uint32 `protobuf:"varint,17,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2325,6 +2336,13 @@ func (x *UpdateTopic) GetHold() *TopicHold {
 		return x.Hold
 	}
 	return nil
+}
+
+func (x *UpdateTopic) GetPartitioner() uint32 {
+	if x != nil && x.Partitioner != nil {
+		return *x.Partitioner
+	}
+	return 0
 }
 
 type DeleteTopic struct {
@@ -6517,10 +6535,12 @@ func (x *CompleteErasures) GetUnreachedBuckets() uint32 {
 }
 
 type TopicPartitions struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Count         uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
-	Epoch         uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Floor         int64                  `protobuf:"varint,3,opt,name=floor,proto3" json:"floor,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Count uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	Epoch uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Floor int64                  `protobuf:"varint,3,opt,name=floor,proto3" json:"floor,omitempty"`
+	// From level 16.
+	Partitioner   uint32 `protobuf:"varint,4,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6572,6 +6592,13 @@ func (x *TopicPartitions) GetEpoch() uint32 {
 func (x *TopicPartitions) GetFloor() int64 {
 	if x != nil {
 		return x.Floor
+	}
+	return 0
+}
+
+func (x *TopicPartitions) GetPartitioner() uint32 {
+	if x != nil {
+		return x.Partitioner
 	}
 	return 0
 }
@@ -6930,7 +6957,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\x98\x03\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\xba\x03\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -6945,10 +6972,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\n" +
 	" \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
-	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"/\n" +
+	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12 \n" +
+	"\vpartitioner\x18\x11 \x01(\rR\vpartitioner\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xb0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xe7\x03\n" +
 	"\vUpdateTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -6960,9 +6988,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\a \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n" +
 	"\x06policy\x18\b \x01(\tH\x01R\x06policy\x88\x01\x01\x12A\n" +
 	"\toverrides\x18\t \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
-	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04holdB\x16\n" +
+	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12%\n" +
+	"\vpartitioner\x18\x11 \x01(\rH\x02R\vpartitioner\x88\x01\x01B\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
-	"\a_policy\"\x84\x01\n" +
+	"\a_policyB\x0e\n" +
+	"\f_partitioner\"\x84\x01\n" +
 	"\vDeleteTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -7368,11 +7398,12 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"S\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"u\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
-	"\x05floor\x18\x03 \x01(\x03R\x05floor\"T\n" +
+	"\x05floor\x18\x03 \x01(\x03R\x05floor\x12 \n" +
+	"\vpartitioner\x18\x04 \x01(\rR\vpartitioner\"T\n" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +

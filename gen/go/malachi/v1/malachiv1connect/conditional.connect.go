@@ -47,9 +47,13 @@ type ConditionalServiceClient interface {
 	// declared lost, do not.
 	//
 	// If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-	// `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-	// cannot be determined, the call fails with a retryable error, for example while the key index is
-	// being built. Like Produce, it waits for a failover until its deadline.
+	// `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+	// `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+	// the call fails with a retryable error, for example while the key index is being built. Like
+	// Produce, it waits for a failover until its deadline.
+	//
+	// In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+	// The call fails with CONFLICT if another partition holds a value of the key.
 	//
 	// The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
 	// sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
@@ -84,9 +88,13 @@ type ConditionalServiceHandler interface {
 	// declared lost, do not.
 	//
 	// If the condition is false, the call fails with CONDITION_FAILED, and the error's metadata entry
-	// `last_id` holds the ID of the key's last record, or is empty if there is none. If that record
-	// cannot be determined, the call fails with a retryable error, for example while the key index is
-	// being built. Like Produce, it waits for a failover until its deadline.
+	// `last_id` holds the ID of the key's last record, or is empty if there is none. The entry
+	// `last_is_tombstone` is `true` if that record is a tombstone. If the record cannot be determined,
+	// the call fails with a retryable error, for example while the key index is being built. Like
+	// Produce, it waits for a failover until its deadline.
+	//
+	// In a partitioned topic, the records go to the partition that the topic's partitioner chooses.
+	// The call fails with CONFLICT if another partition holds a value of the key.
 	//
 	// The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
 	// sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
