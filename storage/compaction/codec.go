@@ -84,7 +84,7 @@ func (s *Segment) ToProto() *intrav1.CompactedSegment {
 	if s == nil {
 		return nil
 	}
-	return &intrav1.CompactedSegment{Last: s.Last, Pass: s.Pass, Records: s.Records}
+	return &intrav1.CompactedSegment{Last: s.Last, Pass: s.Pass, Records: s.Records, ReplacedBytes: s.ReplacedBytes}
 }
 
 // SegmentFromProto is the inverse of Segment.ToProto.
@@ -92,7 +92,7 @@ func SegmentFromProto(p *intrav1.CompactedSegment) *Segment {
 	if p == nil {
 		return nil
 	}
-	return &Segment{p.GetLast(), p.GetPass(), p.GetRecords()}
+	return &Segment{p.GetLast(), p.GetPass(), p.GetRecords(), p.GetReplacedBytes()}
 }
 
 // ToProto encodes r.

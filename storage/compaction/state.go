@@ -16,6 +16,8 @@ import (
 const (
 	// Level is the feature level that introduced compaction and erasure.
 	Level storage.Level = 12
+	// LevelReplacedBytes is the feature level that introduced Segment.ReplacedBytes.
+	LevelReplacedBytes storage.Level = 16
 	// FirstAttempt is the lowest upload attempt of a compacted segment. Other segments stay below
 	// it, so an object's key tells its kind.
 	FirstAttempt = 1 << 31
@@ -139,4 +141,11 @@ type Segment struct {
 	Last    uint32 // the seq of the last replaced segment
 	Pass    uint32
 	Records uint64
+	// ReplacedBytes is what the replaced segments counted towards a size limit, if the object is
+	// larger, and otherwise 0. Rewritten records carry their IDs, and that growth must not expire
+	// other records (INV-F6).
+	ReplacedBytes uint64
 }
+
+// HasReplacedBytes reports whether s, which may be nil, needs LevelReplacedBytes.
+func (s *Segment) HasReplacedBytes() bool { return s != nil && s.ReplacedBytes > 0 }

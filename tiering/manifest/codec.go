@@ -26,7 +26,7 @@ const (
 	foldedVersion      = 2 // of a topic with folded entries
 	compactedVersion   = 3 // of a topic with compaction state
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
-	partitionerVersion = 5 // of a topic with a Kafka partitioner
+	partitionerVersion = 5 // of a topic with a Kafka partitioner, or with a replaced size
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3

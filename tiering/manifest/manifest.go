@@ -244,7 +244,7 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	if t.Partitions.Partitioner != partition.XXHash {
+	if t.Partitions.Partitioner != partition.XXHash || t.HasReplacedBytes() {
 		return partitionerVersion
 	}
 	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {
@@ -259,6 +259,13 @@ func (t *Topic) formatVersion() uint16 {
 		}
 	}
 	return formatVersion
+}
+
+// HasReplacedBytes reports whether a segment needs compaction.LevelReplacedBytes.
+func (t *Topic) HasReplacedBytes() bool {
+	return slices.ContainsFunc(t.Ranges, func(r Range) bool {
+		return slices.ContainsFunc(r.Segments, func(s Segment) bool { return s.Compacted.HasReplacedBytes() })
+	})
 }
 
 // Range returns the range of this id, or nil. It looks through all of them.

@@ -226,9 +226,12 @@ func TestFrozenCompaction(t *testing.T) {
 	}
 	s := &r.Segments[1]
 	s.Compacted, s.Attempt, s.Object.Attempt = &compaction.Segment{Last: 2, Pass: pass, Records: 4}, pass, pass
-	file := frozen(t, "topic-v3", want)
-	if got, err := DecodeTopic(file); err != nil || !cmp.Equal(want, got) || !bytes.Equal(file, encode(t, got)) {
-		t.Fatalf("%v, %s", err, cmp.Diff(want, got))
+	for _, name := range []string{"topic-v3", "topic-v5-replaced"} {
+		file := frozen(t, name, want)
+		if got, err := DecodeTopic(file); err != nil || !cmp.Equal(want, got) || !bytes.Equal(file, encode(t, got)) {
+			t.Fatalf("%s: %v, %s", name, err, cmp.Diff(want, got))
+		}
+		s.Compacted.ReplacedBytes = 70
 	}
 }
 

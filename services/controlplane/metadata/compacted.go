@@ -15,6 +15,8 @@ import (
 // Compacted returns the details of a compacted segment, or nil for any other entry.
 func (s *Segment) Compacted() *compaction.Segment { return s.sharedDetails().Compacted }
 
+func (s *Segment) hasReplacedBytes() bool { return s.Compacted().HasReplacedBytes() }
+
 // CompactedAt returns the compacted segment that covers a seq, or nil.
 func (r *Range) CompactedAt(seq uint32) *Segment {
 	i := r.closedIndex(seq)
@@ -80,7 +82,8 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 		r.Retired = r.Retired.With(retired)
 		entry.SealTime = max(entry.SealTime, old.SealTime) // the times may have been corrected during the pass
 	}
-	d.Compacted = &compaction.Segment{Last: last.LastSeq(), Pass: d.Compacted.Pass, Records: d.Compacted.Records}
+	d.Compacted = new(*d.Compacted)
+	d.Compacted.Last = last.LastSeq()
 	entry.CreateTime, entry.LocalWanted = first.CreateTime, 0
 	entry.ReplicaVersion = max(first.ReplicaVersion+1, compactedVersion)
 	r.Closed = slices.Concat(r.Closed[:from], []*Segment{entry.With(d)}, r.Closed[to:])

@@ -43,6 +43,9 @@ func LevelOf(cmd Command) storage.Level {
 		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *FinishImport:
 		return storage.FirstLevel
 	case *Compact:
+		if step, ok := c.Step.(ReplaceSegments); ok && step.Entry != nil && step.Entry.hasReplacedBytes() {
+			return compaction.LevelReplacedBytes
+		}
 		return compaction.Level
 	case *ImportTopic:
 		if c.Topic != nil && c.Topic.Compaction.Attempt > 0 { // its segments follow it in the log
@@ -50,6 +53,9 @@ func LevelOf(cmd Command) storage.Level {
 		}
 		return storage.FirstLevel
 	case *ImportSegments:
+		if slices.ContainsFunc(c.Segments, (*Segment).hasReplacedBytes) {
+			return compaction.LevelReplacedBytes
+		}
 		if slices.ContainsFunc(c.Segments, (*Segment).needsPageLevel) {
 			return LevelFold
 		}

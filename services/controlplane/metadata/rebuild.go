@@ -95,6 +95,9 @@ func (b *Rebuild) Put(t *Topic) {
 		if slices.ContainsFunc(r.Closed, func(s *Segment) bool { return s.State == SegmentFolded }) {
 			b.st.level = max(b.st.level, LevelFold)
 		}
+		if slices.ContainsFunc(r.Closed, (*Segment).hasReplacedBytes) {
+			b.st.level = max(b.st.level, compaction.LevelReplacedBytes)
+		}
 	}
 }
 

@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
@@ -239,6 +241,13 @@ func (p *pass) writeObject(
 		},
 	}
 	details := metadata.Details{Compacted: &compaction.Segment{Pass: p.number, Records: tally.DataRecords}}
+	if replaced := countRetained(p.plan.topic, slices.Values(from)); replaced < uint64(size) {
+		if p.topics.CachedState().Level >= compaction.LevelReplacedBytes {
+			details.Compacted.ReplacedBytes = replaced
+		} else if err := p.checkRoom(ctx, uint64(size)-replaced); err != nil {
+			return nil, err
+		}
+	}
 	if lost := last.Loss(); last.LostTail() > 0 {
 		details.Loss = &metadata.Loss{
 			From:      lost.From,
@@ -249,4 +258,33 @@ func (p *pass) writeObject(
 		entry.Object.Time = max(entry.Object.Time, lost.Time+1) // or it would count as outdated
 	}
 	return entry.With(details), nil
+}
+
+// countRetained returns what some of a topic's entries count towards its size limit.
+func countRetained(t *metadata.Topic, entries iter.Seq[*metadata.Segment]) (n uint64) {
+	for seg := range entries {
+		if s := topics.Segment(t, seg, 0); !s.Deleted && !s.Abandoned {
+			n += s.Bytes
+		}
+	}
+	return n
+}
+
+// checkRoom stops an erasure whose growth would take the topic over its size limit, in a cluster
+// that cannot record the replaced size.
+func (p *pass) checkRoom(ctx context.Context, growth uint64) error {
+	if len(p.plan.erasures) == 0 {
+		return nil
+	}
+	t, err := p.confirmCurrent(ctx)
+	if err != nil {
+		return err
+	}
+	if limit := p.topics.Policy(t).RetentionBytes; limit.On &&
+		countRetained(t, topics.SealedSegments(t))+growth > limit.Value {
+		return fmt.Errorf("the rewritten segments are larger, so the size limit would delete records of other keys: "+
+			"upgrade all brokers and run `malachi cluster level %d`, or raise the topic's size limit: %w",
+			compaction.LevelReplacedBytes, storage.ErrTooLarge)
+	}
+	return nil
 }

@@ -60,5 +60,8 @@ func Segment(t *metadata.Topic, seg *metadata.Segment, local int) tiering.Segmen
 	} else if seg.Object != nil && (!seg.Outdated() || seg.Compacted() != nil) { // no upload replaces that
 		out.Tiered, out.Bytes = true, seg.Object.Bytes
 	}
+	if c := seg.Compacted(); c.HasReplacedBytes() {
+		out.Bytes = min(out.Bytes, c.ReplacedBytes)
+	}
 	return out
 }

@@ -509,10 +509,12 @@ func (x *TombstoneMark) GetTime() int64 {
 }
 
 type CompactedSegment struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Last          uint32                 `protobuf:"varint,1,opt,name=last,proto3" json:"last,omitempty"`
-	Pass          uint32                 `protobuf:"varint,2,opt,name=pass,proto3" json:"pass,omitempty"`
-	Records       uint64                 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Last    uint32                 `protobuf:"varint,1,opt,name=last,proto3" json:"last,omitempty"`
+	Pass    uint32                 `protobuf:"varint,2,opt,name=pass,proto3" json:"pass,omitempty"`
+	Records uint64                 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	// From level 16.
+	ReplacedBytes uint64 `protobuf:"varint,4,opt,name=replaced_bytes,json=replacedBytes,proto3" json:"replaced_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -564,6 +566,13 @@ func (x *CompactedSegment) GetPass() uint32 {
 func (x *CompactedSegment) GetRecords() uint64 {
 	if x != nil {
 		return x.Records
+	}
+	return 0
+}
+
+func (x *CompactedSegment) GetReplacedBytes() uint64 {
+	if x != nil {
+		return x.ReplacedBytes
 	}
 	return 0
 }
@@ -688,11 +697,12 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\rTombstoneMark\x12\x16\n" +
 	"\x06before\x18\x01 \x01(\x04R\x06before\x12\x12\n" +
 	"\x04pass\x18\x02 \x01(\rR\x04pass\x12\x12\n" +
-	"\x04time\x18\x03 \x01(\x10R\x04time\"T\n" +
+	"\x04time\x18\x03 \x01(\x10R\x04time\"{\n" +
 	"\x10CompactedSegment\x12\x12\n" +
 	"\x04last\x18\x01 \x01(\rR\x04last\x12\x12\n" +
 	"\x04pass\x18\x02 \x01(\rR\x04pass\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x04R\arecords\"\x90\x01\n" +
+	"\arecords\x18\x03 \x01(\x04R\arecords\x12%\n" +
+	"\x0ereplaced_bytes\x18\x04 \x01(\x04R\rreplacedBytes\"\x90\x01\n" +
 	"\x0eRetiredObjects\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\rR\x04last\x12\x1f\n" +
