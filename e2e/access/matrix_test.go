@@ -41,6 +41,7 @@ var allowed = map[string]string{
 	"CompactTopic EraseKey":                          "manage",
 	"GetCompaction":                                  "manage view operate",
 	"SplitRange MergeRanges FlushTopic RollTopic":    "manage operate",
+	"FlushMetadata":                                  "manage other-tenant operate",
 	"ListPolicies DescribePolicy":                    "manage other-tenant view operate",
 	"GetClusterStatus GetClusterStats GetTieringStatus ListBlockedRanges ListVnodes": "view operate",
 	"SetBrokerState ClearFailed SetTieringPaused SweepBuckets":                       "operate",

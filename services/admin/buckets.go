@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"strings"
 	"sync"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -48,7 +47,7 @@ func (b Buckets) Allow(url string) error {
 		return nil
 	}
 	for _, known := range b {
-		if k, err := bucketurl.Parse(known); err == nil && containsBucket(k, t) {
+		if k, err := bucketurl.Parse(known); err == nil && k.Contains(t) {
 			return nil
 		}
 	}
@@ -92,34 +91,6 @@ func flattenAllowError(err error) error {
 		return err
 	}
 	return &rpc.Error{Reason: own.Reason, Text: err.Error(), Metadata: own.Metadata}
-}
-
-// containsBucket reports whether other is b or is located within it. Options such as region,
-// storage class and encryption are ignored.
-func containsBucket(b, other bucketurl.Target) bool {
-	switch {
-	case b.Dir != nil && other.Dir != nil:
-		return containsPath(filepath.Clean(b.Dir.Path), filepath.Clean(other.Dir.Path), string(filepath.Separator))
-	case b.S3 != nil && other.S3 != nil:
-		return b.S3.Bucket == other.S3.Bucket && sameEndpoint(b.S3.Endpoint, other.S3.Endpoint) &&
-			containsPath(b.Prefix, other.Prefix, "/")
-	case b.GCS != nil && other.GCS != nil:
-		return b.GCS.Bucket == other.GCS.Bucket && sameEndpoint(b.GCS.Endpoint, other.GCS.Endpoint) &&
-			containsPath(b.Prefix, other.Prefix, "/")
-	case b.Azure != nil && other.Azure != nil:
-		return b.Azure.Account == other.Azure.Account && b.Azure.Container == other.Azure.Container &&
-			sameEndpoint(b.Azure.Endpoint, other.Azure.Endpoint) && containsPath(b.Prefix, other.Prefix, "/")
-	case b.Minio != nil && other.Minio != nil:
-		return b.Minio.Bucket == other.Minio.Bucket && b.Minio.Endpoint == other.Minio.Endpoint &&
-			b.Minio.Plain == other.Minio.Plain && containsPath(b.Prefix, other.Prefix, "/")
-	}
-	return false
-}
-
-func sameEndpoint(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.TrimSuffix(b, "/") }
-
-func containsPath(path, other, separator string) bool {
-	return path == "" || path == other || strings.HasPrefix(other, strings.TrimSuffix(path, separator)+separator)
 }
 
 // sources counts the references to the buckets that restores are reading, and closes each after its

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/manifest"
 )
 
 func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
@@ -98,12 +97,6 @@ func (*plans) IsProtected(context.Context, string, storage.ClusterID) (bool, err
 	return false, nil
 }
 
-func (p *plans) PoliciesIn(context.Context, string, storage.ClusterID) ([]manifest.Policy, error) {
-	return []manifest.Policy{
-		{Name: "far", Settings: []manifest.Setting{{Key: "tiering_bucket", Text: "dir:/etc"}}},
-	}, nil
-}
-
 func (p *plans) CloseSource(_ context.Context, url string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -158,10 +151,6 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 			},
 			"update": func() error {
 				_, err := s.UpdatePolicy(ctx, &v1.UpdatePolicyRequest{Name: "p", Settings: far()})
-				return err
-			},
-			"policies that name another": func() error {
-				_, err := s.RestorePolicies(ctx, &v1.RestorePoliciesRequest{From: "dir:/srv/a"})
 				return err
 			},
 			"topic that brings another": func() error {

@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
@@ -27,6 +26,7 @@ type Tier interface {
 	Paused() bool
 	Locations(*metadata.Topic, []*metadata.Segment) map[storage.SegmentID]tier.Location
 	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
+	FlushMetadata(context.Context) error
 	Roll(ctx context.Context, topic string) (sealed int, err error)
 	Trim(context.Context, tier.Trim) (tier.Trimmed, error)
 	MoveBucket(context.Context, tier.Move) (tier.Moved, error)
@@ -42,7 +42,9 @@ type Restore interface {
 		ctx context.Context, url string, cluster storage.ClusterID, want restore.Options,
 	) ([]restore.Restorable, error)
 	IsProtected(ctx context.Context, url string, cluster storage.ClusterID) (bool, error)
-	PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error)
+	Summarize(
+		ctx context.Context, url string, cluster storage.ClusterID, want restore.Options, whole bool,
+	) (restore.Summary, error)
 	Policies(ctx context.Context, url string, cluster storage.ClusterID) (restore.RestoredPolicies, error)
 	Topic(
 		ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Options,
@@ -139,6 +141,14 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 	return &v1.FlushTopicResponse{}, nil
 }
 
+// FlushMetadata writes the policies and the deletions of topics to the buckets.
+func (s *Service) FlushMetadata(ctx context.Context, _ *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error) {
+	if err := s.deps.Tier.FlushMetadata(ctx); err != nil {
+		return nil, err
+	}
+	return &v1.FlushMetadataResponse{}, nil
+}
+
 // SweepBuckets deletes the objects that the metadata marks for deletion.
 func (s *Service) SweepBuckets(ctx context.Context, req *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error) {
 	swept, err := s.deps.Sweep(ctx, req.GetDryRun())
@@ -208,6 +218,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 	out := &v1.PlanRestoreResponse{}
 	want := restore.Options{
 		Topic:              req.GetTopic(),
+		As:                 req.GetAs(),
 		WithoutPolicies:    req.GetWithoutPolicies(),
 		WithoutUnreachable: req.GetWithoutUnreachable(),
 		Allow:              func(url string) error { return s.allowBucket(ctx, url) },
@@ -235,7 +246,9 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 			plans = plans[:size]
 			out.NextPageToken = rpc.PageToken("u:", plans[size-1].UID.String())
 		}
-		policies, err := s.deps.Restore.PoliciesIn(ctx, from.url, from.cluster)
+		whole := out.NextPageToken == "" &&
+			(want.Topic == "" || !slices.ContainsFunc(plans, func(r restore.Restorable) bool { return !r.Deleted }))
+		summary, err := s.deps.Restore.Summarize(ctx, from.url, from.cluster, want, whole)
 		if err != nil {
 			return err
 		}
@@ -248,8 +261,11 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		for _, p := range plans {
 			out.Topics = append(out.Topics, restorableToProto(p))
 		}
-		for _, p := range policies {
-			out.Policies = append(out.Policies, p.Name)
+		out.Policies, out.Notices = summary.Policies, summary.Notices
+		for _, t := range summary.Omitted {
+			out.Omitted = append(out.Omitted, &v1.OmittedTopic{
+				Uid: t.UID.String(), Name: t.Name, CreateTime: rpc.Timestamp(t.CreateTime), Bucket: t.Bucket, Command: t.Command,
+			})
 		}
 		return nil
 	})
@@ -258,6 +274,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
 	out := &v1.RestorableTopic{
 		Uid: r.UID.String(), Name: r.Name, NotRestorable: r.Why, Deleted: r.Deleted, Note: r.Note, Kept: r.Kept,
+		CreateTime: rpc.Timestamp(r.CreateTime), AlreadyRestored: r.AlreadyRestored, Notice: r.Notice,
 	}
 	if p := r.Plan; p != nil {
 		out.Name = p.State.Name
@@ -280,33 +297,16 @@ func (s *Service) RestorePolicies(
 ) (*v1.RestorePoliciesResponse, error) {
 	out := &v1.RestorePoliciesResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		if err := s.allowPolicies(ctx, from); err != nil {
-			return err
-		}
 		did, err := s.deps.Restore.Policies(ctx, from.url, from.cluster)
 		if err != nil {
 			return err
 		}
-		out.Created, out.Kept = did.Created, did.Kept
+		out.Created, out.Kept, out.Notices = did.Created, did.Kept, did.Notices
 		for _, name := range slices.Sorted(maps.Keys(did.Failed)) {
 			out.Failed = append(out.Failed, &v1.PolicyFault{Name: name, Why: did.Failed[name].Error()})
 		}
 		return nil
 	})
-}
-
-// allowPolicies rejects policies that refer to a bucket that allowBucket rejects.
-func (s *Service) allowPolicies(ctx context.Context, from source) error {
-	policies, err := s.deps.Restore.PoliciesIn(ctx, from.url, from.cluster)
-	if err != nil {
-		return err
-	}
-	for _, p := range policies {
-		if err := s.allowBucket(ctx, restore.BucketOf(p)); err != nil {
-			return flattenAllowError(fmt.Errorf("policy %s: %w", p.Name, err))
-		}
-	}
-	return nil
 }
 
 // RestoreTopic restores one topic from a bucket.

@@ -140,6 +140,7 @@ var rules = map[string]*rule{
 	api.AdminServiceSplitRangeProcedure:    maintain,
 	api.AdminServiceMergeRangesProcedure:   maintain,
 	api.AdminServiceFlushTopicProcedure:    maintain,
+	api.AdminServiceFlushMetadataProcedure: {actions: maintain.actions, needs: onAnyName, audited: true},
 
 	api.CompactionServiceCompactTopicProcedure:  manage,
 	api.CompactionServiceEraseKeyProcedure:      manage,

@@ -9,8 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
@@ -30,45 +28,6 @@ func allowing(urls ...string) restore.Options {
 		}
 		return errNotAllowed
 	}}
-}
-
-// The restore succeeds once a policy of that name exists.
-func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
-	Bubble(t, func(t *testing.T, w *World) {
-		far, policy := "s3://far/x", "far"
-		topic := w.CreateTopic("orders", 1)
-		w.MustApply(&metadata.UpdateTopic{
-			Name: "orders", UID: topic.UID, Nonce: w.NextNonce(), ExpectVersion: topic.MetaVersion, Policy: &policy,
-		})
-		w.Do(func() {
-			w.Root.Policies = append(w.Root.Policies, root.NamedPolicy{
-				Name: policy, Settings: root.Settings{TieringBucket: &far},
-			})
-			w.Root.PolicyVersion++
-		})
-		w.Seal(topic, 0, 2, BrokerA)
-		w.StartAll()
-		if err := w.Brokers[BrokerA].Service.Flush(t.Context(), "orders", nil); err != nil {
-			t.Fatal(err)
-		}
-		Pass(time.Minute)
-		w.KillAll()
-
-		n := NewWorld(t)
-		defer n.KillAll()
-		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
-		n.StartAll()
-		s := n.Brokers[BrokerB].Service
-		_, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, allowing())
-		if _, there := n.CachedState().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there ||
-			n.Topic(topic.UID) != nil {
-			t.Fatalf("it came back, or its policy: %v, %v", err, there)
-		}
-		n.Do(func() { n.Root.Policies = append(n.Root.Policies, root.NamedPolicy{Name: policy}) })
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, allowing()); err != nil {
-			t.Error(err)
-		}
-	})
 }
 
 // A bucket named only by a manifest is opened if the caller may use it or the cluster already does.

@@ -39,6 +39,10 @@ func (s *Service) Flush(ctx context.Context, name string, progress func(FlushPro
 	return s.FlushTo(ctx, name, "", progress)
 }
 
+// FlushMetadata writes the policies and all deletions of topics to the buckets. See
+// manifests.Service.Flush.
+func (s *Service) FlushMetadata(ctx context.Context) error { return s.Manifests.Flush(ctx) }
+
 // UnfinishedError reports a flush that ended before completion.
 type UnfinishedError struct {
 	// Cursor is the flush's target. Pass it to FlushTo to resume.
@@ -142,8 +146,8 @@ func (s *Service) verifyFlushed(
 		return 0, pageErr
 	}
 	_, err = s.Manifests.WriteTopic(ctx, t.Name, t.UID)
-	if err == nil && s.Topics.Place(s.Topics.Policy(t).Bucket) == s.Topics.Place(s.cfg.Bucket) {
-		err = s.Manifests.WriteCluster(ctx)
+	if err == nil {
+		err = s.Manifests.WriteCluster(ctx, s.Topics.Policy(t).Bucket)
 	}
 	if err == nil && pageErr != nil {
 		err = fmt.Errorf("flush topic %s: %w; the rest is flushed", t.Name, pageErr)

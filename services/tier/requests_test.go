@@ -71,8 +71,9 @@ func requests(s *memstore.Store) int {
 func TestRestorePlanRequests(t *testing.T) {
 	const (
 		count    = 20
-		perTopic = 3              // manifest, objects, groups
-		fixed    = 1 + 1 + 16 + 1 // topics; versions, probes and manifest of the policies
+		perTopic = 3      // manifest, objects, groups
+		fixed    = 1 + 1  // the listings of the topics and of the policies
+		policies = 16 + 1 // their probes and manifest, which are read once
 	)
 	Bubble(t, func(t *testing.T, w *World) {
 		for i := range count {
@@ -89,7 +90,7 @@ func TestRestorePlanRequests(t *testing.T) {
 			want             restore.Options
 			topics, requests int
 		}{
-			{restore.Options{}, count, fixed + count*perTopic},
+			{restore.Options{}, count, fixed + policies + count*perTopic},
 			{restore.Options{Topic: "t7"}, 1, fixed + count - 1 + perTopic},
 			{restore.Options{Limit: 15}, 15, fixed + 15*perTopic},
 			{restore.Options{Limit: 15}, 5, fixed + 5*perTopic},

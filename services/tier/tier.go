@@ -163,6 +163,7 @@ func New(cfg Config, deps Deps) *Service {
 	s.Topics = &topics.View{
 		ControlPlane:   cp,
 		Self:           cfg.Self,
+		Cluster:        cfg.Cluster,
 		Bucket:         cfg.Bucket,
 		ProducerExpiry: cfg.ProducerExpiry,
 		KeepSmall:      cfg.Fold.Segments,

@@ -398,3 +398,20 @@ func NewestReadable(
 	}
 	return nil, "", err
 }
+
+// EnsureTombstone makes the newest manifest of a deleted topic, which is r, a tombstone. The topic
+// must no longer be in the metadata, or its cluster could write the next version too.
+func EnsureTombstone(ctx context.Context, b objectstore.Bucket, r Ref) error {
+	m, err := ReadTopic(ctx, b, r)
+	if errors.Is(err, storage.ErrCorrupt) { // a restore would use an older one
+		m, _, err = NewestReadable(ctx, b, r.Cluster, r.Topic)
+	}
+	if errors.Is(err, objectstore.ErrNotFound) {
+		return nil // the sweep deletes a tombstone last
+	}
+	if err != nil || m.State == TopicDeleting {
+		return err
+	}
+	m.State, m.MetaVersion = TopicDeleting, max(m.MetaVersion, r.Version)+1
+	return Write(ctx, b, m)
+}

@@ -38,15 +38,13 @@ func (s *Service) brokerAddresses(st *root.State) (out []string) {
 	return out
 }
 
-func (s *Service) leadsCluster() bool { return s.topics.Bucket != "" && s.topics.LeadsCluster() }
-
 // syncCluster writes the cluster manifest and broker list to the default bucket if they changed.
 // Only the leader of the first metadata shard does so.
 func (s *Service) syncCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
 	last := s.syncer.cluster
 	done := manifestState{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
-	if !s.leadsCluster() {
+	if s.topics.Bucket == "" || !s.topics.LeadsCluster() {
 		return nil
 	}
 	enforced := st.Access.Mode() == access.Enforce
@@ -74,6 +72,45 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	return nil
 }
 
+// otherBuckets returns the URLs of the buckets that the cluster has claimed, except the default one.
+func (s *Service) otherBuckets(st *root.State) (out []string) {
+	for _, b := range st.Buckets {
+		if b.Claim.Epoch > 0 && b.MovedTo == "" && st.Place(b.URL) != st.Place(s.topics.Bucket) {
+			out = append(out, b.URL)
+		}
+	}
+	return out
+}
+
+// syncOtherBuckets writes the cluster manifest to the other buckets if it changed. A restore may
+// start from any of them, and needs the policies to know what each topic kept.
+func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
+	st := s.topics.CachedState()
+	for _, url := range s.otherBuckets(st) {
+		at, want := st.Place(url), clusterState{st.PolicyVersion, st.Access.Mode() == access.Enforce}
+		if s.syncer.others[at] == want || !s.topics.LeadsCluster() || s.checkAvailable(ctx, at) != nil {
+			continue
+		}
+		b, err := s.buckets.Get(ctx, url)
+		if err == nil {
+			hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
+			err = s.putCluster(hasty, b, st)
+			cancel()
+			b.FormerTopics.Observe(time.Now(), err)
+		}
+		if failed = errors.Join(failed, err); err == nil {
+			s.syncer.others[at] = want
+		}
+	}
+	return failed
+}
+
+// clusterState identifies what putCluster writes.
+type clusterState struct {
+	version  uint64
+	enforced bool
+}
+
 // writeBrokers writes the brokers' addresses to a bucket and returns them.
 func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string, error) {
 	// The object is overwritten, so a deposed leader must not use cached state.
@@ -86,7 +123,10 @@ func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string
 }
 
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
-	err := s.putNote(ctx, b, tiering.OwnerKey(s.buckets.Cluster), ownerNote)
+	var err error
+	if b.URL == s.topics.Place(s.topics.Bucket).URL { // a restore recognizes the default bucket by it
+		err = s.putNote(ctx, b, tiering.OwnerKey(s.buckets.Cluster), ownerNote)
+	}
 	if err == nil && st.Access.Mode() == access.Enforce {
 		err = s.putNote(ctx, b, tiering.ProtectedKey(s.buckets.Cluster), protectedNote)
 	}
@@ -120,13 +160,13 @@ func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluste
 	return m
 }
 
-// WriteCluster writes the cluster manifest, which holds the policies, to the default bucket.
-func (s *Service) WriteCluster(ctx context.Context) error {
+// WriteCluster writes the cluster manifest, which holds the policies, to a bucket.
+func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return err
 	}
-	b, err := s.buckets.Get(ctx, s.topics.Bucket)
+	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return err
 	}

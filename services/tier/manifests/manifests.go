@@ -41,6 +41,7 @@ type Config struct {
 type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ReadState(context.Context) (*root.State, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroups(
 		ctx context.Context, topic, prefix, after string, limit int,
 	) (groups []controlplane.NamedGroup, more bool, err error)
@@ -80,6 +81,7 @@ func New(cfg Config, deps Deps) *Service {
 			queues:  map[root.Place]*queue{},
 			topics:  map[storage.TopicUID]*syncState{},
 			written: map[storage.TopicUID]map[root.Place]manifestState{},
+			others:  map[root.Place]clusterState{},
 			groups:  map[storage.TopicUID]*groupBackup{},
 		},
 	}

@@ -32,6 +32,7 @@ type syncer struct {
 	cluster  manifestState
 	brokers  []string // last written addresses
 	enforced bool     // the access mode, when the manifest was last written
+	others   map[root.Place]clusterState
 }
 
 type queue struct {
@@ -58,7 +59,7 @@ func (s *Service) Run(ctx context.Context) {
 			s.syncer.forgetTopic(t.UID)
 		}
 	}, func(ctx context.Context) {
-		if s.leadsCluster() {
+		if s.topics.LeadsCluster() {
 			s.enqueueSync(ctx, clusterKey, s.topics.Place(s.topics.Bucket), &running)
 		}
 		s.enqueueChangedGroups(ctx, &running)
@@ -125,7 +126,7 @@ func (s *Service) drainQueue(ctx context.Context, at root.Place, q *queue) {
 // syncEntry syncs one topic, or the cluster manifest for clusterKey. A later scan retries failures.
 func (s *Service) syncEntry(ctx context.Context, uid storage.TopicUID) (name string, err error) {
 	if uid == clusterKey {
-		return "policies", s.syncCluster(ctx)
+		return "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx))
 	}
 	t := s.topics.Active(uid)
 	if t == nil || s.topics.Paused() || !s.topics.Leads(uid) {

@@ -38,9 +38,10 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 
 // Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer
 // depends on its source. It can be resumed, and skips corrupt or missing objects. Errors:
-// storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or
-// a concurrent adoption), ErrCorrupt (objects were skipped), ErrTooLarge (folded segments were
-// skipped, because the topic has too many entries), ErrUnavailable.
+// storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, the
+// policy names the source, or a concurrent adoption), ErrCorrupt (objects were skipped),
+// ErrTooLarge (folded segments were skipped, because the topic has too many entries),
+// ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -57,6 +58,9 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	}
 	if !foreign {
 		return nil
+	}
+	if url := s.topics.PolicyOf(t).Bucket; s.topics.NamesSource(t, url) {
+		return fmt.Errorf("adopt topic %s: %s: %w", name, explainSourceBucket(t.Policy, url), storage.ErrConflict)
 	}
 	p := s.topics.Policy(t)
 	if p.Bucket == "" {

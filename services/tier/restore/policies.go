@@ -1,10 +1,13 @@
 package restore
 
 import (
+	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -15,29 +18,89 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// PoliciesIn returns the policies that a cluster backed up to a bucket, if any.
-func (s *Service) PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error) {
+// sourcePolicies are the policies that a cluster backed up to a bucket. It may have none.
+type sourcePolicies struct {
+	all []manifest.Policy // "default" first, because the others inherit from it
+	// state has their effective values in the source, except for policies that cannot be parsed.
+	state *root.State
+}
+
+func (s *Service) readPolicies(ctx context.Context, url string, cluster storage.ClusterID) (sourcePolicies, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
-		return nil, err
+		return sourcePolicies{}, err
+	}
+	if last := s.policies.Load(); last != nil && last.url == url && last.cluster == cluster {
+		listed, err := manifest.Versions(ctx, b, manifest.Ref{Cluster: cluster})
+		if err == nil && len(listed) > 0 && listed[len(listed)-1] == last.version {
+			return last.sourcePolicies, nil
+		}
 	}
 	m, err := manifest.NewestCluster(ctx, b, cluster)
 	if errors.Is(err, objectstore.ErrNotFound) {
-		return nil, nil
+		m, err = &manifest.Cluster{}, nil
 	}
 	if err != nil {
-		return nil, err
+		return sourcePolicies{}, err
 	}
-	return m.Policies, nil
+	read := &cachedPolicies{newSourcePolicies(m), url, cluster, m.Version}
+	s.policies.Store(read)
+	return read.sourcePolicies, nil
+}
+
+// cachedPolicies spares each topic of a restore the probes for a newer cluster manifest.
+type cachedPolicies struct {
+	sourcePolicies
+	url     string
+	cluster storage.ClusterID
+	version uint64
+}
+
+func newSourcePolicies(m *manifest.Cluster) sourcePolicies {
+	all := slices.Clone(m.Policies)
+	if i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == root.DefaultPolicy }); i > 0 {
+		all[0], all[i] = all[i], all[0]
+	}
+	var updates []*root.UpdatePolicy
+	for _, p := range all {
+		settings, err := parseSettings(p, nil)
+		if err == nil {
+			updates = append(updates, &root.UpdatePolicy{Name: p.Name, Change: settings})
+		} else if p.Name == root.DefaultPolicy {
+			break
+		}
+	}
+	return sourcePolicies{all, (&root.State{Level: m.Level}).WithUpdates(updates)}
+}
+
+// named returns the policy of this name, or nothing.
+func (src sourcePolicies) named(name string) []manifest.Policy {
+	i := slices.IndexFunc(src.all, func(p manifest.Policy) bool { return p.Name == name })
+	if i < 0 {
+		return nil
+	}
+	return src.all[i : i+1]
+}
+
+// missing returns a topic's policy, unless st has one of that name.
+func (src sourcePolicies) missing(st *root.State, name string) []manifest.Policy {
+	if _, here := st.NamedPolicy(name); here {
+		return nil
+	}
+	return src.named(name)
 }
 
 // IsProtected reports whether the cluster that wrote to a bucket has enforced access control.
 func (s *Service) IsProtected(ctx context.Context, url string, cluster storage.ClusterID) (bool, error) {
+	return s.hasObject(ctx, url, tiering.ProtectedKey(cluster))
+}
+
+func (s *Service) hasObject(ctx context.Context, url, key string) (bool, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return false, err
 	}
-	if _, err = b.Head(ctx, tiering.ProtectedKey(cluster)); errors.Is(err, objectstore.ErrNotFound) {
+	if _, err = b.Head(ctx, key); errors.Is(err, objectstore.ErrNotFound) {
 		return false, nil
 	}
 	return err == nil, err
@@ -46,7 +109,7 @@ func (s *Service) IsProtected(ctx context.Context, url string, cluster storage.C
 // BucketOf returns a policy's bucket URL, or "".
 func BucketOf(p manifest.Policy) string {
 	for _, s := range p.Settings {
-		if s.Key == "tiering_bucket" {
+		if s.Key == bucketSetting {
 			return s.Text
 		}
 	}
@@ -57,80 +120,162 @@ func BucketOf(p manifest.Policy) string {
 type RestoredPolicies struct {
 	Created []string
 	Kept    []string         // already existed and are unchanged
-	Failed  map[string]error // by name; invalid for this cluster
+	Failed  map[string]error // by name; invalid for this cluster, or harmful to its topics
+	Notices []string
 }
 
-// Policies restores a cluster's policies, skipping names that exist. An unmodified "default" policy
-// takes the backed-up settings, except placementSettings.
-func (s *Service) Policies(
-	ctx context.Context, url string, cluster storage.ClusterID,
-) (out RestoredPolicies, err error) {
-	all, err := s.policiesInOrder(ctx, url, cluster)
+// Policies restores a cluster's policies without their buckets, skipping names that exist. An
+// unmodified "default" policy takes the backed-up settings, except placementSettings, if no topic
+// depends on it. No existing topic keeps less afterwards.
+func (s *Service) Policies(ctx context.Context, url string, cluster storage.ClusterID) (RestoredPolicies, error) {
+	src, err := s.readPolicies(ctx, url, cluster)
 	if err != nil {
-		return out, err
+		return RestoredPolicies{}, err
 	}
-	return s.createPolicies(ctx, all)
+	return s.createPolicies(ctx, src, src.all)
 }
 
-// restorePolicyOf restores a topic's policy if it does not exist. A policy that is invalid for this
-// cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
-func (s *Service) restorePolicyOf(
-	ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Options,
-) error {
+// restorePolicyOf restores a topic's policy if it does not exist. If that is not possible, it adds
+// a note.
+func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Restorable) error {
 	name := r.Plan.State.Policy
 	if _, here := s.topics.CachedState().NamedPolicy(name); here {
 		return nil
 	}
-	all, err := s.policiesInOrder(ctx, url, cluster)
-	if err != nil {
-		return err
+	did, err := s.createPolicies(ctx, src, src.named(name))
+	if _, here := s.topics.CachedState().NamedPolicy(name); here || err != nil {
+		return err // a concurrent restore may have created it
 	}
-	missing := findMissingPolicy(s.topics.CachedState(), all, name)
-	for _, p := range missing {
-		if want.Allow == nil {
-			break
-		}
-		if err := want.Allow(BucketOf(p)); err != nil {
-			return fmt.Errorf("its policy %s does not exist and cannot be restored; create a policy of that name, "+
-				"then retry: %w", name, err)
-		}
-	}
-	did, err := s.createPolicies(ctx, missing)
 	if why := did.Failed[name]; why != nil {
-		r.addNote(fmt.Sprintf("its policy %s is not valid for this cluster: %v", name, why))
-	} else if err == nil && len(did.Created) == 0 {
+		r.addNote(fmt.Sprintf("its policy %s was not restored: %v", name, why))
+	} else {
 		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: "+
 			"run `malachi policy create`, or bind the topic to another policy", name))
 	}
-	return err
+	return nil
 }
 
-// findMissingPolicy returns the named policy from all, unless the cluster already has it.
-func findMissingPolicy(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
-	i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == name })
-	if _, here := st.NamedPolicy(name); here || i < 0 {
+// createPolicies restores some of the source's policies.
+func (s *Service) createPolicies(
+	ctx context.Context, src sourcePolicies, some []manifest.Policy,
+) (RestoredPolicies, error) {
+	here, err := s.readTarget(ctx)
+	if err != nil {
+		return RestoredPolicies{}, err
+	}
+	return src.restore(here.state, some, func(u controlplane.PolicyUpdate) (*root.State, error) {
+		u.Check = func(c root.Change) error { return checkUnharmed(c, u, here.topics) }
+		_, err := s.deps.ControlPlane.UpdatePolicy(ctx, u)
+		return s.topics.CachedState(), err
+	})
+}
+
+// target is the cluster that is restored into.
+type target struct {
+	state  *root.State
+	topics []*metadata.Topic
+	now    storage.Time
+}
+
+func (s *Service) readTarget(ctx context.Context) (target, error) {
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return target{}, err
+	}
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return target{}, err
+	}
+	return target{st, slices.Collect(all.Topics()), s.topics.Now()}, nil
+}
+
+// withPolicies simulates createPolicies.
+func (t target) withPolicies(src sourcePolicies, some []manifest.Policy) (target, RestoredPolicies) {
+	did, _ := src.restore(t.state, some, func(u controlplane.PolicyUpdate) (*root.State, error) {
+		next, err := dryRun(t.state, u)
+		if err == nil {
+			err = checkUnharmed(root.Change{Before: t.state, After: next, Time: t.now}, u, t.topics)
+		}
+		if err == nil {
+			t.state = next
+		}
+		return t.state, err
+	})
+	return t, did
+}
+
+// dryRun returns the state after an update. Errors: storage.ErrInvalid.
+func dryRun(st *root.State, u controlplane.PolicyUpdate) (*root.State, error) {
+	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, ExpectVersion: st.PolicyVersion, Change: u.Settings}
+	binary.BigEndian.PutUint64(cmd.Nonce[:], ^st.PolicyVersion)
+	if level := root.LevelOf(cmd); level > st.Level {
+		return nil, fmt.Errorf("it needs feature level %d: %w", level, storage.ErrInvalid)
+	}
+	next, res := st.DryRun(cmd)
+	if res.Outcome != root.OutcomeOK {
+		return nil, fmt.Errorf("%s: %w", res.Detail, storage.ErrInvalid)
+	}
+	return next, nil
+}
+
+// harmError refuses a write of a policy because of an existing topic.
+type harmError struct{ effect string }
+
+func (e *harmError) Error() string { return e.effect }
+func (e *harmError) Unwrap() error { return storage.ErrConflict }
+
+// checkUnharmed judges every policy that a restore writes (INV-F2). A new policy may resolve the
+// bindings of existing topics, but "default" must not change any of their settings.
+func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadata.Topic) error {
+	if less := c.Reductions(slices.Values(topics)); len(less) > 0 {
+		others := ""
+		if len(less) > 1 {
+			others = fmt.Sprintf(" (one of %d that would keep less)", len(less))
+		}
+		return &harmError{fmt.Sprintf("the existing topic %s%s would keep only %v",
+			less[0].Topic.Name, others, less[0].After)}
+	}
+	if u.Create {
 		return nil
 	}
-	return all[i : i+1]
+	for _, t := range topics {
+		was, _ := c.Before.PolicyOf(t)
+		will, _ := c.After.PolicyOf(t)
+		if will.Version = was.Version; will != was {
+			return &harmError{"the settings of the existing topic " + t.Name + " would change"}
+		}
+	}
+	return nil
 }
 
-func (s *Service) createPolicies(ctx context.Context, all []manifest.Policy) (out RestoredPolicies, err error) {
+// restore calls write for each policy that st lacks, and reports the results. write returns the
+// state afterwards.
+func (src sourcePolicies) restore(
+	st *root.State, some []manifest.Policy, write func(controlplane.PolicyUpdate) (*root.State, error),
+) (out RestoredPolicies, _ error) {
 	out.Failed = map[string]error{}
-	for _, p := range all {
-		u, taken, err := policyUpdateFor(s.topics.CachedState(), p)
+	for _, p := range some {
+		u, taken, err := src.updateFor(st, p)
 		if taken {
 			out.Kept = append(out.Kept, p.Name)
 			continue
 		}
-		if err == nil && !u.Create && u.Settings == (root.Settings{}) {
-			continue
+		if err == nil && (u.Create || u.Settings != root.Settings{}) {
+			st, err = write(u)
 		}
-		if err == nil {
-			_, err = s.deps.ControlPlane.UpdatePolicy(ctx, u)
-		}
-		switch {
+		switch harm, harmful := errors.AsType[*harmError](err); {
 		case err == nil:
-			out.Created = append(out.Created, p.Name)
+			if u.Create || u.Settings != (root.Settings{}) {
+				out.Created = append(out.Created, p.Name)
+			}
+			if url := BucketOf(p); url != "" {
+				out.Notices = append(out.Notices, fmt.Sprintf("policy %s is restored without its tiering_bucket %s, "+
+					"which belongs to the source: its topics use this cluster's bucket", p.Name, url))
+			}
+		case harmful && !u.Create:
+			out.Kept = append(out.Kept, p.Name)
+			out.Notices = append(out.Notices, fmt.Sprintf("policy %s does not get the source's settings (%s), because %v",
+				p.Name, formatSettings(u.Settings), harm))
 		case errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrConflict):
 			out.Failed[p.Name] = err
 		default:
@@ -140,34 +285,51 @@ func (s *Service) createPolicies(ctx context.Context, all []manifest.Policy) (ou
 	return out, nil
 }
 
-// policiesInOrder are the policies that a cluster has in a bucket, "default" first: the others
-// inherit from it.
-func (s *Service) policiesInOrder(
-	ctx context.Context, url string, cluster storage.ClusterID,
-) ([]manifest.Policy, error) {
-	all, err := s.PoliciesIn(ctx, url, cluster)
-	if i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == root.DefaultPolicy }); i > 0 {
-		all[0], all[i] = all[i], all[0]
+// updateFor returns the update that restores p, unless its name is taken. The update has no
+// settings if p is "default" and st already agrees with it.
+func (src sourcePolicies) updateFor(
+	st *root.State, p manifest.Policy,
+) (u controlplane.PolicyUpdate, taken bool, err error) {
+	here, exists := st.NamedPolicy(p.Name)
+	u.Name, u.Create = p.Name, !exists
+	if exists {
+		if p.Name != root.DefaultPolicy || isModified(here.Settings) {
+			return u, true, nil
+		}
+		u.Settings, err = parseSettings(p, placementSettings)
+		if slices.Equal(here.Settings.Change(u.Settings, nil).Texts(), here.Settings.Texts()) {
+			u.Settings = root.Settings{}
+		}
+		return u, false, err
 	}
-	return all, err
+	u.Settings, err = parseSettings(p, []string{bucketSetting})
+	// If "default" has not taken the source's settings, the policy cannot inherit them.
+	for _, base := range src.named(root.DefaultPolicy) {
+		if p.Name == base.Name {
+			break
+		}
+		if skipped, taken, err := src.updateFor(st, base); err == nil && !taken && skipped.Settings != (root.Settings{}) {
+			if _, err := dryRun(st, skipped); err == nil {
+				u.Settings = skipped.Settings.Change(u.Settings, nil)
+			}
+		}
+	}
+	return u, false, err
 }
 
-// policyUpdateFor returns the update that restores p, unless its name is taken.
-func policyUpdateFor(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, taken bool, err error) {
-	here, there := st.NamedPolicy(p.Name)
-	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool {
-		return !slices.Contains(placementSettings, t.Name)
+// isModified reports whether "default" has a setting that a new cluster cannot have.
+func isModified(s root.Settings) bool {
+	return slices.ContainsFunc(s.Texts(), func(t root.Text) bool {
+		return !slices.Contains(placementSettings, t.Name) && !slices.Contains(bootstrapSettings, t.Name)
 	})
-	if there && !untouched {
-		return u, true, nil
+}
+
+func formatSettings(s root.Settings) string {
+	var all []string
+	for _, t := range s.Texts() {
+		all = append(all, t.Name+" "+cmp.Or(t.Text, "off"))
 	}
-	var skip []string
-	if untouched {
-		skip = placementSettings
-	}
-	u.Name, u.Create = p.Name, !there
-	u.Settings, err = parseSettings(p, skip)
-	return u, false, err
+	return strings.Join(all, ", ")
 }
 
 // parseSettings returns the settings of p, except those named in skip.
@@ -181,42 +343,11 @@ func parseSettings(p manifest.Policy, skip []string) (root.Settings, error) {
 	return root.ParseSettings(texts)
 }
 
-// withPolicies simulates createPolicies on st.
-func withPolicies(st *root.State, all []manifest.Policy) *root.State {
-	for i, p := range all {
-		if u, taken, err := policyUpdateFor(st, p); err == nil && !taken {
-			n := metadata.Nonce{1, byte(i >> 8), byte(i)}
-			st, _ = st.DryRun(&root.UpdatePolicy{
-				Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings,
-			})
-		}
-	}
-	return st
-}
+const bucketSetting = "tiering_bucket"
 
-// describeRetention describes how long a restored topic's data is retained.
-func describeRetention(st *root.State, t *Topic) string {
-	if t == nil {
-		return ""
-	}
-	p, there := st.PolicyOf(&metadata.Topic{
-		Policy: t.State.Policy, Overrides: t.State.Overrides, Partitions: t.State.Partitions,
-	})
-	out := "forever"
-	switch age := p.RetentionMaxAge; {
-	case !there:
-		return "forever: there is no policy " + t.State.Policy
-	case age.On:
-		out = fmt.Sprintf("for %v after the restore", age.Value)
-	}
-	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value &&
-		(!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
-		out += fmt.Sprintf(", data over %d bytes for %v", most.Value, tiering.RestoreGrace)
-	}
-	return out
-}
-
-// placementSettings are specific to a cluster's brokers and buckets.
-var placementSettings = []string{
-	"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket",
-}
+var (
+	// placementSettings are specific to a cluster's brokers and buckets.
+	placementSettings = []string{"replication_factor", "acks", "spread_by", "min_domains", "placement", bucketSetting}
+	// bootstrapSettings are copied from the brokers' configuration to a new cluster's "default".
+	bootstrapSettings = []string{"segment_max_bytes", "segment_max_age"}
+)

@@ -10,6 +10,9 @@
 // is sealed, and a successor on a new timeline takes its writes. Consumers past its end are
 // notified of the loss. Deleted data stays deleted.
 //
+// A restore changes nothing for the topics that exist, and never writes to the source's buckets. A
+// restored topic gets overrides if it would otherwise not keep what it kept in the source.
+//
 // Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and
 // Survey.Merge combines them with a surviving broker's state.
 //
@@ -26,8 +29,7 @@ import (
 	"log/slog"
 	"math"
 	"slices"
-
-	"golang.org/x/sync/errgroup"
+	"sync/atomic"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -50,6 +52,7 @@ type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
 	// ReadTopic is a linearizable read of a topic.
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
 	ImportTopic(
@@ -75,6 +78,8 @@ type Service struct {
 	log     *slog.Logger
 	topics  *topics.View
 	buckets *buckets.Buckets
+
+	policies atomic.Pointer[cachedPolicies] // the last that were read
 }
 
 // New returns the service. It does no I/O.
@@ -86,6 +91,8 @@ func New(deps Deps) *Service {
 type Restorable struct {
 	UID  storage.TopicUID
 	Name string
+	// CreateTime is when the source created the topic.
+	CreateTime storage.Time
 	// Plan is nil if the topic cannot be restored. Why then has the reason.
 	Plan *Topic
 	Why  string
@@ -93,8 +100,11 @@ type Restorable struct {
 	Deleted bool
 	// Note holds warnings for the operator.
 	Note string
-	// Kept describes the retention of the restored data.
-	Kept string
+	// Kept describes the retention and compaction of the restored data, and Notice explains how
+	// they follow from the source's.
+	Kept, Notice string
+	// AlreadyRestored is set in a preview if an earlier restore has brought the topic here.
+	AlreadyRestored bool
 	// unreachable is set if a retry or WithoutUnreachable may help.
 	unreachable bool
 }
@@ -107,8 +117,8 @@ type Options struct {
 	// WithoutUnreachable turns objects in other, unreachable buckets into holes. By default such
 	// topics are not restored.
 	WithoutUnreachable bool
-	// Allow, if not nil, rejects buckets that the caller may not use, including through manifests
-	// or restored policies.
+	// Allow, if not nil, rejects buckets that the caller may not use, including those that
+	// manifests or the source's policies name.
 	Allow func(url string) error
 	// OnOpen, if not nil, is called before another bucket is opened, and can prevent that with an
 	// error. The caller closes the bucket with CloseSource. Allow and OnOpen may run concurrently.
@@ -160,60 +170,6 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	return others[0], nil
 }
 
-// concurrentPlans is the number of topics that Plans reads at a time.
-const concurrentPlans = 16
-
-// Plans previews the restore of each of a cluster's topics, including its retention under the
-// policies that would apply. It writes nothing. It trusts the listing of the manifests; only Topic
-// probes for newer ones.
-func (s *Service) Plans(
-	ctx context.Context, url string, cluster storage.ClusterID, want Options,
-) ([]Restorable, error) {
-	b, err := s.buckets.Get(ctx, url)
-	if err != nil {
-		return nil, err
-	}
-	limit := want.Limit
-	if want.Topic != "" {
-		limit = 0 // any topic may have the name
-	}
-	listed, err := manifest.ListNewest(ctx, b, cluster, want.After, limit)
-	if err != nil {
-		return nil, err
-	}
-	there, err := s.policiesInOrder(ctx, url, cluster)
-	if err != nil {
-		return nil, err
-	}
-	st := s.topics.CachedState()
-	if !want.WithoutPolicies {
-		st = withPolicies(st, there)
-	}
-	out := make([]Restorable, len(listed))
-	running, ctx := errgroup.WithContext(ctx)
-	running.SetLimit(concurrentPlans)
-	for i, ref := range listed {
-		running.Go(func() (err error) {
-			if err := ctx.Err(); err != nil {
-				return err
-			}
-			r := &out[i]
-			if *r, err = s.planTopic(ctx, url, ref, ref.Topic, want); r.Plan != nil {
-				r.Kept = describeRetention(withPolicies(st, findMissingPolicy(st, there, r.Plan.State.Policy)), r.Plan)
-			}
-			return err
-		})
-	}
-	if err := running.Wait(); err != nil {
-		return nil, err
-	}
-	out = slices.DeleteFunc(out, func(r Restorable) bool { return want.Topic != "" && r.Name != want.Topic })
-	if want.Limit > 0 {
-		out = out[:min(len(out), want.Limit)]
-	}
-	return out, nil
-}
-
 // readManifest reads the manifest ref. If ref has no version or is unreadable, it reads the topic's
 // newest readable one.
 func readManifest(
@@ -247,14 +203,14 @@ func (s *Service) planTopic(
 	if err != nil {
 		return out, err
 	}
-	out.Name = m.Name
+	out.Name, out.CreateTime = m.Name, m.CreateTime
 	out.Deleted = m.State == manifest.TopicDeleting
 	out.Note = note
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
-	if level := s.topics.CachedState().Level; level < metadata.LevelFold && hasLiveFolded(m) && !out.Deleted {
-		out.Why = (&controlplane.LevelError{Needs: metadata.LevelFold, Cluster: level}).Error()
+	if level, needs := s.topics.CachedState().Level, levelOfEntries(m); level < needs && !out.Deleted {
+		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
 	}
 	in, err := Gather(ctx, Source{
@@ -295,6 +251,17 @@ func (s *Service) planTopic(
 		out.Why = err.Error()
 	}
 	return out, nil
+}
+
+// levelOfEntries returns the feature level that a topic's segment entries need.
+func levelOfEntries(m *manifest.Topic) storage.Level {
+	switch {
+	case m.HasReplacedBytes():
+		return compaction.LevelReplacedBytes
+	case hasLiveFolded(m):
+		return metadata.LevelFold
+	}
+	return 0
 }
 
 // readGroups reads a topic's consumer group backup. An unreadable backup only adds a note.
@@ -406,7 +373,13 @@ func (s *Service) Topic(
 		return Restorable{}, fmt.Errorf("restore topic %s as %s: %w", uid, want.As, errPaused)
 	}
 	want.Topic = "" // uid selects the topic
-	r, err := s.planTopic(ctx, url, manifest.Ref{Cluster: cluster, Topic: uid}, newUID, want)
+	ref := manifest.Ref{Cluster: cluster, Topic: uid}
+	r, err := s.planTopic(ctx, url, ref, newUID, want)
+	if err == nil && r.Plan != nil && newUID != uid {
+		if earlier, ok := s.findInterruptedImport(ctx, r.Plan.State, uid); ok {
+			r, err = s.planTopic(ctx, url, ref, earlier, want)
+		}
+	}
 	if err != nil {
 		return r, err
 	}
@@ -425,12 +398,23 @@ func (s *Service) Topic(
 			return r, err
 		}
 	}
+	src, err := s.readPolicies(ctx, url, cluster)
+	if errors.Is(err, storage.ErrCorrupt) {
+		r.addNote("the source's policies are unreadable: " + err.Error())
+		src, err = newSourcePolicies(&manifest.Cluster{}), nil
+	}
+	if err == nil {
+		err = s.restorePolicyOf(ctx, src, &r)
+	}
+	if err == nil {
+		err = s.bindTopic(s.topics.CachedState(), src, url, &r)
+	}
+	if err != nil {
+		return r, err
+	}
 	t, ranges := toMetadata(r.Plan)
 	t.RestoreTime = s.topics.Now()
 	if t.Nonce, err = s.deps.ControlPlane.NewNonce(); err != nil {
-		return r, err
-	}
-	if err := s.restorePolicyOf(ctx, url, cluster, &r, want); err != nil {
 		return r, err
 	}
 	if err := s.checkNotErasing(ctx, uid, t); err != nil {
@@ -439,7 +423,6 @@ func (s *Service) Topic(
 	if err := s.importTopic(ctx, t, ranges, &r); err != nil {
 		return r, err
 	}
-	r.Kept = describeRetention(s.topics.CachedState(), r.Plan)
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url,
 		"segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
 	if want.As != "" {
@@ -449,6 +432,21 @@ func (s *Service) Topic(
 		}
 	}
 	return r, err
+}
+
+// findInterruptedImport returns the UID that an unfinished restore has given to the copy of a source
+// topic. Importing under it replaces that restore, which would otherwise stay in the metadata.
+func (s *Service) findInterruptedImport(
+	ctx context.Context, planned *manifest.Topic, source storage.TopicUID,
+) (_ storage.TopicUID, ok bool) {
+	here, _ := s.readTarget(ctx) // the restore does not depend on it
+	for _, t := range here.topics {
+		if t.State == metadata.TopicImporting && t.Name == planned.Name && t.CreateTime == planned.CreateTime &&
+			t.UID != source {
+			return t.UID, true
+		}
+	}
+	return storage.TopicUID{}, false
 }
 
 // checkRestorable rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own

@@ -333,12 +333,7 @@ func (s *sweeper) ensureTombstone(ctx context.Context, r manifest.Ref, v verdict
 	if !v.TopicRemoved || s.o.DryRun {
 		return nil
 	}
-	m, err := manifest.ReadTopic(ctx, s.b, r)
-	if err != nil || m.State == manifest.TopicDeleting {
-		return err
-	}
-	m.State, m.MetaVersion = manifest.TopicDeleting, m.MetaVersion+1
-	return manifest.Write(ctx, s.b, m)
+	return manifest.EnsureTombstone(ctx, s.b, r)
 }
 
 func keyDir(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }

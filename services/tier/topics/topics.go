@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 // ControlPlane provides the cached metadata.
@@ -35,7 +36,8 @@ type ControlPlane interface {
 // concurrent use.
 type View struct {
 	ControlPlane
-	Self storage.BrokerID
+	Self    storage.BrokerID
+	Cluster storage.ClusterID
 	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket
 	// are tiered.
 	Bucket string
@@ -63,11 +65,46 @@ func (v *View) Place(url string) root.Place { return v.CachedState().Place(url) 
 
 // Policy returns a topic's policy with this broker's defaults applied.
 func (v *View) Policy(t *metadata.Topic) tiering.Policy {
-	p := v.WithDefaults(v.PolicyOf(t))
+	p := v.PolicyOf(t)
+	if v.NamesSource(t, p.Bucket) { // versions before 0.5.0 restored policies with their buckets
+		p.Bucket = cmp.Or(v.CachedState().Policy.TieringBucket, v.Bucket, p.Bucket)
+	}
+	p = v.WithDefaults(p)
 	if p.Delay > 0 && (len(t.Compaction.Pending()) > 0 || p.Compaction && t.WantsPass()) {
 		p.Delay = 0 // an operator is waiting for a pass, which needs the uploads
 	}
 	return p
+}
+
+// IsOwnBucket reports whether url is the brokers' bucket or that of the default policy. No restore
+// sets those, so the operator has chosen them even if the source cluster used them too.
+func (v *View) IsOwnBucket(url string) bool {
+	return bucketurl.SameLocation(url, v.Bucket) || bucketurl.SameLocation(url, v.CachedState().Policy.TieringBucket)
+}
+
+// NamesSource reports whether url is another cluster's bucket from which a restored topic is read.
+func (v *View) NamesSource(t *metadata.Topic, url string) bool {
+	if t.RestoreTime == 0 || url == "" {
+		return false
+	}
+	checked := ""
+	for _, r := range t.Ranges() {
+		for _, seg := range slices.Backward(r.Closed) {
+			at := seg.Place()
+			if at == nil {
+				continue
+			}
+			if at.Origin == nil || at.Origin.Cluster == v.Cluster || seg.DeleteTime() != 0 {
+				break // ranges are adopted, and expire, from their start
+			}
+			if at.Bucket != checked && bucketurl.SameLocation(at.Bucket, url) {
+				return !v.IsOwnBucket(url)
+			}
+			checked = at.Bucket
+			break
+		}
+	}
+	return false
 }
 
 // WithDefaults applies this broker's defaults to p.

@@ -3,6 +3,8 @@ package admin
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -25,7 +27,7 @@ func planRestore(
 	ctx context.Context, s *session.Session, f restoreFlags, std terminal.Streams,
 ) (*v1.PlanRestoreResponse, error) {
 	req := &v1.PlanRestoreRequest{
-		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
+		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic, As: f.as,
 		WithoutUnreachable: f.withoutUnreachable, Page: &v1.PageRequest{PageSize: planPage},
 	}
 	var planned []*v1.RestorableTopic
@@ -49,6 +51,53 @@ func planRestore(
 	}
 }
 
+// selectTopics applies --uid to a plan, and gives each name to the newest of its topics. The older
+// ones were probably deleted, but the bucket does not say so.
+func selectTopics(plan *v1.PlanRestoreResponse, f restoreFlags) {
+	if f.uid != "" {
+		plan.Topics = slices.DeleteFunc(plan.Topics, func(t *v1.RestorableTopic) bool { return t.GetUid() != f.uid })
+		return
+	}
+	newest := map[string]time.Time{}
+	add := func(name string, created time.Time) {
+		if created.After(newest[name]) {
+			newest[name] = created
+		}
+	}
+	for _, t := range plan.GetTopics() {
+		if !t.GetDeleted() {
+			add(t.GetName(), t.GetCreateTime().AsTime())
+		}
+	}
+	for _, t := range plan.GetOmitted() {
+		add(t.GetName(), t.GetCreateTime().AsTime())
+	}
+	for _, t := range plan.GetTopics() {
+		if t.GetNotRestorable() == "" && t.GetCreateTime().AsTime().Before(newest[t.GetName()]) {
+			t.NotRestorable = fmt.Sprintf("a newer topic has its name; restore this one with "+
+				"`malachi restore --from '%s' --cluster %s --topic %s --uid %s --as NAME`",
+				strings.ReplaceAll(f.from, "'", `'\''`), plan.GetCluster(), t.GetName(), t.GetUid())
+		}
+	}
+}
+
+// restoreTopic restores a topic of a plan, or finishes an earlier restore of it.
+func restoreTopic(
+	ctx context.Context, s *session.Session, f restoreFlags, cluster string, t *v1.RestorableTopic,
+) (_ *v1.RestoreTopicResponse, err error) {
+	if !t.GetAlreadyRestored() {
+		return session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
+			&v1.RestoreTopicRequest{
+				From: f.from, Cluster: cluster, Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
+			})
+	}
+	if f.as != "" {
+		_, err = session.AskFor(ctx, s, session.LongCall, "adopt topic "+f.as, api.AdoptTopic,
+			&v1.AdoptTopicRequest{Topic: f.as})
+	}
+	return &v1.RestoreTopicResponse{Topic: t}, err
+}
+
 // restoreResult is the outcome of one topic's restore, valid once done is closed.
 type restoreResult struct {
 	done chan struct{}
@@ -57,7 +106,7 @@ type restoreResult struct {
 }
 
 // startRestores restores the restorable topics of a plan in the background, and returns a result
-// for each topic. Topics of the same name take turns, so that the first one gets the name.
+// for each topic. Topics of the same name and age take turns, so that the first one gets the name.
 func startRestores(
 	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse,
 ) (results []restoreResult, wait func()) {
@@ -81,11 +130,7 @@ func startRestores(
 			latest[t.GetName()] = r
 			running.Go(func() error {
 				defer close(r.done)
-				r.resp, r.err = session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
-					&v1.RestoreTopicRequest{
-						From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as,
-						WithoutUnreachable: f.withoutUnreachable,
-					})
+				r.resp, r.err = restoreTopic(ctx, s, f, plan.GetCluster(), t)
 				return nil
 			})
 		}

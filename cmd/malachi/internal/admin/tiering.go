@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
+	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -80,6 +82,7 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 		Use: "flush [TOPIC]", Short: "Upload all acknowledged records now", ValidArgsFunction: session.CompleteTopic,
 		Long: `Seal the open segments of one or all topics, and wait until the bucket has every
 acknowledged record. Missing objects are uploaded again from local copies.
+Without TOPIC, also wait until the buckets record all deletions of topics.
 
 Exit code 6 means that --timeout expired, or that a topic made no progress for
 30 minutes.`,
@@ -117,6 +120,9 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 				return errors.Join(left, err)
 			}
 		}
+		if len(args) == 0 {
+			left = errors.Join(left, flushMetadata(ctx, s, std))
+		}
 		if done > 0 || left == nil {
 			terminal.Say(std.Err, "flushed %s", terminal.Count(done, "topic"))
 		}
@@ -125,17 +131,35 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 	return cmd
 }
 
-// flushTopic repeats FlushTopic, which returns periodically with the remaining work, until it
-// succeeds or stalls.
+// flushTopic repeats FlushTopic, which returns periodically with the remaining work.
 func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, topic string) error {
 	req := &v1.FlushTopicRequest{Topic: topic}
-	for p := (progress{at: time.Now()}); ; {
+	return repeatFlush(ctx, std, func() error {
 		_, err := session.Ask(ctx, s, "flush topic "+topic, api.FlushTopic, req)
-		if err == nil || exit.Code(err) != exit.Unavailable || ctx.Err() != nil {
-			return err
-		}
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Metadata["cursor"] != "" {
 			req.Cursor = e.Metadata["cursor"] // do not wait for newer records
+		}
+		return err
+	})
+}
+
+func flushMetadata(ctx context.Context, s *session.Session, std terminal.Streams) error {
+	return repeatFlush(ctx, std, func() error {
+		_, err := session.Ask(ctx, s, "flush the deletions", api.FlushMetadata, &v1.FlushMetadataRequest{})
+		if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
+			terminal.Say(std.Err, "the broker is older than 0.5.0, so the bucket may still lack deletions of topics")
+			return nil
+		}
+		return err
+	})
+}
+
+// repeatFlush calls flush until it succeeds, fails permanently or stalls.
+func repeatFlush(ctx context.Context, std terminal.Streams, flush func() error) error {
+	for p := (progress{at: time.Now()}); ; {
+		err := flush()
+		if err == nil || exit.Code(err) != exit.Unavailable || ctx.Err() != nil {
+			return err
 		}
 		if p.isStalled(exit.Message(err), time.Now()) {
 			return fmt.Errorf("%w: %w", errStalled, err)
@@ -386,6 +410,7 @@ Objects that the metadata does not mention are listed but never deleted.`,
 
 type restoreFlags struct {
 	from, cluster, topic, as string
+	uid                      string
 	plan, yes                bool
 	withoutUnreachable       bool
 }
@@ -397,6 +422,10 @@ func newRestore(std terminal.Streams) *cobra.Command {
 		Long: `Restore policies, topics and consumer groups from another cluster's bucket,
 which is only read. The command shows a plan and asks for confirmation.
 
+Existing topics are not affected, and restored ones keep what they kept in the
+source. If the command is interrupted, run it again. Exit code 7 means that
+something was left out or is incomplete.
+
 Restored topics read from the source bucket until "malachi restore adopt" has
 copied them.`,
 		Example: `  malachi restore --from 's3://my-logs/malachi?region=eu-central-1'
@@ -406,6 +435,7 @@ copied them.`,
 	fl.StringVar(&f.from, "from", "", "`URL` of the source bucket")
 	fl.StringVar(&f.cluster, "cluster", "", "`ID` of the source cluster, if the bucket holds several")
 	fl.StringVar(&f.topic, "topic", "", "restore only this `TOPIC`")
+	fl.StringVar(&f.uid, "uid", "", "`UID` of --topic, if several topics had its name; the default is the newest")
 	fl.StringVar(&f.as, "as", "", "restore --topic under this `NAME`, copying its objects immediately")
 	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
 	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false,
@@ -422,6 +452,9 @@ copied them.`,
 		}
 		if f.as != "" && f.topic == "" {
 			return exit.Usage("--as renames one topic: name it with --topic")
+		}
+		if f.uid != "" && f.topic == "" {
+			return exit.Usage("--uid selects one of the topics of a name: add --topic")
 		}
 		f.from = bucketurl.Absolute(f.from)
 		return runRestore(cmd, f, out.Value, std)
@@ -448,13 +481,17 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	if err != nil {
 		return err
 	}
+	selectTopics(plan, f)
 	switch {
 	case f.topic != "" && len(plan.GetTopics()) == 0:
-		return fmt.Errorf("topic %s is not in the bucket: %w", f.topic, storage.ErrTopicNotFound)
+		return explainMissingTopic(plan, f)
 	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
 		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
 	}
 	err = terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) })
+	for _, notice := range plan.GetNotices() {
+		terminal.Say(std.Err, "%s", notice)
+	}
 	question := fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())
 	if plan.GetOpensProtectedData() {
 		terminal.Say(std.Err, "%s", opensProtectedData)
@@ -477,11 +514,20 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 		if len(resp.GetKept()) > 0 {
 			terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
 		}
+		for _, notice := range resp.GetNotices() {
+			if !slices.Contains(plan.GetNotices(), notice) {
+				terminal.Say(std.Err, "%s", notice)
+			}
+		}
 		for _, p := range resp.GetFailed() {
 			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
 	faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...)
+	for _, t := range plan.GetOmitted() {
+		faults = append(faults, fmt.Errorf("topic %s was not restored: %s",
+			cmp.Or(t.GetName(), t.GetUid()), explainOmission(t)))
+	}
 	if plan.GetOpensProtectedData() {
 		terminal.Say(std.Err, "WARNING: the restored topics are open to everyone. See the steps above.")
 	}
@@ -499,6 +545,12 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	for _, t := range plan.GetTopics() {
 		row(cmp.Or(t.GetName(), t.GetUid()), t.GetRecords(), t.GetBytes(), t.GetSegments(), len(t.GetHoles()),
 			t.GetKept(), cmp.Or(t.GetNotRestorable(), t.GetNote()))
+		if t.GetAlreadyRestored() {
+			row("", "", "", "", "", "", "already restored")
+		}
+		if t.GetNotice() != "" {
+			row("", "", "", "", "", "", t.GetNotice())
+		}
 		if n := t.GetGroups(); n > 0 {
 			row("", "", "", "", "", "", "with "+terminal.Count(n, "consumer group"))
 		}
@@ -507,6 +559,25 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 				h.GetFrom(), h.GetTo(), h.GetRange(), h.GetWhy()))
 		}
 	}
+	for _, t := range plan.GetOmitted() {
+		row(cmp.Or(t.GetName(), t.GetUid()), "", "", "", "", "", explainOmission(t))
+	}
+}
+
+func explainOmission(t *v1.OmittedTopic) string {
+	return "it is in another bucket; restore it with `" + t.GetCommand() + "`"
+}
+
+// explainMissingTopic returns the error for a --topic that is not in the plan.
+func explainMissingTopic(plan *v1.PlanRestoreResponse, f restoreFlags) error {
+	why := []string{"topic " + f.topic + " is not in the bucket"}
+	if f.uid != "" {
+		why[0] += " with UID " + f.uid
+	}
+	for _, t := range plan.GetOmitted() {
+		why = append(why, explainOmission(t))
+	}
+	return fmt.Errorf("%s: %w", strings.Join(append(why, plan.GetNotices()...), "; "), storage.ErrTopicNotFound)
 }
 
 // restoreTopics restores the topics of the plan and reports them in its order. It returns an error
@@ -543,11 +614,17 @@ func restoreTopics(
 		if note := cmp.Or(came.GetNote(), t.GetNote()); note != "" {
 			faults = append(faults, fmt.Errorf("topic %s: %s", t.GetName(), note))
 		}
-		groups := ""
+		if came.GetNotice() != t.GetNotice() && came.GetNotice() != "" {
+			terminal.Say(std.Err, "topic %s: %s", t.GetName(), came.GetNotice())
+		}
+		groups, verb := "", "restored"
+		if t.GetAlreadyRestored() {
+			verb = "already restored"
+		}
 		if n := came.GetGroups(); n > 0 {
 			groups = terminal.Count(n, "consumer group") + ", "
 		}
-		terminal.Say(std.Err, "restored %s: up to %s, %s, %skept %s", t.GetName(), terminal.Count(came.GetRecords(),
+		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, t.GetName(), terminal.Count(came.GetRecords(),
 			"record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
 	}
 	if f.topic != "" && done == 0 && len(faults) == 0 {

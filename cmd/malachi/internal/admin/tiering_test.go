@@ -7,10 +7,12 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -52,6 +54,31 @@ func TestFlushFailsOnlyWithoutProgress(t *testing.T) {
 	} {
 		if got := p.isStalled(c.said, at.Add(c.after)); got != c.stuck {
 			t.Errorf("after %v: stuck %v", c.after, got)
+		}
+	}
+}
+
+func TestNewestTopicGetsAReusedName(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	for uid, want := range map[string]string{"": "b", "a": "a"} {
+		plan := &v1.PlanRestoreResponse{}
+		for i, created := range []int64{2, 3, 1, 4} {
+			plan.Topics = append(plan.Topics, &v1.RestorableTopic{
+				Uid: "abcd"[i : i+1], Name: "logs", CreateTime: timestamppb.New(time.Unix(created, 0)),
+			})
+		}
+		plan.Topics[3].Deleted, plan.Topics[3].NotRestorable = true, "it was deleted"
+		selectTopics(plan, restoreFlags{uid: uid})
+		got := ""
+		for _, topic := range plan.GetTopics() {
+			if why := topic.GetNotRestorable(); why == "" {
+				got += topic.GetUid()
+			} else if !topic.GetDeleted() && !strings.Contains(why, "--topic logs --uid "+topic.GetUid()) {
+				t.Errorf("topic %s: %s", topic.GetUid(), why)
+			}
+		}
+		if got != want {
+			t.Errorf("--uid %q restores %q, want %q", uid, got, want)
 		}
 	}
 }

@@ -6233,7 +6233,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\x86\x1a\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xdc\x1a\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
@@ -6275,7 +6275,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"MoveBucket\x12\x1d.malachi.v1.MoveBucketRequest\x1a\x1e.malachi.v1.MoveBucketResponse\x12K\n" +
 	"\n" +
-	"FlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12Q\n" +
+	"FlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12T\n" +
+	"\rFlushMetadata\x12 .malachi.v1.FlushMetadataRequest\x1a!.malachi.v1.FlushMetadataResponse\x12Q\n" +
 	"\fSweepBuckets\x12\x1f.malachi.v1.SweepBucketsRequest\x1a .malachi.v1.SweepBucketsResponse\x12N\n" +
 	"\vPlanRestore\x12\x1e.malachi.v1.PlanRestoreRequest\x1a\x1f.malachi.v1.PlanRestoreResponse\x12Z\n" +
 	"\x0fRestorePolicies\x12\".malachi.v1.RestorePoliciesRequest\x1a#.malachi.v1.RestorePoliciesResponse\x12Q\n" +
@@ -6402,26 +6403,28 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*ReclaimBucketRequest)(nil),      // 101: malachi.v1.ReclaimBucketRequest
 	(*MoveBucketRequest)(nil),         // 102: malachi.v1.MoveBucketRequest
 	(*FlushTopicRequest)(nil),         // 103: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 104: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 105: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 106: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 107: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 108: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 109: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 110: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 111: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 112: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 113: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 114: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 115: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 116: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 117: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 118: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 119: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 120: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 121: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 122: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 123: malachi.v1.AdoptTopicResponse
+	(*FlushMetadataRequest)(nil),      // 104: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 105: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 106: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 107: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 108: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 109: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 110: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 111: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 112: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 113: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 114: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 115: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 116: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 117: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 118: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 119: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 120: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 121: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 122: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 123: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 124: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 125: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
 	88,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
@@ -6550,52 +6553,54 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	101, // 123: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
 	102, // 124: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
 	103, // 125: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	104, // 126: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	105, // 127: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	106, // 128: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	107, // 129: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	108, // 130: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 131: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 132: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 133: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	12,  // 134: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	15,  // 135: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	109, // 136: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	24,  // 137: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	26,  // 138: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	28,  // 139: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	30,  // 140: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	32,  // 141: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	46,  // 142: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	35,  // 143: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	53,  // 144: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	55,  // 145: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	57,  // 146: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	59,  // 147: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	61,  // 148: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	63,  // 149: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	70,  // 150: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	72,  // 151: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	74,  // 152: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	19,  // 153: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	21,  // 154: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	77,  // 155: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	110, // 156: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	111, // 157: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	112, // 158: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	113, // 159: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	114, // 160: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	115, // 161: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	116, // 162: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	117, // 163: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	118, // 164: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	119, // 165: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	120, // 166: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	121, // 167: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	122, // 168: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	123, // 169: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	131, // [131:170] is the sub-list for method output_type
-	92,  // [92:131] is the sub-list for method input_type
+	104, // 126: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	105, // 127: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	106, // 128: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	107, // 129: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	108, // 130: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	109, // 131: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 132: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 133: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 134: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	12,  // 135: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	15,  // 136: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	110, // 137: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	24,  // 138: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	26,  // 139: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	28,  // 140: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	30,  // 141: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	32,  // 142: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	46,  // 143: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	35,  // 144: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	53,  // 145: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	55,  // 146: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	57,  // 147: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	59,  // 148: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	61,  // 149: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	63,  // 150: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	70,  // 151: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	72,  // 152: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	74,  // 153: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	19,  // 154: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	21,  // 155: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	77,  // 156: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	111, // 157: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	112, // 158: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	113, // 159: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	114, // 160: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	115, // 161: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	116, // 162: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	117, // 163: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	118, // 164: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	119, // 165: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	120, // 166: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	121, // 167: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	122, // 168: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	123, // 169: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	124, // 170: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	125, // 171: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	132, // [132:172] is the sub-list for method output_type
+	92,  // [92:132] is the sub-list for method input_type
 	92,  // [92:92] is the sub-list for extension type_name
 	92,  // [92:92] is the sub-list for extension extendee
 	0,   // [0:92] is the sub-list for field type_name

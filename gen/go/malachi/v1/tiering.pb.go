@@ -10,6 +10,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -818,6 +819,78 @@ func (*FlushTopicResponse) Descriptor() ([]byte, []int) {
 	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{12}
 }
 
+type FlushMetadataRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FlushMetadataRequest) Reset() {
+	*x = FlushMetadataRequest{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FlushMetadataRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FlushMetadataRequest) ProtoMessage() {}
+
+func (x *FlushMetadataRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FlushMetadataRequest.ProtoReflect.Descriptor instead.
+func (*FlushMetadataRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{13}
+}
+
+type FlushMetadataResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FlushMetadataResponse) Reset() {
+	*x = FlushMetadataResponse{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FlushMetadataResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FlushMetadataResponse) ProtoMessage() {}
+
+func (x *FlushMetadataResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FlushMetadataResponse.ProtoReflect.Descriptor instead.
+func (*FlushMetadataResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{14}
+}
+
 type SweepBucketsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Report without deleting.
@@ -828,7 +901,7 @@ type SweepBucketsRequest struct {
 
 func (x *SweepBucketsRequest) Reset() {
 	*x = SweepBucketsRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +913,7 @@ func (x *SweepBucketsRequest) String() string {
 func (*SweepBucketsRequest) ProtoMessage() {}
 
 func (x *SweepBucketsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +926,7 @@ func (x *SweepBucketsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepBucketsRequest.ProtoReflect.Descriptor instead.
 func (*SweepBucketsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SweepBucketsRequest) GetDryRun() bool {
@@ -872,7 +945,7 @@ type SweepBucketsResponse struct {
 
 func (x *SweepBucketsResponse) Reset() {
 	*x = SweepBucketsResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -884,7 +957,7 @@ func (x *SweepBucketsResponse) String() string {
 func (*SweepBucketsResponse) ProtoMessage() {}
 
 func (x *SweepBucketsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -897,7 +970,7 @@ func (x *SweepBucketsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepBucketsResponse.ProtoReflect.Descriptor instead.
 func (*SweepBucketsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SweepBucketsResponse) GetBuckets() []*BucketSweep {
@@ -931,7 +1004,7 @@ type BucketSweep struct {
 
 func (x *BucketSweep) Reset() {
 	*x = BucketSweep{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1016,7 @@ func (x *BucketSweep) String() string {
 func (*BucketSweep) ProtoMessage() {}
 
 func (x *BucketSweep) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1029,7 @@ func (x *BucketSweep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketSweep.ProtoReflect.Descriptor instead.
 func (*BucketSweep) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BucketSweep) GetBucket() string {
@@ -1027,7 +1100,7 @@ type ObjectSum struct {
 
 func (x *ObjectSum) Reset() {
 	*x = ObjectSum{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1039,7 +1112,7 @@ func (x *ObjectSum) String() string {
 func (*ObjectSum) ProtoMessage() {}
 
 func (x *ObjectSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1052,7 +1125,7 @@ func (x *ObjectSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectSum.ProtoReflect.Descriptor instead.
 func (*ObjectSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ObjectSum) GetCount() uint64 {
@@ -1088,7 +1161,7 @@ type ObjectNote struct {
 
 func (x *ObjectNote) Reset() {
 	*x = ObjectNote{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1100,7 +1173,7 @@ func (x *ObjectNote) String() string {
 func (*ObjectNote) ProtoMessage() {}
 
 func (x *ObjectNote) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1113,7 +1186,7 @@ func (x *ObjectNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectNote.ProtoReflect.Descriptor instead.
 func (*ObjectNote) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ObjectNote) GetKey() string {
@@ -1151,14 +1224,16 @@ type PlanRestoreRequest struct {
 	// restorable.
 	WithoutUnreachable bool `protobuf:"varint,5,opt,name=without_unreachable,json=withoutUnreachable,proto3" json:"without_unreachable,omitempty"`
 	// Pagination of the topics; unset returns all. The policies are on every page.
-	Page          *PageRequest `protobuf:"bytes,6,opt,name=page,proto3" json:"page,omitempty"`
+	Page *PageRequest `protobuf:"bytes,6,opt,name=page,proto3" json:"page,omitempty"`
+	// Plan to restore `topic` under this name, as in RestoreTopicRequest.
+	As            string `protobuf:"bytes,7,opt,name=as,proto3" json:"as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlanRestoreRequest) Reset() {
 	*x = PlanRestoreRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +1245,7 @@ func (x *PlanRestoreRequest) String() string {
 func (*PlanRestoreRequest) ProtoMessage() {}
 
 func (x *PlanRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,7 +1258,7 @@ func (x *PlanRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRestoreRequest.ProtoReflect.Descriptor instead.
 func (*PlanRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PlanRestoreRequest) GetFrom() string {
@@ -1228,6 +1303,13 @@ func (x *PlanRestoreRequest) GetPage() *PageRequest {
 	return nil
 }
 
+func (x *PlanRestoreRequest) GetAs() string {
+	if x != nil {
+		return x.As
+	}
+	return ""
+}
+
 type PlanRestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ID of the source cluster.
@@ -1240,13 +1322,19 @@ type PlanRestoreResponse struct {
 	// The source cluster has enforced access control and this cluster does not, so everyone who can
 	// reach it could read and delete the restored topics.
 	OpensProtectedData bool `protobuf:"varint,5,opt,name=opens_protected_data,json=opensProtectedData,proto3" json:"opens_protected_data,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Topics that are only in the source's other buckets, and not in this cluster. Set on the last
+	// page.
+	Omitted []*OmittedTopic `protobuf:"bytes,6,rep,name=omitted,proto3" json:"omitted,omitempty"`
+	// Human-readable remarks, such as that a policy is skipped, or that one of the source's other
+	// buckets is unreadable. Set on the last page.
+	Notices       []string `protobuf:"bytes,7,rep,name=notices,proto3" json:"notices,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlanRestoreResponse) Reset() {
 	*x = PlanRestoreResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1346,7 @@ func (x *PlanRestoreResponse) String() string {
 func (*PlanRestoreResponse) ProtoMessage() {}
 
 func (x *PlanRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1359,7 @@ func (x *PlanRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRestoreResponse.ProtoReflect.Descriptor instead.
 func (*PlanRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PlanRestoreResponse) GetCluster() string {
@@ -1309,6 +1397,102 @@ func (x *PlanRestoreResponse) GetOpensProtectedData() bool {
 	return false
 }
 
+func (x *PlanRestoreResponse) GetOmitted() []*OmittedTopic {
+	if x != nil {
+		return x.Omitted
+	}
+	return nil
+}
+
+func (x *PlanRestoreResponse) GetNotices() []string {
+	if x != nil {
+		return x.Notices
+	}
+	return nil
+}
+
+// A topic that has to be restored from another bucket.
+type OmittedTopic struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic UID.
+	Uid string `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Empty if the topic's manifests are unreadable.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// When the source cluster created the topic.
+	CreateTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	// URL of its bucket.
+	Bucket string `protobuf:"bytes,4,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// The command that restores the topics of that bucket.
+	Command       string `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OmittedTopic) Reset() {
+	*x = OmittedTopic{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OmittedTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OmittedTopic) ProtoMessage() {}
+
+func (x *OmittedTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OmittedTopic.ProtoReflect.Descriptor instead.
+func (*OmittedTopic) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *OmittedTopic) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
+func (x *OmittedTopic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *OmittedTopic) GetCreateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreateTime
+	}
+	return nil
+}
+
+func (x *OmittedTopic) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
+func (x *OmittedTopic) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
+}
+
 type RestorableTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic UID to pass to RestoreTopic.
@@ -1327,17 +1511,24 @@ type RestorableTopic struct {
 	Deleted bool `protobuf:"varint,8,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// Human-readable warning, such as that the newest manifest is corrupt.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
-	// Human-readable retention of the topic, counted from the restore.
+	// Human-readable retention of the topic, counted from the restore, and its compaction.
 	Kept string `protobuf:"bytes,10,opt,name=kept,proto3" json:"kept,omitempty"`
 	// Number of consumer groups to restore. A group that is past the restored end gets a LOST gap.
-	Groups        uint64 `protobuf:"varint,11,opt,name=groups,proto3" json:"groups,omitempty"`
+	Groups uint64 `protobuf:"varint,11,opt,name=groups,proto3" json:"groups,omitempty"`
+	// When the source cluster created the topic. Of several topics with one name, restore the newest.
+	CreateTime *timestamppb.Timestamp `protobuf:"bytes,12,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	// An earlier restore has brought the topic to this cluster, so RestoreTopic would fail with
+	// TOPIC_EXISTS. If that restore had `as`, finish it with AdoptTopic.
+	AlreadyRestored bool `protobuf:"varint,13,opt,name=already_restored,json=alreadyRestored,proto3" json:"already_restored,omitempty"`
+	// Human-readable remark about the topic's settings, such as the overrides that it gets.
+	Notice        string `protobuf:"bytes,14,opt,name=notice,proto3" json:"notice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestorableTopic) Reset() {
 	*x = RestorableTopic{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1540,7 @@ func (x *RestorableTopic) String() string {
 func (*RestorableTopic) ProtoMessage() {}
 
 func (x *RestorableTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1553,7 @@ func (x *RestorableTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorableTopic.ProtoReflect.Descriptor instead.
 func (*RestorableTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RestorableTopic) GetUid() string {
@@ -1442,6 +1633,27 @@ func (x *RestorableTopic) GetGroups() uint64 {
 	return 0
 }
 
+func (x *RestorableTopic) GetCreateTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreateTime
+	}
+	return nil
+}
+
+func (x *RestorableTopic) GetAlreadyRestored() bool {
+	if x != nil {
+		return x.AlreadyRestored
+	}
+	return false
+}
+
+func (x *RestorableTopic) GetNotice() string {
+	if x != nil {
+		return x.Notice
+	}
+	return ""
+}
+
 type RestoreHole struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Range ID.
@@ -1458,7 +1670,7 @@ type RestoreHole struct {
 
 func (x *RestoreHole) Reset() {
 	*x = RestoreHole{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1682,7 @@ func (x *RestoreHole) String() string {
 func (*RestoreHole) ProtoMessage() {}
 
 func (x *RestoreHole) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1695,7 @@ func (x *RestoreHole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreHole.ProtoReflect.Descriptor instead.
 func (*RestoreHole) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RestoreHole) GetRange() string {
@@ -1526,7 +1738,7 @@ type RestorePoliciesRequest struct {
 
 func (x *RestorePoliciesRequest) Reset() {
 	*x = RestorePoliciesRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1538,7 +1750,7 @@ func (x *RestorePoliciesRequest) String() string {
 func (*RestorePoliciesRequest) ProtoMessage() {}
 
 func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1551,7 +1763,7 @@ func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RestorePoliciesRequest) GetFrom() string {
@@ -1575,14 +1787,16 @@ type RestorePoliciesResponse struct {
 	// Names of the policies that already existed and were not changed.
 	Kept []string `protobuf:"bytes,2,rep,name=kept,proto3" json:"kept,omitempty"`
 	// Policies that could not be created.
-	Failed        []*PolicyFault `protobuf:"bytes,3,rep,name=failed,proto3" json:"failed,omitempty"`
+	Failed []*PolicyFault `protobuf:"bytes,3,rep,name=failed,proto3" json:"failed,omitempty"`
+	// Human-readable remarks, such as why `default` was not changed.
+	Notices       []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestorePoliciesResponse) Reset() {
 	*x = RestorePoliciesResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1594,7 +1808,7 @@ func (x *RestorePoliciesResponse) String() string {
 func (*RestorePoliciesResponse) ProtoMessage() {}
 
 func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1607,7 +1821,7 @@ func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RestorePoliciesResponse) GetCreated() []string {
@@ -1631,6 +1845,13 @@ func (x *RestorePoliciesResponse) GetFailed() []*PolicyFault {
 	return nil
 }
 
+func (x *RestorePoliciesResponse) GetNotices() []string {
+	if x != nil {
+		return x.Notices
+	}
+	return nil
+}
+
 type PolicyFault struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1642,7 +1863,7 @@ type PolicyFault struct {
 
 func (x *PolicyFault) Reset() {
 	*x = PolicyFault{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1875,7 @@ func (x *PolicyFault) String() string {
 func (*PolicyFault) ProtoMessage() {}
 
 func (x *PolicyFault) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1888,7 @@ func (x *PolicyFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyFault.ProtoReflect.Descriptor instead.
 func (*PolicyFault) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PolicyFault) GetName() string {
@@ -1702,7 +1923,7 @@ type RestoreTopicRequest struct {
 
 func (x *RestoreTopicRequest) Reset() {
 	*x = RestoreTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1935,7 @@ func (x *RestoreTopicRequest) String() string {
 func (*RestoreTopicRequest) ProtoMessage() {}
 
 func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1948,7 @@ func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicRequest.ProtoReflect.Descriptor instead.
 func (*RestoreTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RestoreTopicRequest) GetFrom() string {
@@ -1774,7 +1995,7 @@ type RestoreTopicResponse struct {
 
 func (x *RestoreTopicResponse) Reset() {
 	*x = RestoreTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +2007,7 @@ func (x *RestoreTopicResponse) String() string {
 func (*RestoreTopicResponse) ProtoMessage() {}
 
 func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +2020,7 @@ func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicResponse.ProtoReflect.Descriptor instead.
 func (*RestoreTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RestoreTopicResponse) GetTopic() *RestorableTopic {
@@ -1819,7 +2040,7 @@ type AdoptTopicRequest struct {
 
 func (x *AdoptTopicRequest) Reset() {
 	*x = AdoptTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1831,7 +2052,7 @@ func (x *AdoptTopicRequest) String() string {
 func (*AdoptTopicRequest) ProtoMessage() {}
 
 func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1844,7 +2065,7 @@ func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicRequest.ProtoReflect.Descriptor instead.
 func (*AdoptTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AdoptTopicRequest) GetTopic() string {
@@ -1866,7 +2087,7 @@ type AdoptTopicResponse struct {
 
 func (x *AdoptTopicResponse) Reset() {
 	*x = AdoptTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +2099,7 @@ func (x *AdoptTopicResponse) String() string {
 func (*AdoptTopicResponse) ProtoMessage() {}
 
 func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +2112,7 @@ func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicResponse.ProtoReflect.Descriptor instead.
 func (*AdoptTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AdoptTopicResponse) GetSegments() uint64 {
@@ -1913,7 +2134,7 @@ var File_malachi_v1_tiering_proto protoreflect.FileDescriptor
 const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\n" +
 	"\x18malachi/v1/tiering.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\"h\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"h\n" +
 	"\fStoredObject\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1965,7 +2186,9 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x11FlushTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\"\x14\n" +
-	"\x12FlushTopicResponse\".\n" +
+	"\x12FlushTopicResponse\"\x16\n" +
+	"\x14FlushMetadataRequest\"\x17\n" +
+	"\x15FlushMetadataResponse\".\n" +
 	"\x13SweepBucketsRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"I\n" +
 	"\x14SweepBucketsResponse\x121\n" +
@@ -1987,20 +2210,30 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"ObjectNote\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\"\xe1\x01\n" +
+	"\x03why\x18\x03 \x01(\tR\x03why\"\xf1\x01\n" +
 	"\x12PlanRestoreRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12)\n" +
 	"\x10without_policies\x18\x03 \x01(\bR\x0fwithoutPolicies\x12\x14\n" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n" +
 	"\x13without_unreachable\x18\x05 \x01(\bR\x12withoutUnreachable\x12+\n" +
-	"\x04page\x18\x06 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xda\x01\n" +
+	"\x04page\x18\x06 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n" +
+	"\x02as\x18\a \x01(\tR\x02as\"\xa8\x02\n" +
 	"\x13PlanRestoreResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x123\n" +
 	"\x06topics\x18\x02 \x03(\v2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n" +
 	"\bpolicies\x18\x03 \x03(\tR\bpolicies\x12&\n" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n" +
-	"\x14opens_protected_data\x18\x05 \x01(\bR\x12opensProtectedData\"\xb3\x02\n" +
+	"\x14opens_protected_data\x18\x05 \x01(\bR\x12opensProtectedData\x122\n" +
+	"\aomitted\x18\x06 \x03(\v2\x18.malachi.v1.OmittedTopicR\aomitted\x12\x18\n" +
+	"\anotices\x18\a \x03(\tR\anotices\"\xa3\x01\n" +
+	"\fOmittedTopic\x12\x10\n" +
+	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12;\n" +
+	"\vcreate_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"createTime\x12\x16\n" +
+	"\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n" +
+	"\acommand\x18\x05 \x01(\tR\acommand\"\xb3\x03\n" +
 	"\x0fRestorableTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -2013,7 +2246,11 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x04note\x18\t \x01(\tR\x04note\x12\x12\n" +
 	"\x04kept\x18\n" +
 	" \x01(\tR\x04kept\x12\x16\n" +
-	"\x06groups\x18\v \x01(\x04R\x06groups\"Y\n" +
+	"\x06groups\x18\v \x01(\x04R\x06groups\x12;\n" +
+	"\vcreate_time\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"createTime\x12)\n" +
+	"\x10already_restored\x18\r \x01(\bR\x0falreadyRestored\x12\x16\n" +
+	"\x06notice\x18\x0e \x01(\tR\x06notice\"Y\n" +
 	"\vRestoreHole\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
@@ -2021,11 +2258,12 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x03why\x18\x04 \x01(\tR\x03why\"F\n" +
 	"\x16RestorePoliciesRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\tR\acluster\"x\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\"\x92\x01\n" +
 	"\x17RestorePoliciesResponse\x12\x18\n" +
 	"\acreated\x18\x01 \x03(\tR\acreated\x12\x12\n" +
 	"\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n" +
-	"\x06failed\x18\x03 \x03(\v2\x17.malachi.v1.PolicyFaultR\x06failed\"3\n" +
+	"\x06failed\x18\x03 \x03(\v2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n" +
+	"\anotices\x18\x04 \x03(\tR\anotices\"3\n" +
 	"\vPolicyFault\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\"\x96\x01\n" +
@@ -2055,7 +2293,7 @@ func file_malachi_v1_tiering_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_tiering_proto_rawDescData
 }
 
-var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_malachi_v1_tiering_proto_goTypes = []any{
 	(*StoredObject)(nil),             // 0: malachi.v1.StoredObject
 	(*GetTieringStatusRequest)(nil),  // 1: malachi.v1.GetTieringStatusRequest
@@ -2070,49 +2308,56 @@ var file_malachi_v1_tiering_proto_goTypes = []any{
 	(*MoveBucketResponse)(nil),       // 10: malachi.v1.MoveBucketResponse
 	(*FlushTopicRequest)(nil),        // 11: malachi.v1.FlushTopicRequest
 	(*FlushTopicResponse)(nil),       // 12: malachi.v1.FlushTopicResponse
-	(*SweepBucketsRequest)(nil),      // 13: malachi.v1.SweepBucketsRequest
-	(*SweepBucketsResponse)(nil),     // 14: malachi.v1.SweepBucketsResponse
-	(*BucketSweep)(nil),              // 15: malachi.v1.BucketSweep
-	(*ObjectSum)(nil),                // 16: malachi.v1.ObjectSum
-	(*ObjectNote)(nil),               // 17: malachi.v1.ObjectNote
-	(*PlanRestoreRequest)(nil),       // 18: malachi.v1.PlanRestoreRequest
-	(*PlanRestoreResponse)(nil),      // 19: malachi.v1.PlanRestoreResponse
-	(*RestorableTopic)(nil),          // 20: malachi.v1.RestorableTopic
-	(*RestoreHole)(nil),              // 21: malachi.v1.RestoreHole
-	(*RestorePoliciesRequest)(nil),   // 22: malachi.v1.RestorePoliciesRequest
-	(*RestorePoliciesResponse)(nil),  // 23: malachi.v1.RestorePoliciesResponse
-	(*PolicyFault)(nil),              // 24: malachi.v1.PolicyFault
-	(*RestoreTopicRequest)(nil),      // 25: malachi.v1.RestoreTopicRequest
-	(*RestoreTopicResponse)(nil),     // 26: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicRequest)(nil),        // 27: malachi.v1.AdoptTopicRequest
-	(*AdoptTopicResponse)(nil),       // 28: malachi.v1.AdoptTopicResponse
-	(*durationpb.Duration)(nil),      // 29: google.protobuf.Duration
-	(*PageRequest)(nil),              // 30: malachi.v1.PageRequest
+	(*FlushMetadataRequest)(nil),     // 13: malachi.v1.FlushMetadataRequest
+	(*FlushMetadataResponse)(nil),    // 14: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsRequest)(nil),      // 15: malachi.v1.SweepBucketsRequest
+	(*SweepBucketsResponse)(nil),     // 16: malachi.v1.SweepBucketsResponse
+	(*BucketSweep)(nil),              // 17: malachi.v1.BucketSweep
+	(*ObjectSum)(nil),                // 18: malachi.v1.ObjectSum
+	(*ObjectNote)(nil),               // 19: malachi.v1.ObjectNote
+	(*PlanRestoreRequest)(nil),       // 20: malachi.v1.PlanRestoreRequest
+	(*PlanRestoreResponse)(nil),      // 21: malachi.v1.PlanRestoreResponse
+	(*OmittedTopic)(nil),             // 22: malachi.v1.OmittedTopic
+	(*RestorableTopic)(nil),          // 23: malachi.v1.RestorableTopic
+	(*RestoreHole)(nil),              // 24: malachi.v1.RestoreHole
+	(*RestorePoliciesRequest)(nil),   // 25: malachi.v1.RestorePoliciesRequest
+	(*RestorePoliciesResponse)(nil),  // 26: malachi.v1.RestorePoliciesResponse
+	(*PolicyFault)(nil),              // 27: malachi.v1.PolicyFault
+	(*RestoreTopicRequest)(nil),      // 28: malachi.v1.RestoreTopicRequest
+	(*RestoreTopicResponse)(nil),     // 29: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicRequest)(nil),        // 30: malachi.v1.AdoptTopicRequest
+	(*AdoptTopicResponse)(nil),       // 31: malachi.v1.AdoptTopicResponse
+	(*durationpb.Duration)(nil),      // 32: google.protobuf.Duration
+	(*PageRequest)(nil),              // 33: malachi.v1.PageRequest
+	(*timestamppb.Timestamp)(nil),    // 34: google.protobuf.Timestamp
 }
 var file_malachi_v1_tiering_proto_depIdxs = []int32{
-	29, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
+	32, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
 	4,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
 	3,  // 2: malachi.v1.GetTieringStatusResponse.bad_pages:type_name -> malachi.v1.BadPage
-	29, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
-	16, // 4: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
-	15, // 5: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
-	16, // 6: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
-	16, // 7: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
-	16, // 8: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
-	16, // 9: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
-	16, // 10: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
-	16, // 11: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
-	17, // 12: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
-	30, // 13: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
-	20, // 14: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
-	21, // 15: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
-	24, // 16: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
-	20, // 17: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	32, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
+	18, // 4: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
+	17, // 5: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
+	18, // 6: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
+	18, // 7: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
+	18, // 8: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
+	18, // 9: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
+	18, // 10: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
+	18, // 11: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
+	19, // 12: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
+	33, // 13: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
+	23, // 14: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
+	22, // 15: malachi.v1.PlanRestoreResponse.omitted:type_name -> malachi.v1.OmittedTopic
+	34, // 16: malachi.v1.OmittedTopic.create_time:type_name -> google.protobuf.Timestamp
+	24, // 17: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
+	34, // 18: malachi.v1.RestorableTopic.create_time:type_name -> google.protobuf.Timestamp
+	27, // 19: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
+	23, // 20: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	21, // [21:21] is the sub-list for method output_type
+	21, // [21:21] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_tiering_proto_init() }
@@ -2127,7 +2372,7 @@ func file_malachi_v1_tiering_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_tiering_proto_rawDesc), len(file_malachi_v1_tiering_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -21,7 +21,7 @@ from protobuf import DescService
 from . import admin_pb
 from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
 from .storagemap_pb import GetStorageMapRequest, GetStorageMapResponse
-from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
+from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushMetadataRequest, FlushMetadataResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
 from .vnode_pb import AddVnodeRequest, AddVnodeResponse, CancelVnodeSplitRequest, CancelVnodeSplitResponse, ListVnodesRequest, ListVnodesResponse, SplitVnodeRequest, SplitVnodeResponse
 
 if TYPE_CHECKING:
@@ -258,6 +258,13 @@ class AdminService(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    async def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
+        """
+        FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+        was deleted before the call.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     async def sweep_buckets(self, request: SweepBucketsRequest, ctx: RequestContext[SweepBucketsRequest, SweepBucketsResponse], /) -> SweepBucketsResponse:
         """
         SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
@@ -274,7 +281,8 @@ class AdminService(Protocol):
 
     async def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
-        RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+        RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -683,6 +691,17 @@ class AdminServiceASGIApplication(ConnectASGIApplication[AdminService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.flush_topic,
+                ),
+                "/malachi.v1.AdminService/FlushMetadata": Endpoint.unary(
+                    method=MethodInfo(
+                        name="FlushMetadata",
+                        service_name="malachi.v1.AdminService",
+                        input=FlushMetadataRequest,
+                        output=FlushMetadataResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.flush_metadata,
                 ),
                 "/malachi.v1.AdminService/SweepBuckets": Endpoint.unary(
                     method=MethodInfo(
@@ -1581,6 +1600,30 @@ class AdminServiceClient(ConnectClient):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    async def flush_metadata(
+        self,
+        request: FlushMetadataRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> FlushMetadataResponse:
+        """
+        FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+        was deleted before the call.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="FlushMetadata",
+                service_name="malachi.v1.AdminService",
+                input=FlushMetadataRequest,
+                output=FlushMetadataResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
     async def sweep_buckets(
         self,
         request: SweepBucketsRequest,
@@ -1637,7 +1680,8 @@ class AdminServiceClient(ConnectClient):
         timeout_ms: int | None = None,
     ) -> RestorePoliciesResponse:
         """
-        RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+        RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
         """
         return await self.execute_unary(
             request=request,
@@ -1926,6 +1970,13 @@ class AdminServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
+        """
+        FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+        was deleted before the call.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def sweep_buckets(self, request: SweepBucketsRequest, ctx: RequestContext[SweepBucketsRequest, SweepBucketsResponse], /) -> SweepBucketsResponse:
         """
         SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
@@ -1942,7 +1993,8 @@ class AdminServiceSync(Protocol):
 
     def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
-        RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+        RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2349,6 +2401,17 @@ class AdminServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.flush_topic,
+                ),
+                "/malachi.v1.AdminService/FlushMetadata": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="FlushMetadata",
+                        service_name="malachi.v1.AdminService",
+                        input=FlushMetadataRequest,
+                        output=FlushMetadataResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.flush_metadata,
                 ),
                 "/malachi.v1.AdminService/SweepBuckets": EndpointSync.unary(
                     method=MethodInfo(
@@ -3247,6 +3310,30 @@ class AdminServiceClientSync(ConnectClientSync):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    def flush_metadata(
+        self,
+        request: FlushMetadataRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> FlushMetadataResponse:
+        """
+        FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+        was deleted before the call.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="FlushMetadata",
+                service_name="malachi.v1.AdminService",
+                input=FlushMetadataRequest,
+                output=FlushMetadataResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
     def sweep_buckets(
         self,
         request: SweepBucketsRequest,
@@ -3303,7 +3390,8 @@ class AdminServiceClientSync(ConnectClientSync):
         timeout_ms: int | None = None,
     ) -> RestorePoliciesResponse:
         """
-        RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+        RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
         """
         return self.execute_unary(
             request=request,

@@ -13,13 +13,14 @@ from typing import Literal, NoReturn, TYPE_CHECKING, TypeAlias
 
 from protobuf import Message
 from protobuf._codegen import file_desc
-from protobuf.wkt.google.protobuf import duration_pb
+from protobuf.wkt.google.protobuf import duration_pb, timestamp_pb
 
 from . import common_pb
 
 if TYPE_CHECKING:
     from protobuf import DescFile
     from protobuf.wkt.google.protobuf.duration_pb import Duration
+    from protobuf.wkt.google.protobuf.timestamp_pb import Timestamp
 
     from .common_pb import PageRequest
 
@@ -585,6 +586,42 @@ class FlushTopicResponse(Message[_FlushTopicResponseFields]):
         ) -> None:
             pass
 
+_FlushMetadataRequestFields: TypeAlias = NoReturn
+
+class FlushMetadataRequest(Message[_FlushMetadataRequestFields]):
+    """
+    ```proto
+    message malachi.v1.FlushMetadataRequest
+    ```
+    """
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+        ) -> None:
+            pass
+
+_FlushMetadataResponseFields: TypeAlias = NoReturn
+
+class FlushMetadataResponse(Message[_FlushMetadataResponseFields]):
+    """
+    ```proto
+    message malachi.v1.FlushMetadataResponse
+    ```
+    """
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+        ) -> None:
+            pass
+
 _SweepBucketsRequestFields: TypeAlias = Literal["dry_run"]
 
 class SweepBucketsRequest(Message[_SweepBucketsRequestFields]):
@@ -813,7 +850,7 @@ class ObjectNote(Message[_ObjectNoteFields]):
         bytes: int
         why: str
 
-_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page"]
+_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page", "as"]
 
 class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
     """
@@ -859,9 +896,15 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             ```proto
             optional malachi.v1.PageRequest page = 6;
             ```
+        as_:
+            Plan to restore `topic` under this name, as in RestoreTopicRequest.
+
+            ```proto
+            string as = 7;
+            ```
     """
 
-    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page")
+    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page", "as_")
 
     if TYPE_CHECKING:
 
@@ -874,6 +917,7 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             topic: str = "",
             without_unreachable: bool = False,
             page: PageRequest | None = None,
+            as_: str = "",
         ) -> None:
             pass
 
@@ -883,8 +927,9 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
         topic: str
         without_unreachable: bool
         page: PageRequest | None
+        as_: str
 
-_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data"]
+_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices"]
 
 class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
     """
@@ -922,9 +967,23 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             ```proto
             bool opens_protected_data = 5;
             ```
+        omitted:
+            Topics that are only in the source's other buckets, and not in this cluster. Set on the last
+            page.
+
+            ```proto
+            repeated malachi.v1.OmittedTopic omitted = 6;
+            ```
+        notices:
+            Human-readable remarks, such as that a policy is skipped, or that one of the source's other
+            buckets is unreadable. Set on the last page.
+
+            ```proto
+            repeated string notices = 7;
+            ```
     """
 
-    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data")
+    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices")
 
     if TYPE_CHECKING:
 
@@ -936,6 +995,8 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             policies: list[str] | None = None,
             next_page_token: str = "",
             opens_protected_data: bool = False,
+            omitted: list[OmittedTopic] | None = None,
+            notices: list[str] | None = None,
         ) -> None:
             pass
 
@@ -944,8 +1005,74 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
         policies: list[str]
         next_page_token: str
         opens_protected_data: bool
+        omitted: list[OmittedTopic]
+        notices: list[str]
 
-_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups"]
+_OmittedTopicFields: TypeAlias = Literal["uid", "name", "create_time", "bucket", "command"]
+
+class OmittedTopic(Message[_OmittedTopicFields]):
+    """
+    A topic that has to be restored from another bucket.
+
+    ```proto
+    message malachi.v1.OmittedTopic
+    ```
+
+    Attributes:
+        uid:
+            Topic UID.
+
+            ```proto
+            string uid = 1;
+            ```
+        name:
+            Empty if the topic's manifests are unreadable.
+
+            ```proto
+            string name = 2;
+            ```
+        create_time:
+            When the source cluster created the topic.
+
+            ```proto
+            optional google.protobuf.Timestamp create_time = 3;
+            ```
+        bucket:
+            URL of its bucket.
+
+            ```proto
+            string bucket = 4;
+            ```
+        command:
+            The command that restores the topics of that bucket.
+
+            ```proto
+            string command = 5;
+            ```
+    """
+
+    __slots__ = ("uid", "name", "create_time", "bucket", "command")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            uid: str = "",
+            name: str = "",
+            create_time: Timestamp | None = None,
+            bucket: str = "",
+            command: str = "",
+        ) -> None:
+            pass
+
+        uid: str
+        name: str
+        create_time: Timestamp | None
+        bucket: str
+        command: str
+
+_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice"]
 
 class RestorableTopic(Message[_RestorableTopicFields]):
     """
@@ -1005,7 +1132,7 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             string note = 9;
             ```
         kept:
-            Human-readable retention of the topic, counted from the restore.
+            Human-readable retention of the topic, counted from the restore, and its compaction.
 
             ```proto
             string kept = 10;
@@ -1016,9 +1143,28 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             ```proto
             uint64 groups = 11;
             ```
+        create_time:
+            When the source cluster created the topic. Of several topics with one name, restore the newest.
+
+            ```proto
+            optional google.protobuf.Timestamp create_time = 12;
+            ```
+        already_restored:
+            An earlier restore has brought the topic to this cluster, so RestoreTopic would fail with
+            TOPIC_EXISTS. If that restore had `as`, finish it with AdoptTopic.
+
+            ```proto
+            bool already_restored = 13;
+            ```
+        notice:
+            Human-readable remark about the topic's settings, such as the overrides that it gets.
+
+            ```proto
+            string notice = 14;
+            ```
     """
 
-    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups")
+    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice")
 
     if TYPE_CHECKING:
 
@@ -1036,6 +1182,9 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             note: str = "",
             kept: str = "",
             groups: int = 0,
+            create_time: Timestamp | None = None,
+            already_restored: bool = False,
+            notice: str = "",
         ) -> None:
             pass
 
@@ -1050,6 +1199,9 @@ class RestorableTopic(Message[_RestorableTopicFields]):
         note: str
         kept: str
         groups: int
+        create_time: Timestamp | None
+        already_restored: bool
+        notice: str
 
 _RestoreHoleFields: TypeAlias = Literal["range", "from", "to", "why"]
 
@@ -1143,7 +1295,7 @@ class RestorePoliciesRequest(Message[_RestorePoliciesRequestFields]):
         from_: str
         cluster: str
 
-_RestorePoliciesResponseFields: TypeAlias = Literal["created", "kept", "failed"]
+_RestorePoliciesResponseFields: TypeAlias = Literal["created", "kept", "failed", "notices"]
 
 class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
     """
@@ -1170,9 +1322,15 @@ class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
             ```proto
             repeated malachi.v1.PolicyFault failed = 3;
             ```
+        notices:
+            Human-readable remarks, such as why `default` was not changed.
+
+            ```proto
+            repeated string notices = 4;
+            ```
     """
 
-    __slots__ = ("created", "kept", "failed")
+    __slots__ = ("created", "kept", "failed", "notices")
 
     if TYPE_CHECKING:
 
@@ -1182,12 +1340,14 @@ class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
             created: list[str] | None = None,
             kept: list[str] | None = None,
             failed: list[PolicyFault] | None = None,
+            notices: list[str] | None = None,
         ) -> None:
             pass
 
         created: list[str]
         kept: list[str]
         failed: list[PolicyFault]
+        notices: list[str]
 
 _PolicyFaultFields: TypeAlias = Literal["name", "why"]
 
@@ -1385,9 +1545,10 @@ class AdoptTopicResponse(Message[_AdoptTopicResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\xa3\x04\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\x8e\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xe1\x01\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"\xda\x01\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData"\xb3\x02\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"x\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\x96\x01\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\xa3\x04\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\x8e\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xf1\x01\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as"\xa8\x02\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xb3\x03\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\x96\x01\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
+        timestamp_pb.desc(),
         common_pb.desc(),
     ],
     {
@@ -1404,6 +1565,8 @@ _DESC = file_desc(
         "MoveBucketResponse": MoveBucketResponse,
         "FlushTopicRequest": FlushTopicRequest,
         "FlushTopicResponse": FlushTopicResponse,
+        "FlushMetadataRequest": FlushMetadataRequest,
+        "FlushMetadataResponse": FlushMetadataResponse,
         "SweepBucketsRequest": SweepBucketsRequest,
         "SweepBucketsResponse": SweepBucketsResponse,
         "BucketSweep": BucketSweep,
@@ -1411,6 +1574,7 @@ _DESC = file_desc(
         "ObjectNote": ObjectNote,
         "PlanRestoreRequest": PlanRestoreRequest,
         "PlanRestoreResponse": PlanRestoreResponse,
+        "OmittedTopic": OmittedTopic,
         "RestorableTopic": RestorableTopic,
         "RestoreHole": RestoreHole,
         "RestorePoliciesRequest": RestorePoliciesRequest,

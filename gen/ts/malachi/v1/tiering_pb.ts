@@ -4,8 +4,8 @@
 
 import type { GenFile, GenMessage } from "@bufbuild/protobuf/codegenv2";
 import { fileDesc, messageDesc } from "@bufbuild/protobuf/codegenv2";
-import type { Duration } from "@bufbuild/protobuf/wkt";
-import { file_google_protobuf_duration } from "@bufbuild/protobuf/wkt";
+import type { Duration, Timestamp } from "@bufbuild/protobuf/wkt";
+import { file_google_protobuf_duration, file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
 import type { PageRequest } from "./common_pb.js";
 import { file_malachi_v1_common } from "./common_pb.js";
 import type { Message } from "@bufbuild/protobuf";
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/tiering.proto.
  */
 export const file_malachi_v1_tiering: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKGAwoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI3CgdCYWRQYWdlEg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDwoHcHJvYmxlbRgDIAEoCSJjCgxCdWNrZXRTdGF0dXMSCwoDdXJsGAEgASgJEg8KB2ZhaWxpbmcYAiABKAkSEgoKYnl0ZXNfcmVhZBgDIAEoBBINCgVmYXVsdBgEIAEoCRISCgpyZWFkX2ZhdWx0GAUgASgJIikKF1NldFRpZXJpbmdQYXVzZWRSZXF1ZXN0Eg4KBnBhdXNlZBgBIAEoCCIaChhTZXRUaWVyaW5nUGF1c2VkUmVzcG9uc2UiIwoUUmVjbGFpbUJ1Y2tldFJlcXVlc3QSCwoDdXJsGAEgASgJIhcKFVJlY2xhaW1CdWNrZXRSZXNwb25zZSJXChFNb3ZlQnVja2V0UmVxdWVzdBIMCgRmcm9tGAEgASgJEgoKAnRvGAIgASgJEg8KB2RyeV9ydW4YAyABKAgSFwoPd2l0aG91dF9taXNzaW5nGAQgASgIImwKEk1vdmVCdWNrZXRSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBBImCgdtaXNzaW5nGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFbW92ZWQYBCABKAgiMgoRRmx1c2hUb3BpY1JlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJIhQKEkZsdXNoVG9waWNSZXNwb25zZSImChNTd2VlcEJ1Y2tldHNSZXF1ZXN0Eg8KB2RyeV9ydW4YASABKAgiQAoUU3dlZXBCdWNrZXRzUmVzcG9uc2USKAoHYnVja2V0cxgBIAMoCzIXLm1hbGFjaGkudjEuQnVja2V0U3dlZXAimAIKC0J1Y2tldFN3ZWVwEg4KBmJ1Y2tldBgBIAEoCRIjCgRsaXZlGAIgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHcmVtb3ZlZBgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3dhaXRpbmcYBCABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd1bmtub3duGAUgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHc3RyYW5nZRgGIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiUKBmZhaWxlZBgHIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBWZhdWx0GAggASgJIlIKCU9iamVjdFN1bRINCgVjb3VudBgBIAEoBBINCgVieXRlcxgCIAEoBBInCgdvYmplY3RzGAMgAygLMhYubWFsYWNoaS52MS5PYmplY3ROb3RlIjUKCk9iamVjdE5vdGUSCwoDa2V5GAEgASgJEg0KBWJ5dGVzGAIgASgEEgsKA3doeRgDIAEoCSKgAQoSUGxhblJlc3RvcmVSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRIYChB3aXRob3V0X3BvbGljaWVzGAMgASgIEg0KBXRvcGljGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSJQoEcGFnZRgGIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QinAEKE1BsYW5SZXN0b3JlUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoCRIrCgZ0b3BpY3MYAiADKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYxIQCghwb2xpY2llcxgDIAMoCRIXCg9uZXh0X3BhZ2VfdG9rZW4YBCABKAkSHAoUb3BlbnNfcHJvdGVjdGVkX2RhdGEYBSABKAgi2wEKD1Jlc3RvcmFibGVUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIWCg5ub3RfcmVzdG9yYWJsZRgDIAEoCRIQCghzZWdtZW50cxgEIAEoBBIPCgdyZWNvcmRzGAUgASgEEg0KBWJ5dGVzGAYgASgEEiYKBWhvbGVzGAcgAygLMhcubWFsYWNoaS52MS5SZXN0b3JlSG9sZRIPCgdkZWxldGVkGAggASgIEgwKBG5vdGUYCSABKAkSDAoEa2VwdBgKIAEoCRIOCgZncm91cHMYCyABKAQiQwoLUmVzdG9yZUhvbGUSDQoFcmFuZ2UYASABKAkSDAoEZnJvbRgCIAEoBBIKCgJ0bxgDIAEoBBILCgN3aHkYBCABKAkiNwoWUmVzdG9yZVBvbGljaWVzUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkiYQoXUmVzdG9yZVBvbGljaWVzUmVzcG9uc2USDwoHY3JlYXRlZBgBIAMoCRIMCgRrZXB0GAIgAygJEicKBmZhaWxlZBgDIAMoCzIXLm1hbGFjaGkudjEuUG9saWN5RmF1bHQiKAoLUG9saWN5RmF1bHQSDAoEbmFtZRgBIAEoCRILCgN3aHkYAiABKAkiagoTUmVzdG9yZVRvcGljUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkSCwoDdWlkGAMgASgJEgoKAmFzGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgiQgoUUmVzdG9yZVRvcGljUmVzcG9uc2USKgoFdG9waWMYASABKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYyIiChFBZG9wdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSI1ChJBZG9wdFRvcGljUmVzcG9uc2USEAoIc2VnbWVudHMYASABKAQSDQoFYnl0ZXMYAiABKARCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKGAwoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI3CgdCYWRQYWdlEg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDwoHcHJvYmxlbRgDIAEoCSJjCgxCdWNrZXRTdGF0dXMSCwoDdXJsGAEgASgJEg8KB2ZhaWxpbmcYAiABKAkSEgoKYnl0ZXNfcmVhZBgDIAEoBBINCgVmYXVsdBgEIAEoCRISCgpyZWFkX2ZhdWx0GAUgASgJIikKF1NldFRpZXJpbmdQYXVzZWRSZXF1ZXN0Eg4KBnBhdXNlZBgBIAEoCCIaChhTZXRUaWVyaW5nUGF1c2VkUmVzcG9uc2UiIwoUUmVjbGFpbUJ1Y2tldFJlcXVlc3QSCwoDdXJsGAEgASgJIhcKFVJlY2xhaW1CdWNrZXRSZXNwb25zZSJXChFNb3ZlQnVja2V0UmVxdWVzdBIMCgRmcm9tGAEgASgJEgoKAnRvGAIgASgJEg8KB2RyeV9ydW4YAyABKAgSFwoPd2l0aG91dF9taXNzaW5nGAQgASgIImwKEk1vdmVCdWNrZXRSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBBImCgdtaXNzaW5nGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFbW92ZWQYBCABKAgiMgoRRmx1c2hUb3BpY1JlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJIhQKEkZsdXNoVG9waWNSZXNwb25zZSIWChRGbHVzaE1ldGFkYXRhUmVxdWVzdCIXChVGbHVzaE1ldGFkYXRhUmVzcG9uc2UiJgoTU3dlZXBCdWNrZXRzUmVxdWVzdBIPCgdkcnlfcnVuGAEgASgIIkAKFFN3ZWVwQnVja2V0c1Jlc3BvbnNlEigKB2J1Y2tldHMYASADKAsyFy5tYWxhY2hpLnYxLkJ1Y2tldFN3ZWVwIpgCCgtCdWNrZXRTd2VlcBIOCgZidWNrZXQYASABKAkSIwoEbGl2ZRgCIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3JlbW92ZWQYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd3YWl0aW5nGAQgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHdW5rbm93bhgFIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3N0cmFuZ2UYBiABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRIlCgZmYWlsZWQYByABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVmYXVsdBgIIAEoCSJSCglPYmplY3RTdW0SDQoFY291bnQYASABKAQSDQoFYnl0ZXMYAiABKAQSJwoHb2JqZWN0cxgDIAMoCzIWLm1hbGFjaGkudjEuT2JqZWN0Tm90ZSI1CgpPYmplY3ROb3RlEgsKA2tleRgBIAEoCRINCgVieXRlcxgCIAEoBBILCgN3aHkYAyABKAkirAEKElBsYW5SZXN0b3JlUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkSGAoQd2l0aG91dF9wb2xpY2llcxgDIAEoCBINCgV0b3BpYxgEIAEoCRIbChN3aXRob3V0X3VucmVhY2hhYmxlGAUgASgIEiUKBHBhZ2UYBiABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EgoKAmFzGAcgASgJItgBChNQbGFuUmVzdG9yZVJlc3BvbnNlEg8KB2NsdXN0ZXIYASABKAkSKwoGdG9waWNzGAIgAygLMhsubWFsYWNoaS52MS5SZXN0b3JhYmxlVG9waWMSEAoIcG9saWNpZXMYAyADKAkSFwoPbmV4dF9wYWdlX3Rva2VuGAQgASgJEhwKFG9wZW5zX3Byb3RlY3RlZF9kYXRhGAUgASgIEikKB29taXR0ZWQYBiADKAsyGC5tYWxhY2hpLnYxLk9taXR0ZWRUb3BpYxIPCgdub3RpY2VzGAcgAygJInsKDE9taXR0ZWRUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIvCgtjcmVhdGVfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDgoGYnVja2V0GAQgASgJEg8KB2NvbW1hbmQYBSABKAkitgIKD1Jlc3RvcmFibGVUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIWCg5ub3RfcmVzdG9yYWJsZRgDIAEoCRIQCghzZWdtZW50cxgEIAEoBBIPCgdyZWNvcmRzGAUgASgEEg0KBWJ5dGVzGAYgASgEEiYKBWhvbGVzGAcgAygLMhcubWFsYWNoaS52MS5SZXN0b3JlSG9sZRIPCgdkZWxldGVkGAggASgIEgwKBG5vdGUYCSABKAkSDAoEa2VwdBgKIAEoCRIOCgZncm91cHMYCyABKAQSLwoLY3JlYXRlX3RpbWUYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhgKEGFscmVhZHlfcmVzdG9yZWQYDSABKAgSDgoGbm90aWNlGA4gASgJIkMKC1Jlc3RvcmVIb2xlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSCgoCdG8YAyABKAQSCwoDd2h5GAQgASgJIjcKFlJlc3RvcmVQb2xpY2llc1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJInIKF1Jlc3RvcmVQb2xpY2llc1Jlc3BvbnNlEg8KB2NyZWF0ZWQYASADKAkSDAoEa2VwdBgCIAMoCRInCgZmYWlsZWQYAyADKAsyFy5tYWxhY2hpLnYxLlBvbGljeUZhdWx0Eg8KB25vdGljZXMYBCADKAkiKAoLUG9saWN5RmF1bHQSDAoEbmFtZRgBIAEoCRILCgN3aHkYAiABKAkiagoTUmVzdG9yZVRvcGljUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkSCwoDdWlkGAMgASgJEgoKAmFzGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgiQgoUUmVzdG9yZVRvcGljUmVzcG9uc2USKgoFdG9waWMYASABKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYyIiChFBZG9wdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSI1ChJBZG9wdFRvcGljUmVzcG9uc2USEAoIc2VnbWVudHMYASABKAQSDQoFYnl0ZXMYAiABKARCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * The location of an uploaded segment.
@@ -432,6 +432,32 @@ export const FlushTopicResponseSchema: GenMessage<FlushTopicResponse> = /*@__PUR
   messageDesc(file_malachi_v1_tiering, 12);
 
 /**
+ * @generated from message malachi.v1.FlushMetadataRequest
+ */
+export type FlushMetadataRequest = Message<"malachi.v1.FlushMetadataRequest"> & {
+};
+
+/**
+ * Describes the message malachi.v1.FlushMetadataRequest.
+ * Use `create(FlushMetadataRequestSchema)` to create a new message.
+ */
+export const FlushMetadataRequestSchema: GenMessage<FlushMetadataRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 13);
+
+/**
+ * @generated from message malachi.v1.FlushMetadataResponse
+ */
+export type FlushMetadataResponse = Message<"malachi.v1.FlushMetadataResponse"> & {
+};
+
+/**
+ * Describes the message malachi.v1.FlushMetadataResponse.
+ * Use `create(FlushMetadataResponseSchema)` to create a new message.
+ */
+export const FlushMetadataResponseSchema: GenMessage<FlushMetadataResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 14);
+
+/**
  * @generated from message malachi.v1.SweepBucketsRequest
  */
 export type SweepBucketsRequest = Message<"malachi.v1.SweepBucketsRequest"> & {
@@ -448,7 +474,7 @@ export type SweepBucketsRequest = Message<"malachi.v1.SweepBucketsRequest"> & {
  * Use `create(SweepBucketsRequestSchema)` to create a new message.
  */
 export const SweepBucketsRequestSchema: GenMessage<SweepBucketsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 13);
+  messageDesc(file_malachi_v1_tiering, 15);
 
 /**
  * @generated from message malachi.v1.SweepBucketsResponse
@@ -465,7 +491,7 @@ export type SweepBucketsResponse = Message<"malachi.v1.SweepBucketsResponse"> & 
  * Use `create(SweepBucketsResponseSchema)` to create a new message.
  */
 export const SweepBucketsResponseSchema: GenMessage<SweepBucketsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 14);
+  messageDesc(file_malachi_v1_tiering, 16);
 
 /**
  * @generated from message malachi.v1.BucketSweep
@@ -533,7 +559,7 @@ export type BucketSweep = Message<"malachi.v1.BucketSweep"> & {
  * Use `create(BucketSweepSchema)` to create a new message.
  */
 export const BucketSweepSchema: GenMessage<BucketSweep> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 15);
+  messageDesc(file_malachi_v1_tiering, 17);
 
 /**
  * @generated from message malachi.v1.ObjectSum
@@ -562,7 +588,7 @@ export type ObjectSum = Message<"malachi.v1.ObjectSum"> & {
  * Use `create(ObjectSumSchema)` to create a new message.
  */
 export const ObjectSumSchema: GenMessage<ObjectSum> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 16);
+  messageDesc(file_malachi_v1_tiering, 18);
 
 /**
  * @generated from message malachi.v1.ObjectNote
@@ -591,7 +617,7 @@ export type ObjectNote = Message<"malachi.v1.ObjectNote"> & {
  * Use `create(ObjectNoteSchema)` to create a new message.
  */
 export const ObjectNoteSchema: GenMessage<ObjectNote> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 17);
+  messageDesc(file_malachi_v1_tiering, 19);
 
 /**
  * @generated from message malachi.v1.PlanRestoreRequest
@@ -639,6 +665,13 @@ export type PlanRestoreRequest = Message<"malachi.v1.PlanRestoreRequest"> & {
    * @generated from field: malachi.v1.PageRequest page = 6;
    */
   page?: PageRequest | undefined;
+
+  /**
+   * Plan to restore `topic` under this name, as in RestoreTopicRequest.
+   *
+   * @generated from field: string as = 7;
+   */
+  as: string;
 };
 
 /**
@@ -646,7 +679,7 @@ export type PlanRestoreRequest = Message<"malachi.v1.PlanRestoreRequest"> & {
  * Use `create(PlanRestoreRequestSchema)` to create a new message.
  */
 export const PlanRestoreRequestSchema: GenMessage<PlanRestoreRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 18);
+  messageDesc(file_malachi_v1_tiering, 20);
 
 /**
  * @generated from message malachi.v1.PlanRestoreResponse
@@ -685,6 +718,22 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
    * @generated from field: bool opens_protected_data = 5;
    */
   opensProtectedData: boolean;
+
+  /**
+   * Topics that are only in the source's other buckets, and not in this cluster. Set on the last
+   * page.
+   *
+   * @generated from field: repeated malachi.v1.OmittedTopic omitted = 6;
+   */
+  omitted: OmittedTopic[];
+
+  /**
+   * Human-readable remarks, such as that a policy is skipped, or that one of the source's other
+   * buckets is unreadable. Set on the last page.
+   *
+   * @generated from field: repeated string notices = 7;
+   */
+  notices: string[];
 };
 
 /**
@@ -692,7 +741,56 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
  * Use `create(PlanRestoreResponseSchema)` to create a new message.
  */
 export const PlanRestoreResponseSchema: GenMessage<PlanRestoreResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 19);
+  messageDesc(file_malachi_v1_tiering, 21);
+
+/**
+ * A topic that has to be restored from another bucket.
+ *
+ * @generated from message malachi.v1.OmittedTopic
+ */
+export type OmittedTopic = Message<"malachi.v1.OmittedTopic"> & {
+  /**
+   * Topic UID.
+   *
+   * @generated from field: string uid = 1;
+   */
+  uid: string;
+
+  /**
+   * Empty if the topic's manifests are unreadable.
+   *
+   * @generated from field: string name = 2;
+   */
+  name: string;
+
+  /**
+   * When the source cluster created the topic.
+   *
+   * @generated from field: google.protobuf.Timestamp create_time = 3;
+   */
+  createTime?: Timestamp | undefined;
+
+  /**
+   * URL of its bucket.
+   *
+   * @generated from field: string bucket = 4;
+   */
+  bucket: string;
+
+  /**
+   * The command that restores the topics of that bucket.
+   *
+   * @generated from field: string command = 5;
+   */
+  command: string;
+};
+
+/**
+ * Describes the message malachi.v1.OmittedTopic.
+ * Use `create(OmittedTopicSchema)` to create a new message.
+ */
+export const OmittedTopicSchema: GenMessage<OmittedTopic> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 22);
 
 /**
  * @generated from message malachi.v1.RestorableTopic
@@ -758,7 +856,7 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
   note: string;
 
   /**
-   * Human-readable retention of the topic, counted from the restore.
+   * Human-readable retention of the topic, counted from the restore, and its compaction.
    *
    * @generated from field: string kept = 10;
    */
@@ -770,6 +868,28 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
    * @generated from field: uint64 groups = 11;
    */
   groups: bigint;
+
+  /**
+   * When the source cluster created the topic. Of several topics with one name, restore the newest.
+   *
+   * @generated from field: google.protobuf.Timestamp create_time = 12;
+   */
+  createTime?: Timestamp | undefined;
+
+  /**
+   * An earlier restore has brought the topic to this cluster, so RestoreTopic would fail with
+   * TOPIC_EXISTS. If that restore had `as`, finish it with AdoptTopic.
+   *
+   * @generated from field: bool already_restored = 13;
+   */
+  alreadyRestored: boolean;
+
+  /**
+   * Human-readable remark about the topic's settings, such as the overrides that it gets.
+   *
+   * @generated from field: string notice = 14;
+   */
+  notice: string;
 };
 
 /**
@@ -777,7 +897,7 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
  * Use `create(RestorableTopicSchema)` to create a new message.
  */
 export const RestorableTopicSchema: GenMessage<RestorableTopic> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 20);
+  messageDesc(file_malachi_v1_tiering, 23);
 
 /**
  * @generated from message malachi.v1.RestoreHole
@@ -817,7 +937,7 @@ export type RestoreHole = Message<"malachi.v1.RestoreHole"> & {
  * Use `create(RestoreHoleSchema)` to create a new message.
  */
 export const RestoreHoleSchema: GenMessage<RestoreHole> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 21);
+  messageDesc(file_malachi_v1_tiering, 24);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesRequest
@@ -843,7 +963,7 @@ export type RestorePoliciesRequest = Message<"malachi.v1.RestorePoliciesRequest"
  * Use `create(RestorePoliciesRequestSchema)` to create a new message.
  */
 export const RestorePoliciesRequestSchema: GenMessage<RestorePoliciesRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 22);
+  messageDesc(file_malachi_v1_tiering, 25);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesResponse
@@ -869,6 +989,13 @@ export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesRespons
    * @generated from field: repeated malachi.v1.PolicyFault failed = 3;
    */
   failed: PolicyFault[];
+
+  /**
+   * Human-readable remarks, such as why `default` was not changed.
+   *
+   * @generated from field: repeated string notices = 4;
+   */
+  notices: string[];
 };
 
 /**
@@ -876,7 +1003,7 @@ export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesRespons
  * Use `create(RestorePoliciesResponseSchema)` to create a new message.
  */
 export const RestorePoliciesResponseSchema: GenMessage<RestorePoliciesResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 23);
+  messageDesc(file_malachi_v1_tiering, 26);
 
 /**
  * @generated from message malachi.v1.PolicyFault
@@ -900,7 +1027,7 @@ export type PolicyFault = Message<"malachi.v1.PolicyFault"> & {
  * Use `create(PolicyFaultSchema)` to create a new message.
  */
 export const PolicyFaultSchema: GenMessage<PolicyFault> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 24);
+  messageDesc(file_malachi_v1_tiering, 27);
 
 /**
  * @generated from message malachi.v1.RestoreTopicRequest
@@ -947,7 +1074,7 @@ export type RestoreTopicRequest = Message<"malachi.v1.RestoreTopicRequest"> & {
  * Use `create(RestoreTopicRequestSchema)` to create a new message.
  */
 export const RestoreTopicRequestSchema: GenMessage<RestoreTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 25);
+  messageDesc(file_malachi_v1_tiering, 28);
 
 /**
  * @generated from message malachi.v1.RestoreTopicResponse
@@ -964,7 +1091,7 @@ export type RestoreTopicResponse = Message<"malachi.v1.RestoreTopicResponse"> & 
  * Use `create(RestoreTopicResponseSchema)` to create a new message.
  */
 export const RestoreTopicResponseSchema: GenMessage<RestoreTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 26);
+  messageDesc(file_malachi_v1_tiering, 29);
 
 /**
  * @generated from message malachi.v1.AdoptTopicRequest
@@ -983,7 +1110,7 @@ export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
  * Use `create(AdoptTopicRequestSchema)` to create a new message.
  */
 export const AdoptTopicRequestSchema: GenMessage<AdoptTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 27);
+  messageDesc(file_malachi_v1_tiering, 30);
 
 /**
  * @generated from message malachi.v1.AdoptTopicResponse
@@ -1009,5 +1136,5 @@ export type AdoptTopicResponse = Message<"malachi.v1.AdoptTopicResponse"> & {
  * Use `create(AdoptTopicResponseSchema)` to create a new message.
  */
 export const AdoptTopicResponseSchema: GenMessage<AdoptTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 28);
+  messageDesc(file_malachi_v1_tiering, 31);
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -202,12 +201,21 @@ func (w *World) UpdatePolicy(_ context.Context, u controlplane.PolicyUpdate) (ro
 	if u.Name == w.Refused {
 		return root.Policy{}, storage.ErrConflict
 	}
-	there := slices.DeleteFunc(slices.Clone(w.Root.Policies), func(p root.NamedPolicy) bool { return p.Name == u.Name })
-	if u.Create != (len(there) == len(w.Root.Policies)) {
-		return root.Policy{}, storage.ErrInvalid
+	before := w.Root
+	next, res := before.DryRun(&root.UpdatePolicy{
+		Name: u.Name, Create: u.Create, Nonce: w.NextNonce(), ExpectVersion: before.PolicyVersion, Change: u.Settings,
+	})
+	if res.Outcome != root.OutcomeOK {
+		return root.Policy{}, fmt.Errorf("%s: %w", res.Detail, storage.ErrInvalid)
 	}
-	w.Root.Policies = append(there, root.NamedPolicy{Name: u.Name, Settings: u.Settings})
-	w.Root.PolicyVersion++
+	if u.Check != nil {
+		if err := u.Check(root.Change{Before: &before, After: next}); err != nil {
+			return root.Policy{}, err
+		}
+	}
+	if w.Root = *next; w.LosePolicyResponse != nil && w.LosePolicyResponse() {
+		return root.Policy{}, storage.ErrOutcomeUnknown
+	}
 	return root.Policy{}, nil
 }
 

@@ -61,27 +61,28 @@ type World struct {
 
 	sealing sync.Mutex // held by SealBatches, which the services also call
 
-	mu           sync.Mutex
-	Machine      *metadata.Machine
-	Coordinator  storage.BrokerID
-	Brokers      map[storage.BrokerID]*Broker
-	nonces       uint64
-	LoseResponse func(metadata.Command) bool // the answer to such a command is lost
-	Made         map[storage.SegmentID]segmenttest.Sealed
-	Clock        string        // what all brokers say of their clocks
-	Ahead        time.Duration // offset of the clock for seal times
-	asked        []storage.SegmentID
-	Root         root.State
-	plane        controlplane.ControlPlane // gives watchers that nothing wakes
-	Examine      func(context.Context, objectstore.Bucket) string
-	Log          *slog.Logger
-	Refused      string               // name of a policy that does not fit
-	ScrubEvery   time.Duration        // Config.ScrubEvery
-	Grace        time.Duration        // Config.Grace
-	SweepEvery   time.Duration        // Config.SweepEvery
-	Fold         fold.Config          // Config.Fold
-	Compact      compact.Config       // Config.Compact
-	Hang         func(url, op string) // called by what does not end while a mount's server is away
+	mu                 sync.Mutex
+	Machine            *metadata.Machine
+	Coordinator        storage.BrokerID
+	Brokers            map[storage.BrokerID]*Broker
+	nonces             uint64
+	LoseResponse       func(metadata.Command) bool // the answer to such a command is lost
+	LosePolicyResponse func() bool                 // is the same for an update of a policy
+	Made               map[storage.SegmentID]segmenttest.Sealed
+	Clock              string        // what all brokers say of their clocks
+	Ahead              time.Duration // offset of the clock for seal times
+	asked              []storage.SegmentID
+	Root               root.State
+	plane              controlplane.ControlPlane // gives watchers that nothing wakes
+	Examine            func(context.Context, objectstore.Bucket) string
+	Log                *slog.Logger
+	Refused            string               // name of a policy that does not fit
+	ScrubEvery         time.Duration        // Config.ScrubEvery
+	Grace              time.Duration        // Config.Grace
+	SweepEvery         time.Duration        // Config.SweepEvery
+	Fold               fold.Config          // Config.Fold
+	Compact            compact.Config       // Config.Compact
+	Hang               func(url, op string) // called by what does not end while a mount's server is away
 }
 
 // Broker is one with its disk.

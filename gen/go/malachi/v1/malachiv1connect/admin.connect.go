@@ -101,6 +101,8 @@ const (
 	AdminServiceMoveBucketProcedure = "/malachi.v1.AdminService/MoveBucket"
 	// AdminServiceFlushTopicProcedure is the procedure name of the AdminService's FlushTopic RPC.
 	AdminServiceFlushTopicProcedure = "/malachi.v1.AdminService/FlushTopic"
+	// AdminServiceFlushMetadataProcedure is the procedure name of the AdminService's FlushMetadata RPC.
+	AdminServiceFlushMetadataProcedure = "/malachi.v1.AdminService/FlushMetadata"
 	// AdminServiceSweepBucketsProcedure is the procedure name of the AdminService's SweepBuckets RPC.
 	AdminServiceSweepBucketsProcedure = "/malachi.v1.AdminService/SweepBuckets"
 	// AdminServicePlanRestoreProcedure is the procedure name of the AdminService's PlanRestore RPC.
@@ -366,6 +368,13 @@ var (
 			Procedure:  AdminServiceFlushTopicProcedure,
 		}
 	})
+	adminServiceFlushMetadataSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("FlushMetadata"),
+			Procedure:  AdminServiceFlushMetadataProcedure,
+		}
+	})
 	adminServiceSweepBucketsSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType: connect.StreamTypeUnary,
@@ -490,13 +499,17 @@ type AdminServiceClient interface {
 	// FlushTopic seals a topic's open segments and waits until every record acknowledged before the
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
+	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+	// was deleted before the call.
+	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
 	SweepBuckets(context.Context, *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error)
 	// PlanRestore reports what can be restored from a bucket. It changes nothing, but is not
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
-	// RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
 	// go to new ranges.
@@ -599,13 +612,17 @@ type AdminServiceHandler interface {
 	// FlushTopic seals a topic's open segments and waits until every record acknowledged before the
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
+	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
+	// was deleted before the call.
+	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
 	SweepBuckets(context.Context, *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error)
 	// PlanRestore reports what can be restored from a bucket. It changes nothing, but is not
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
-	// RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
 	// go to new ranges.
@@ -654,6 +671,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceReclaimBucketSpec(), Handler: adapter.reclaimBucket},
 		connect.Method{Spec: adminServiceMoveBucketSpec(), Handler: adapter.moveBucket},
 		connect.Method{Spec: adminServiceFlushTopicSpec(), Handler: adapter.flushTopic},
+		connect.Method{Spec: adminServiceFlushMetadataSpec(), Handler: adapter.flushMetadata},
 		connect.Method{Spec: adminServiceSweepBucketsSpec(), Handler: adapter.sweepBuckets},
 		connect.Method{Spec: adminServicePlanRestoreSpec(), Handler: adapter.planRestore},
 		connect.Method{Spec: adminServiceRestorePoliciesSpec(), Handler: adapter.restorePolicies},
@@ -799,6 +817,10 @@ func (UnimplementedAdminServiceHandler) MoveBucket(context.Context, *v1.MoveBuck
 
 func (UnimplementedAdminServiceHandler) FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.FlushTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.FlushMetadata is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) SweepBuckets(context.Context, *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error) {
@@ -1092,6 +1114,14 @@ func (c *adminServiceClient) MoveBucket(ctx context.Context, req *v1.MoveBucketR
 func (c *adminServiceClient) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error) {
 	var res v1.FlushTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceFlushTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) FlushMetadata(ctx context.Context, req *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error) {
+	var res v1.FlushMetadataResponse
+	if err := c.client.CallUnary(ctx, adminServiceFlushMetadataSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1541,6 +1571,18 @@ func (h adminServiceHandler) flushTopic(ctx context.Context, _ connect.Spec, str
 		return err
 	}
 	res, err := h.svc.FlushTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) flushMetadata(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.FlushMetadataRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.FlushMetadata(ctx, &req)
 	if err != nil {
 		return err
 	}

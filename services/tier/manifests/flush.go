@@ -1,0 +1,83 @@
+package manifests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/manifest"
+)
+
+// Flush writes the policies, and the tombstones of all topics that were deleted before the call, to
+// the default bucket and to those that policies name. It also tries the former buckets, which may
+// no longer exist. Errors: storage.ErrUnavailable, or those of manifest.Write.
+func (s *Service) Flush(ctx context.Context) error {
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err == nil {
+		_, err = s.deps.ControlPlane.ReadAll(ctx) // so that the cache has every deletion
+	}
+	if err != nil {
+		return err
+	}
+	current := []string{s.topics.Bucket}
+	var former []string
+	for _, url := range s.otherBuckets(st) {
+		if slices.ContainsFunc(st.Policies, func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket).URL == url }) {
+			current = append(current, url)
+		} else {
+			former = append(former, url)
+		}
+	}
+	for _, url := range current {
+		if err := s.flushBucket(ctx, url); err != nil {
+			return fmt.Errorf("write the policies and deletions to bucket %s: %w", url, buckets.ToStorageError(err))
+		}
+	}
+	hasty, cancel := context.WithTimeout(ctx, trimTimeout)
+	defer cancel()
+	for _, url := range former {
+		if err := s.flushBucket(hasty, url); err != nil {
+			s.log.WarnContext(ctx, "failed to record deletions in a former bucket; will retry", "bucket", url, "error", err)
+		}
+	}
+	return nil
+}
+
+func (s *Service) flushBucket(ctx context.Context, url string) error {
+	if url == "" || s.buckets.ClaimLost(url) {
+		return nil
+	}
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return err
+	}
+	listed, err := manifest.ListNewest(ctx, b, s.buckets.Cluster, storage.TopicUID{}, 0)
+	if err != nil {
+		return err
+	}
+	var writes errgroup.Group
+	writes.SetLimit(workersPerBucket)
+	for _, ref := range listed {
+		if t, ok := s.topics.CachedTopicByUID(ref.Topic); ok && t.State == metadata.TopicDeleting {
+			writes.Go(func() error { return manifest.Write(ctx, b, FromTopic(s.buckets.Cluster, t)) })
+		} else if _, err := s.topics.CachedActiveTopic(ref.Topic); errors.Is(err, storage.ErrTopicNotFound) {
+			writes.Go(func() error { // its removal may have given up on the bucket
+				if err := manifest.EnsureTombstone(ctx, b, ref); !errors.Is(err, storage.ErrCorrupt) {
+					return err
+				}
+				return nil // no restore can read the topic either
+			})
+		}
+	}
+	if err := writes.Wait(); err != nil {
+		return err
+	}
+	return s.WriteCluster(ctx, url)
+}

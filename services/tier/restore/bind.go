@@ -1,0 +1,180 @@
+package restore
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// bindTopic completes a topic's plan for the policies of st. Errors: storage.ErrConflict (the
+// policy names one of the source's buckets), *controlplane.LevelError.
+func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *Restorable) (err error) {
+	m := r.Plan.State
+	p, _ := st.NamedPolicy(m.Policy)
+	if p.TieringBucket != "" && m.Cluster != s.buckets.Cluster && !s.topics.IsOwnBucket(p.TieringBucket) &&
+		slices.ContainsFunc(slices.Concat(src.otherBuckets(url), bucketsOf(m), []string{url}),
+			func(source string) bool { return bucketurl.SameLocation(source, p.TieringBucket) }) {
+		return fmt.Errorf("%s: %w", explainSourceBucket(p.Name, p.TieringBucket), storage.ErrConflict)
+	}
+	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m); err != nil {
+		return err
+	}
+	t := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
+	r.Kept = describeKept(st, t, r.Plan.Bytes)
+	return nil
+}
+
+// bucketsOf returns the URLs of the buckets that hold a topic's objects.
+func bucketsOf(m *manifest.Topic) []string {
+	all := map[string]bool{}
+	for _, r := range m.Ranges {
+		for _, s := range r.Segments {
+			if s.Folded != nil {
+				all[s.Folded.Bucket] = true
+			} else if s.Object != nil {
+				all[s.Object.Bucket] = true
+			}
+		}
+	}
+	return slices.Collect(maps.Keys(all))
+}
+
+func explainSourceBucket(policy, url string) string {
+	return fmt.Sprintf("policy %s of this cluster writes to %s, which belongs to the source of the restore: "+
+		"run `malachi policy update %[1]s --tiering-bucket inherit`, or name another bucket or prefix", policy, url)
+}
+
+// keepAsInSource returns the overrides with which a topic keeps under the policies of st what it
+// kept in the source (INV-F2), and a notice if they are new or the topic keeps something else. The
+// topic keeps more only where a policy that the operator has set in this cluster says so. It
+// returns a *controlplane.LevelError if the cluster cannot store overrides that are necessary.
+func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ override.Set, notice string, _ error) {
+	t := metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
+	if _, resolved := st.PolicyOf(&t); !resolved {
+		return t.Overrides, "", nil // nothing is deleted until the operator creates the policy
+	}
+	source, known := src.rulesOf(t)
+	intended := st
+	if st.Level >= partition.Level {
+		// A default that the restore has skipped only because of other topics is not the operator's.
+		unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
+		intended = unused.state
+	}
+	t.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
+	var notices []string
+	if t.Overrides != m.Overrides {
+		if st.Level < partition.Level {
+			return m.Overrides, "", fmt.Errorf("under policy %s of this cluster it would keep only %v: "+
+				"change the policy, or let the restore override it: %w", cmp.Or(t.Policy, root.DefaultPolicy),
+				rulesOf(st, &metadata.Topic{Policy: m.Policy}),
+				&controlplane.LevelError{Needs: partition.Level, Cluster: st.Level})
+		}
+		why := "to keep what it kept in the source"
+		if !known {
+			why = "because the bucket does not say what it kept in the source"
+		}
+		notices = append(notices, fmt.Sprintf("it gets the overrides %s %s", formatOverrides(t.Overrides), why))
+	}
+	if known && rulesOf(st, &t) != source {
+		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, rulesOf(st, &t)))
+	}
+	return t.Overrides, strings.Join(notices, "; "), nil
+}
+
+func rulesOf(st *root.State, t *metadata.Topic) keep.Rules {
+	p, _ := st.PolicyOf(t)
+	return keep.Of(p.Tiers())
+}
+
+// rulesOf returns what a topic kept in the source. If its policy is not in the bucket, that is the
+// most that it can have kept.
+func (src sourcePolicies) rulesOf(t metadata.Topic) (_ keep.Rules, known bool) {
+	if p, known := src.state.PolicyOf(&t); known || t.Overrides.Cleanup == 0 {
+		return keep.Of(p.Tiers()), known
+	}
+	return keep.Of(t.Overrides.Apply(tiering.Policy{Tiering: true}, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
+}
+
+// overridesFor changes as few of a topic's overrides as it needs to keep what want keeps. Limits
+// are rounded up to what an override can express. No override sets the retention of tombstones.
+func overridesFor(st *root.State, t metadata.Topic, want keep.Rules) override.Set {
+	p, _ := st.PolicyOf(&t)
+	differs := func() (age, bytes bool) {
+		have := rulesOf(st, &t)
+		return have.Age != want.Age, have.Bytes != want.Bytes
+	}
+	compacts := want.Compaction != keep.CompactionOff && rulesOf(st, &t).Compaction == want.Compaction ||
+		want.Compaction == keep.CompactionOn
+	// Under compaction, a limit applies only if the cleanup policy says so.
+	if age, bytes := differs(); compacts != p.Compaction || compacts && (age || bytes) {
+		t.Overrides.Cleanup = 0
+		if compacts {
+			t.Overrides.Cleanup = override.Compact
+		}
+		if !compacts || want.Age.On || want.Bytes.On {
+			t.Overrides.Cleanup |= override.Delete
+		}
+	}
+	age, bytes := differs()
+	if age {
+		t.Overrides.Millis = limitAbove(want.Age.On, uint64(want.Age.Value), uint64(time.Millisecond))
+	}
+	if bytes { // see override.Set.Apply
+		partitions := max(uint64(t.Partitions.Count), uint64(t.Overrides.FormerPartitions), 1)
+		t.Overrides.Bytes = limitAbove(want.Bytes.On, want.Bytes.Value-min(want.Bytes.Value, p.SegmentMaxBytes), partitions)
+	}
+	return t.Overrides
+}
+
+// limitAbove returns the lowest limit in a unit that allows value.
+func limitAbove(on bool, value, unit uint64) override.Limit {
+	if !on || value > math.MaxInt64 {
+		return override.Limit{IsSet: true, Value: -1}
+	}
+	return override.Limit{IsSet: true, Value: int64((value + unit - 1) / unit)}
+}
+
+func formatOverrides(s override.Set) string {
+	texts := s.Texts()
+	var all []string
+	for _, name := range slices.Sorted(maps.Keys(texts)) {
+		all = append(all, name+"="+texts[name])
+	}
+	return strings.Join(all, " ")
+}
+
+// describeKept describes how long a topic keeps its restored data, which has a size, and whether it
+// is compacted.
+func describeKept(st *root.State, t *metadata.Topic, bytes uint64) string {
+	p, there := st.PolicyOf(t)
+	out := "forever"
+	switch age := p.RetentionMaxAge; {
+	case !there:
+		return "forever: there is no policy " + t.Policy
+	case age.On:
+		out = fmt.Sprintf("for %v after the restore", age.Value)
+	}
+	if most := p.RetentionMaxBytes; most.On && bytes > most.Value &&
+		(!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
+		out += fmt.Sprintf(", data over %d bytes for up to %v", most.Value, tiering.RestoreGrace)
+	}
+	if p.Compaction {
+		out += ", compacted to the last record of each key"
+	}
+	return out
+}

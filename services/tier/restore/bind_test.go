@@ -1,0 +1,126 @@
+package restore
+
+import (
+	"errors"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+func pick[T any](rng *rand.Rand, from ...T) T { return from[rng.IntN(len(from))] }
+
+func randomSettings(rng *rand.Rand) root.Settings {
+	return root.Settings{
+		RetentionMaxAge: pick(rng, nil, nil, &tiering.Limit[time.Duration]{},
+			new(tiering.Max(2*time.Hour)), new(tiering.Max(9*time.Hour+1))),
+		RetentionMaxBytes: pick(rng, nil, nil, &tiering.Limit[uint64]{},
+			new(tiering.Max[uint64](1<<30)), new(tiering.Max[uint64](5<<30+1))),
+		SegmentMaxBytes: pick(rng, nil, new(uint64(1<<20))),
+		Compaction:      pick(rng, nil, new(false), new(true)),
+	}
+}
+
+func randomTopic(rng *rand.Rand) *manifest.Topic {
+	m := &manifest.Topic{Policy: pick(rng, "", "events"), Partitions: partition.Topic{Count: pick(rng, 0, 3)}}
+	if rng.IntN(2) == 0 {
+		limit := func(v int64) override.Limit {
+			return pick(rng, override.Limit{}, override.Limit{IsSet: true, Value: pick(rng, -1, v)})
+		}
+		m.Overrides = override.Set{Cleanup: override.Cleanup(rng.IntN(4)), Millis: limit(1 << 24), Bytes: limit(1 << 29)}
+	}
+	return m
+}
+
+func stateWith(level storage.Level, policies map[string]root.Settings) *root.State {
+	var updates []*root.UpdatePolicy
+	for name, settings := range policies {
+		updates = append(updates, &root.UpdatePolicy{Name: name, Change: settings})
+	}
+	st := &root.State{Cluster: storage.ClusterID{1}, Level: level, PolicyVersion: 1}
+	return st.WithUpdates(updates)
+}
+
+func backUp(st *root.State) sourcePolicies {
+	m := &manifest.Cluster{Level: st.Level}
+	for _, p := range st.Policies {
+		out := manifest.Policy{Name: p.Name}
+		for _, t := range p.Settings.Texts() {
+			out.Settings = append(out.Settings, manifest.Setting{Key: t.Name, Text: t.Text, Off: t.Off})
+		}
+		m.Policies = append(m.Policies, out)
+	}
+	return newSourcePolicies(m)
+}
+
+// Whatever the two clusters have set, no existing topic keeps less, and neither does a restored
+// one. Unless the operator has set a policy in the target, a restored topic keeps no more either.
+func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
+	inv.Covers(t, "INV-F2")
+	for seed := range uint64(5000) {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		source := stateWith(storage.CurrentLevel, map[string]root.Settings{
+			root.DefaultPolicy: randomSettings(rng), "events": randomSettings(rng),
+		})
+		src, isBackedUp := backUp(source), rng.IntN(5) > 0
+		if !isBackedUp {
+			src = newSourcePolicies(&manifest.Cluster{})
+		}
+		policies := map[string]root.Settings{root.DefaultPolicy: {SegmentMaxAge: pick(rng, nil, new(time.Minute))}}
+		isNew := rng.IntN(2) == 0
+		if !isNew {
+			policies[pick(rng, root.DefaultPolicy, "events")] = randomSettings(rng)
+		}
+		before := target{state: stateWith(pick(rng, storage.CurrentLevel, storage.CurrentLevel, 13), policies)}
+		for range rng.IntN(3) {
+			before.topics = append(before.topics, &metadata.Topic{Policy: pick(rng, "", "", "events")})
+		}
+		after, did := before.withPolicies(src, src.all)
+		for _, old := range before.topics {
+			was, resolved := before.state.PolicyOf(old)
+			now, _ := after.state.PolicyOf(old)
+			if now.Version = was.Version; keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || resolved && now != was {
+				t.Fatalf("seed %d: an existing topic has changed from %+v to %+v", seed, was, now)
+			}
+		}
+		m := randomTopic(rng)
+		restored := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
+		was := rulesOf(source, restored)
+		var err error
+		if restored.Overrides, _, err = src.keepAsInSource(after.state, m); err != nil {
+			if low, ok := errors.AsType[*controlplane.LevelError](err); !ok || low.Cluster >= partition.Level {
+				t.Fatalf("seed %d: %v", seed, err)
+			}
+			continue
+		}
+		now := rulesOf(after.state, restored)
+		// An override rounds a limit up.
+		same := now.Compaction == was.Compaction && now.Age.On == was.Age.On && now.Bytes.On == was.Bytes.On &&
+			now.Age.Value-was.Age.Value < time.Millisecond && now.Bytes.Value-was.Bytes.Value < 3
+		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= partition.Level
+		if now.LessThan(was) || exact && !same {
+			t.Fatalf("seed %d: the topic kept %+v, and keeps %+v with %+v", seed, was, now, restored.Overrides)
+		}
+	}
+}
+
+func TestSegmentLimitsOfANewClusterAreNoModification(t *testing.T) {
+	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {KeyIndex: new(true)}}))
+	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+		root.DefaultPolicy: {SegmentMaxAge: new(time.Minute)},
+	})}
+	here, did := here.withPolicies(src, src.all)
+	if p := here.state.Policy; !p.KeyIndex || p.SegmentMaxAge != time.Minute {
+		t.Errorf("%+v, %+v", p, did)
+	}
+}
