@@ -26,6 +26,8 @@ type Options struct {
 	Filter *filter.Filter
 	// Part restricts the read, and ends its wait early.
 	Part Part
+	// EnterRange, if not nil, is called before the batches of a range are passed to the sink.
+	EnterRange func(*metadata.Topic, *metadata.Range)
 }
 
 // Sink takes the batches of one page, in the form of any protocol.

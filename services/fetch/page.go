@@ -25,6 +25,7 @@ func (s *Service) fetchPage(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, r request,
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
+	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.partition = t.PartitionOf(in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
 	if err != nil {
 		return nil, err
@@ -54,6 +55,7 @@ type protoPage struct {
 	values          int  // of json payloads, at most
 	ended           bool // there is no room or time for more
 	lastSlice       storage.Slice
+	partition       *int32 // of the current range
 }
 
 // Reset implements Sink.
@@ -85,7 +87,7 @@ func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32)
 			return Taken{}, err
 		}
 	}
-	p.out.Batches = append(p.out.Batches, &v1.RawBatch{Data: data, SkipRecords: int32(skip)})
+	p.out.Batches = append(p.out.Batches, &v1.RawBatch{Data: data, SkipRecords: int32(skip), Partition: p.partition})
 	p.records, p.bytes = p.records+int(records), p.bytes+len(data)
 	return Taken{Records: records, Offsets: h.Records - skip, Bytes: len(data), Scanned: scanned}, nil
 }
@@ -167,10 +169,10 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 		if ok, err = p.reserve(cap(data)); !ok {
 			return false, err
 		}
-		p.out.Batches, size = append(p.out.Batches, &v1.RawBatch{Data: data}), len(data)
+		p.out.Batches, size = append(p.out.Batches, &v1.RawBatch{Data: data, Partition: p.partition}), len(data)
 	} else {
 		rec := rpc.RecordTo(r, m.AppendTime, p.req.encoding)
-		rec.Id = m.ID
+		rec.Id, rec.Partition = m.ID, p.partition
 		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
 			rpc.MakePortable(rec, r)
 			p.encoded += proto.Size(rec)

@@ -363,6 +363,9 @@ func (s *Service) readPosition(
 	if r == nil {
 		return badCursor(fmt.Errorf("range %s: %w", p.Range, frontier.ErrUnknownRange))
 	}
+	if b.opts.EnterRange != nil {
+		b.opts.EnterRange(t, r)
+	}
 	end := b.opts.Part.endOffset(t, *p)
 	if p.Offset < min(r.Start, end) {
 		if b.opts.FailOnGap {

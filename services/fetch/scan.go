@@ -1,0 +1,94 @@
+package fetch
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/keyindex"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+// offsetsPerLookup is about how many records can be scanned in the time of one index lookup.
+const offsetsPerLookup = 256
+
+// ScanRange passes the batches of a range that have records to visit, from an offset to the end of
+// all that were acknowledged before the call, or until visit returns false. It can leave out those
+// that have none of the keys, and tells visit once it has. A batch is valid only during its visit.
+// It checks no grant and reserves no memory, so the caller must limit concurrent scans.
+func (s *Service) ScanRange(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset, keys []storage.Position,
+	visit func(data []byte, end storage.End, skipped bool) bool,
+) error {
+	end, err := s.readEnd(ctx, r)
+	sink, at := &scanSink{visit: visit}, max(from, r.Start)
+	queries := make([]keyindex.Query, len(keys))
+	for i, p := range keys {
+		queries[i].Position = p
+	}
+	indexed := s.deps.Narrow != nil && len(keys) > 0 && end.Holds(at+storage.Offset(offsetsPerLookup*len(keys)))
+	for err == nil && end.Holds(at) && !sink.stopped {
+		o := Options{MaxBytes: scanReadBytes}
+		if indexed = indexed && s.narrowAll(ctx, r.ID, queries, keyindex.Span{From: at, To: end.Next()}); indexed {
+			next := slices.MinFunc(queries, func(a, b keyindex.Query) int { return cmp.Compare(a.From, b.From) }).From
+			if next > at {
+				at, sink.skipped, o.MaxBytes = next, true, 1
+			}
+			if !end.Holds(at) {
+				break
+			}
+		}
+		was := at
+		at, _, err = s.ReadRange(
+			ctx,
+			admission.Internal(),
+			t,
+			frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at},
+			o,
+			sink,
+		)
+		if errors.Is(err, errNotApplied) || err == nil && at == was {
+			err = pause.For(ctx, applyPollInterval)
+		} else if err == nil {
+			err = ctx.Err()
+		}
+	}
+	return err
+}
+
+// narrowAll moves each query that is not ahead of a span to the first offset in it that can have its
+// key. It returns false if the topic has no key index.
+func (s *Service) narrowAll(ctx context.Context, id storage.RangeID, queries []keyindex.Query, in keyindex.Span) bool {
+	for i := range queries {
+		if q := &queries[i]; q.From <= in.From {
+			if q.Span = in; ctx.Err() != nil || !s.deps.Narrow(ctx, id, q) {
+				return false
+			}
+		}
+	}
+	return true
+}
+
+// scanSink is the Sink of ScanRange.
+type scanSink struct {
+	visit            func(data []byte, end storage.End, skipped bool) bool
+	skipped, stopped bool
+}
+
+func (*scanSink) Reset(time.Time) {}
+
+func (s *scanSink) Full() bool { return s.stopped }
+
+func (s *scanSink) Add(b *reader.Batch, skip uint32) (Taken, error) {
+	s.stopped = !s.visit(b.Data, b.Header.End(), s.skipped)
+	return Taken{Offsets: b.Header.Records - skip, Bytes: len(b.Data)}, nil
+}
+
+func (*scanSink) AddMatches(*reader.Batch, Matches) (Taken, error) { return Taken{}, nil } // it has no filter
