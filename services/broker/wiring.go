@@ -169,6 +169,8 @@ func (b *Broker) wireAPI() {
 		Cluster:     b.cp,
 		AppendIf:    b.router.AppendIf,
 		ReadLast:    pages.ReadLast,
+		Scan:        pages.ScanRange,
+		Logger:      b.log,
 		ZoneOf:      b.zones.Of,
 		API:         b.apiURLOf,
 		Servers:     b.listAPIURLs,

@@ -8,12 +8,14 @@ import (
 	"slices"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // levelScopedProducers is the feature level from which a token has producer names of its own, and
@@ -49,6 +51,7 @@ type Request struct {
 
 	scope       string       // of Producer
 	conditional *conditional // nil unless the call is ProduceIf
+	named       []*v1.Record // all records, if any of them names a partition
 }
 
 // Order lets a caller overlap calls whose batches must stay in order.
@@ -59,18 +62,9 @@ type Order interface {
 	Appended(storage.SegmentID)
 }
 
-// ErrConverted refuses a write whose topic has just become partitioned or elastic.
-var ErrConverted = fmt.Errorf("the topic was converted during the write: retry: %w", storage.ErrUnavailable)
-
-// requirePinned returns a Request.CheckRange that accepts only one kind of range.
-func requirePinned(pinned bool) func(*metadata.Topic, *metadata.Range) error {
-	return func(_ *metadata.Topic, r *metadata.Range) error {
-		if r.Partition.Pinned != pinned {
-			return ErrConverted
-		}
-		return nil
-	}
-}
+// ErrConverted refuses a write whose topic has just become partitioned or elastic, or has changed
+// the partitions of its keys.
+var ErrConverted = fmt.Errorf("the topic's partitions changed during the write: retry: %w", storage.ErrUnavailable)
 
 // Records is a list of records in the form of any protocol.
 type Records interface {
@@ -84,6 +78,11 @@ func (r *Request) countRecords() int {
 		return 0
 	}
 	return r.Records.Len()
+}
+
+// isStrict reports whether every record must be stored, so that a blocked range is waited for.
+func (r *Request) isStrict() bool {
+	return r.countRecords() > 0 && !r.AllowPartial || r.Transcoded != nil
 }
 
 // Append stores a request in a topic, for any protocol. It checks the caller's grant and the
@@ -103,7 +102,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 	if scope := ticket.ProducerScope(); scope != "" && !req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
 		req.scope = scope
 	}
-	strict := req.countRecords() > 0 && !req.AllowPartial || req.Transcoded != nil
+	strict := req.isStrict()
 	limit := defaultDeadline
 	at, bounded := ctx.Deadline()
 	if strict && bounded {
@@ -115,16 +114,11 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		defer cancel()
 	}
 	for {
-		writes, err := s.parseRequest(t, &req, ticket.Zone())
-		if err != nil {
+		if t, err = s.checkNamed(ctx, t, &req); err != nil {
 			return nil, err
 		}
-		decoded := 0
-		for _, w := range writes {
-			decoded += int(w.header.PlainBytes)
-		}
-		ticket.Charge(decoded)
-		if err := s.checkFeatures(ctx, t, &req, writes); err != nil {
+		writes, warning, err := s.prepareWrites(ctx, ticket, t, &req)
+		if err != nil {
 			return nil, err
 		}
 		c := newCall(s, t, writes, strict)
@@ -134,8 +128,16 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		}
 		if !c.topicDeleted {
 			results, err := s.collectResults(t.UID, writes, strict, began)
-			if err == nil && req.Producer != "" {
-				results[0].NextSequence = s.suggestSequence(t, ticket.Zone(), writes[0].header.Producer, req.Sequence)
+			if err == nil && req.Producer != "" && ticket.Zone() != "" {
+				results[0].NextSequence = s.suggestSequence(
+					t,
+					ticket.Zone(),
+					deriveID(req.scope+req.Producer),
+					req.Sequence,
+				)
+			}
+			if len(results) > 0 {
+				results[0].Warning = warning
 			}
 			return results, err
 		}
@@ -156,6 +158,24 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		}
 		req.Batches, req.Transcoded = fresh, bytes.Clone(req.Transcoded)
 	}
+}
+
+// prepareWrites validates and charges a request, and returns its writes and a warning, or "".
+func (s *Service) prepareWrites(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request,
+) (writes []*write, warning string, err error) {
+	if writes, err = s.parseRequest(t, req, ticket.Zone()); err != nil {
+		return nil, "", err
+	}
+	decoded := 0
+	for _, w := range writes {
+		decoded += int(w.header.PlainBytes)
+	}
+	ticket.Charge(decoded)
+	if err = s.checkFeatures(ctx, t, req, writes); err == nil && t.IsPinned() {
+		warning, err = s.placeWrites(ctx, ticket, t, req, writes)
+	}
+	return writes, warning, err
 }
 
 // checkWritable admits an append. Checking a compressed batch decompresses it, so its decoded size
@@ -195,19 +215,23 @@ func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Req
 	}
 	if slices.ContainsFunc(writes, func(w *write) bool { return w.header.Version > 1 }) {
 		if err := s.requireLevel(ctx, storage.LevelBatchV2); err != nil {
-			return fmt.Errorf("write a tombstone: %w", err)
+			return fmt.Errorf("write a tombstone or a null header value: %w", err)
 		}
 	}
 	if req.conditional == nil {
 		return nil
 	}
-	if err := s.requireLevel(ctx, levelConditions); err != nil {
+	level := levelConditions
+	if t.IsPinned() { // an older primary does not look for the key in pinned batches
+		level = partition.LevelPartitioner
+	}
+	if err := s.requireLevel(ctx, level); err != nil {
 		return fmt.Errorf("conditional append: %w", err)
 	}
-	if err := s.requireElastic(ctx, t); err != nil {
+	if err := s.requireKeyIndex(ctx, t); err != nil {
 		return err
 	}
-	return s.requireKeyIndex(ctx, t)
+	return s.requireOnePlace(ctx, t, req.conditional)
 }
 
 func (s *Service) requireLevel(ctx context.Context, level storage.Level) error {

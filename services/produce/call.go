@@ -25,6 +25,8 @@ type write struct {
 	data    []byte
 	parent  *write   // the batch that this part was split from
 	parts   []*write // set if it was split; each part has its own outcome
+	placed  bool     // it was divided by partition, and not by slice
+	copied  bool     // other partitions have stored some of its tombstones
 
 	state         state
 	segment       *metadata.Segment // where it was last submitted
@@ -59,6 +61,7 @@ type call struct {
 	strict         bool      // every record must be stored, so a blocked range is waited for
 	waitUntil      time.Time // ends that wait, unless it is zero
 	writes         []*write
+	firstRound     []*write                                     // the writes, or their parts if they were placed
 	conditional    *conditional                                 // may be nil
 	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
 	order          Order                                        // may be nil
@@ -102,8 +105,16 @@ type lookupResult struct {
 }
 
 func newCall(s *Service, t *metadata.Topic, writes []*write, strict bool) *call {
+	first := writes
+	if slices.ContainsFunc(writes, func(w *write) bool { return w.parts != nil }) {
+		first = nil
+		for _, w := range writes {
+			first = append(first, w.leafWrites()...)
+		}
+		first = slices.DeleteFunc(first, func(w *write) bool { return w.state == written })
+	}
 	return &call{
-		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, pending: len(writes),
+		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, firstRound: first, pending: len(first),
 		resultReady: make(chan struct{}, 1), inFlight: map[storage.RangeID]rangeInFlight{},
 	}
 }
@@ -115,7 +126,7 @@ func (c *call) waitsForBlocked() bool {
 
 // run gives every write an outcome, at the latest when ctx ends.
 func (c *call) run(ctx context.Context) {
-	for round := c.writes; len(round) > 0; round = c.nextRound(ctx) {
+	for round := c.firstRound; len(round) > 0; round = c.nextRound(ctx) {
 		for _, w := range round { // in order
 			c.sendWrite(ctx, w)
 		}

@@ -42,7 +42,9 @@ type conditional struct {
 	key    []byte
 	lastID string // empty for if_absent
 
-	scanned     int // bytes
+	topic       *metadata.Topic // in which the key has one place
+	tombstoneID string          // of the key's last record, if a lookup has found a tombstone
+	scanned     int             // bytes
 	readHistory bool
 	ids         []string // set once stored
 	refusal     error    // set if the condition is false
@@ -65,8 +67,11 @@ func (s *Service) ProduceIf(ctx context.Context, req *v1.ProduceIfRequest) (*v1.
 	cond := &conditional{ticket: ticket, key: key, lastID: req.GetIfLastId()}
 	results, err := s.Append(ctx, ticket, req.GetTopic(), Request{
 		Records: protoRecords(req.GetRecords()), Producer: req.GetProducer(), Sequence: req.GetSequence(),
-		conditional: cond, CheckRange: requirePinned(false),
+		conditional: cond, CheckRange: cond.checkRange,
 	})
+	if err == nil {
+		err = s.confirmPlace(ctx, cond.topic)
+	}
 	if s.deps.ObserveCondition != nil {
 		s.deps.ObserveCondition(nameOutcome(err), cond.readHistory)
 	}
@@ -79,6 +84,7 @@ func (s *Service) ProduceIf(ctx context.Context, req *v1.ProduceIfRequest) (*v1.
 	}
 	return &v1.ProduceIfResponse{
 		Ids: cond.ids, AppendTime: r.GetAppendTime(), Duplicate: r.GetDuplicate(), Server: r.GetServer(),
+		Warning: r.GetWarning(),
 	}, nil
 }
 
@@ -96,6 +102,9 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 		case own == nil:
 			err = rpc.Fail(v1.Reason_INVALID_RECORD, nil,
 				"a conditional append needs a key: set one, as in `malachi produce TOPIC --key KEY`")
+		case r.ToPartition != nil:
+			err = rpc.Fail(v1.Reason_INVALID_RECORD, nil,
+				"a conditional append cannot name a partition: remove it, and set the topic's partitioner instead")
 		case i > 0 && !bytes.Equal(own, key):
 			err = rpc.Fail(v1.Reason_INVALID_RECORD, nil, "the records of a conditional append must share one key: "+
 				"send one request per key, as in `malachi produce TOPIC --key KEY`")
@@ -108,17 +117,54 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 	return key, nil
 }
 
-// requireElastic refuses a topic in which no single primary sees all writes of a key.
-func (s *Service) requireElastic(ctx context.Context, t *metadata.Topic) error {
+// requireOnePlace refuses a key whose writes no single primary sees.
+func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *conditional) error {
+	switch cond.topic = t; {
+	case !t.IsPinned() || t.Partitions.Count == 1:
+		return nil
+	case t.Partitions.Count == 0:
+		return newBecomingElasticError(t)
+	}
+	found, err := s.findHolders(ctx, t, [][]byte{cond.key}, maxSearchTime)
+	cond.scanned += found.Scanned
+	cond.ticket.Charge(cond.scanned)
+	switch others := found.Keys[string(cond.key)].Unordered(); {
+	case err != nil:
+		return err
+	case !found.Complete:
+		return newLookupError(t.Name, "its time limit")
+	case len(others) > 0:
+		return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
+			"a conditional append needs a key that has one place, but partition %d holds this key, and the "+
+				"partitioner of topic %s (%s) chooses partition %d: set the partitioner of the other writers with "+
+				"`malachi topic update %[2]s --partitioner NAME`, or delete the key with a tombstone first",
+			others[0], t.Name, t.Partitions.Partitioner, t.Partitions.HomeOf(cond.key))
+	}
+	return nil
+}
+
+// checkRange refuses a range that requireOnePlace has not considered.
+func (cond *conditional) checkRange(t *metadata.Topic, r *metadata.Range) error {
+	if r.Partition.Pinned != cond.topic.IsPinned() || r.Partition.Pinned && t.Partitions != cond.topic.Partitions {
+		return ErrConverted
+	}
+	return nil
+}
+
+// confirmPlace checks that the keys of a topic have not moved before an append was committed. A
+// broker that knew their new places could otherwise have missed it, and accepted the same condition.
+func (s *Service) confirmPlace(ctx context.Context, t *metadata.Topic) error {
 	if !t.IsPinned() {
 		return nil
 	}
-	if now, err := s.deps.Topics.ReadTopic(ctx, t.Name); err != nil || !now.IsPinned() {
-		return err
+	now, err := s.deps.Topics.ReadTopic(ctx, t.Name)
+	if err == nil && now.Partitions != t.Partitions {
+		err = ErrConverted
 	}
-	return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
-		"a conditional append needs an elastic topic, because Kafka producers can write a key to any partition: "+
-			"use another topic, or run `malachi topic update %s --kafka-partitions 0`", t.Name)
+	if err != nil {
+		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	return nil
 }
 
 // requireKeyIndex returns an error unless a topic's policy sets key_index.
@@ -172,7 +218,7 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 					return stored, err
 				}
 			}
-			cond.refusal = newRefusal(outcome.LastId)
+			cond.refusal = newRefusal(outcome.LastId, res.GetLastIsTombstone() || outcome.LastId == cond.tombstoneID)
 			return nil, cond.refusal
 		case *intrav1.AppendIfResponse_HistoryEnd:
 			req.History = &intrav1.KeyHistory{End: outcome.HistoryEnd}
@@ -203,38 +249,44 @@ func (c *call) readLastID(ctx context.Context) (string, error) {
 		_, debt := cond.ticket.Allowance()
 		switch {
 		case err != nil && ctx.Err() != nil && req.GetBefore() != "":
-			return "", c.newLookupError("the call's deadline")
+			return "", newLookupError(c.name, "the call's deadline")
 		case err != nil:
 			return "", err
 		case len(page.GetRecords()) > 0:
-			return page.GetRecords()[0].GetId(), nil
+			last := page.GetRecords()[0]
+			if last.GetTombstone() {
+				cond.tombstoneID = last.GetId()
+			}
+			return last.GetId(), nil
 		case !page.GetHasOlder():
 			return "", nil
 		case debt > 0 && cond.scanned >= minLookupBytes:
-			limited := c.newLookupError("the caller's write rate")
+			limited := newLookupError(c.name, "the caller's write rate")
 			limited.Retry = debt
 			return "", limited
 		case time.Since(began) >= maxLookupTime:
-			return "", c.newLookupError("its time limit")
+			return "", newLookupError(c.name, "its time limit")
 		}
 		req.Before = page.GetStartCursor()
 	}
 }
 
 // newLookupError does not wrap storage.ErrUnavailable, which would repeat the lookup in this call.
-func (c *call) newLookupError(limit string) *rpc.Error {
-	return rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": c.name},
+func newLookupError(topic, limit string) *rpc.Error {
+	return rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": topic},
 		"the search for the key's last record reached %s, probably because the key index of topic %s "+
-			"is still being built: try again later", limit, c.name)
+			"is still being built: try again later", limit, topic)
 }
 
-func newRefusal(lastID string) error {
-	text := "the key has no record"
-	if lastID != "" {
-		text = "the key's last record has the ID " + lastID
+func newRefusal(lastID string, tombstone bool) error {
+	text, details := "the key's last record has the ID "+lastID, map[string]string{"last_id": lastID}
+	if lastID == "" {
+		text = "the key has no record"
+	} else if tombstone {
+		text = "the key is deleted, and its last record is the tombstone " + lastID + ": name that ID to write it again"
+		details["last_is_tombstone"] = "true"
 	}
-	return rpc.Fail(v1.Reason_CONDITION_FAILED, map[string]string{"last_id": lastID},
-		"the condition is false, so nothing was written: %s", text)
+	return rpc.Fail(v1.Reason_CONDITION_FAILED, details, "the condition is false, so nothing was written: %s", text)
 }
 
 // listIDs returns the IDs of a stored batch. The original of a duplicate may be in another range,

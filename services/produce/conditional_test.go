@@ -178,7 +178,7 @@ func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
 	}
 }
 
-func TestTombstonesNeedTheLevelAKeyAndNoValue(t *testing.T) {
+func TestTombstonesNeedTheLevelAndNoValue(t *testing.T) {
 	k := []byte("k")
 	key, marker := rpc.Payload(k, v1.Encoding_DATA), batch.Record{Key: k, Tombstone: true, Erase: true}
 	encode := func(r batch.Record) Request {
@@ -195,12 +195,12 @@ func TestTombstonesNeedTheLevelAKeyAndNoValue(t *testing.T) {
 	}{
 		{11, Request{Records: protoRecords{{Key: key, Tombstone: true}}}, "ok"},
 		{10, Request{Records: protoRecords{{Key: key, Tombstone: true}}}, "CONFLICT"},
-		{11, Request{Records: protoRecords{{Tombstone: true}}}, "INVALID_RECORD"},
+		{11, Request{Records: protoRecords{{Tombstone: true}}}, "ok"},
 		{11, Request{Records: protoRecords{{Key: key, Value: key, Tombstone: true}}}, "INVALID_RECORD"},
 		{11, encode(batch.Record{Key: k, Tombstone: true}), "ok"},
 		{10, encode(batch.Record{Key: k, Tombstone: true}), "CONFLICT"},
-		{11, encode(batch.Record{Tombstone: true}), "INVALID_BATCH"},
-		{11, encode(batch.Record{Headers: []batch.RecordHeader{{Key: k, Null: true}}}), "INVALID_BATCH"},
+		{11, encode(batch.Record{Tombstone: true}), "ok"},
+		{11, encode(batch.Record{Headers: []batch.RecordHeader{{Key: k, Null: true}}}), "ok"},
 		{11, encode(marker), "INVALID_BATCH"},
 	} {
 		s := newConditionalService(t, staleCluster{level: c.level})

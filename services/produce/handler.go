@@ -3,12 +3,14 @@ package produce
 import (
 	"context"
 	"errors"
+	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // protoRecords implements Records.
@@ -20,11 +22,19 @@ func (r protoRecords) At(i int, now storage.Time) (batch.Record, error) {
 	return rpc.RecordFrom(r[i], now)
 }
 
+// listNamed returns the value of Request.named.
+func listNamed(records []*v1.Record) []*v1.Record {
+	if slices.ContainsFunc(records, func(r *v1.Record) bool { return r != nil && r.ToPartition != nil }) {
+		return records
+	}
+	return nil
+}
+
 // Produce appends records or batches to a topic. The proto file documents the contract.
 func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	results, err := s.Append(ctx, admission.From(ctx), req.GetTopic(), Request{
 		Batches: req.GetBatches(), Records: protoRecords(req.GetRecords()), Producer: req.GetProducer(),
-		Sequence: req.GetSequence(), AllowPartial: req.GetAllowPartial(),
+		Sequence: req.GetSequence(), AllowPartial: req.GetAllowPartial(), named: listNamed(req.GetRecords()),
 	})
 	if results == nil {
 		return nil, err
@@ -42,8 +52,8 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 
 func (s *Service) resultToProto(r *Result) *v1.ProduceResult {
 	out := &v1.ProduceResult{
-		RecordCount: int32(r.Records), Index: int32(r.Index), RecordIndexes: r.Indexes, Ranges: int32(len(r.Parts)),
-		NextSequence: r.NextSequence,
+		RecordCount: int32(r.Records), Index: int32(r.Index), RecordIndexes: r.Indexes, Ranges: int32(r.Ranges),
+		NextSequence: r.NextSequence, Warning: r.Warning,
 	}
 	if r.Err == nil {
 		out.AppendTime, out.Duplicate = rpc.Timestamp(r.AppendTime), r.Duplicate
@@ -78,7 +88,9 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.GetRoutesResponse{TopicUid: t.UID.String(), MetaVersion: t.MetaVersion}
+	out := &v1.GetRoutesResponse{
+		TopicUid: t.UID.String(), MetaVersion: t.MetaVersion, KafkaPartitions: int32(t.Partitions.Count),
+	}
 	if s.deps.Servers != nil {
 		out.Servers = s.deps.Servers()
 	}
@@ -86,6 +98,11 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 		out.Level = uint32(s.deps.Level())
 	}
 	zone := admission.From(ctx).Zone()
+	if zone == "" && t.Partitions.Count > 0 && t.Partitions.Partitioner != partition.XXHash {
+		// The batch for each slice would be divided among all partitions again.
+		out.Routes = []*v1.Route{{Slice: &v1.KeySlice{}}}
+		return out, nil
+	}
 	for _, r := range t.Owners() {
 		route := &v1.Route{Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)}}
 		if route.Preferred = s.isPreferred(r, zone); zone != "" && r.Open != nil {

@@ -2,10 +2,12 @@ package produce
 
 import (
 	"context"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,
@@ -22,10 +24,30 @@ func (s *Service) AppendMarker(
 }
 
 // Checkpoint makes a range's primary write its producer table to the open segment, which it does
-// before the segment's first batch. Consumers do not see the batch.
-func (s *Service) Checkpoint(ctx context.Context, t *metadata.Topic, r *metadata.Range) error {
-	_, err := s.appendOwn(ctx, t, batch.Options{Kind: batch.KindControl}, &batch.Record{}, r.Slice.First())
-	return err
+// before the segment's first batch. It returns the location of a batch that consumers do not see.
+func (s *Service) Checkpoint(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range,
+) (storage.RangeID, storage.Offset, error) {
+	w, err := s.appendOwn(ctx, t, batch.Options{Kind: batch.KindControl}, &batch.Record{}, r.Slice.First())
+	if err != nil {
+		return storage.RangeID{}, 0, err
+	}
+	return w.rangeID, w.base, nil
+}
+
+// FindHolders returns the partitions that hold a key, as far as half of the call's time allows. The
+// topic must have several partitions.
+func (s *Service) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
+	limit := maxDeadline / 2
+	if at, bounded := ctx.Deadline(); bounded {
+		limit = min(limit, time.Until(at)/2)
+	}
+	found, err := s.findHolders(ctx, t, [][]byte{key}, limit)
+	if err == nil && !found.Complete && s.deps.Logger != nil {
+		s.deps.Logger.WarnContext(ctx, "the search for an erased key timed out, so consumers of a partition "+
+			"may get no tombstone for it; set key_index in the topic's policy", "topic", t.Name)
+	}
+	return found.Keys[string(key)], err
 }
 
 // appendOwn appends a record that no client may write.
@@ -46,10 +68,6 @@ func (s *Service) appendOwn(
 	if w.header, err = batch.ParseHeader(w.data); err != nil {
 		return nil, err
 	}
-	c := newCall(s, t, []*write{w}, true)
-	if o.Pinned {
-		c.checkRange = requirePinned(true)
-	}
-	c.run(ctx)
+	newCall(s, t, []*write{w}, true).run(ctx)
 	return w, requireAllStored([]*write{w}, w.state != rejected)
 }

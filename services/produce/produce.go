@@ -4,23 +4,27 @@
 //   - many.go appends to several topics in one call.
 //   - conditional.go appends only if a key has not changed.
 //   - request.go validates the request and turns it into batches.
+//   - place.go chooses the partitions of records, and tombstones.go those of tombstones.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
 //   - classify.go decides which errors are retried.
 //   - zone.go steers keyless records to a primary in the caller's zone.
 //   - result.go collects the outcomes.
 //
-// No state or goroutine outlives a request. A batch that falls within one range is not re-encoded.
+// No goroutine outlives a request, and no state but caches. A batch that falls within one range is
+// not re-encoded, unless the topic has a Kafka partitioner.
 package produce
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -73,6 +77,10 @@ type Deps struct {
 	// for conditional appends.
 	AppendIf func(context.Context, *metadata.Segment, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
 	ReadLast func(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
+	// Scan is fetch.Service.ScanRange. It is required for partitioned topics.
+	Scan holders.Scan
+	// Logger may be nil.
+	Logger *slog.Logger
 	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If
 	// they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
@@ -95,14 +103,17 @@ type Deps struct {
 }
 
 // Service implements the handlers of ProduceService, BundleService and ConditionalService.
-type Service struct{ deps Deps }
+type Service struct {
+	deps    Deps
+	holders *holders.Finder
+}
 
 // New returns the service.
 func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps}
+	return &Service{deps: deps, holders: holders.New(deps.Scan)}
 }
 
 func (s *Service) findTopic(ctx context.Context, name string) (*metadata.Topic, error) {

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Bounds of the length of ProduceRequest.producer, in characters.
@@ -43,7 +44,7 @@ func (s *Service) parseRequest(t *metadata.Topic, req *Request, zone string) ([]
 	if idempotent {
 		return fromIdempotentRecords(req, now)
 	}
-	return fromRecords(t, req.Records, s.chooseKeyless(t, zone), now)
+	return fromRecords(t, req, s.chooseKeyless(t, zone), now)
 }
 
 func fromBatches(batches [][]byte) ([]*write, error) {
@@ -54,9 +55,6 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 	}
 	for i, b := range batches {
 		h, err := batch.CheckNative(b)
-		if err == nil && h.Version > 1 {
-			err = checkTombstones(b)
-		}
 		if err != nil {
 			return nil, wrapBatchError(i, err)
 		}
@@ -76,18 +74,6 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 	return writes, nil
 }
 
-// checkTombstones refuses a tombstone without a key, which the format allows.
-func checkTombstones(b []byte) error {
-	var d batch.Decoder
-	_, _ = d.Open(b) // Err reports a failure
-	for r := new(batch.Record); d.Next(r); {
-		if r.Tombstone && r.Key == nil {
-			return errors.New("a tombstone needs a key: set the key to delete")
-		}
-	}
-	return d.Err()
-}
-
 func wrapBatchError(i int, err error) error {
 	reason := v1.Reason_INVALID_BATCH
 	switch {
@@ -101,8 +87,9 @@ func wrapBatchError(i int, err error) error {
 
 // fromRecords builds one batch per range, ordered by each range's first record. All keyless records
 // of a request go to the position keyless.
-func fromRecords(t *metadata.Topic, records Records, keyless storage.Position, now storage.Time) ([]*write, error) {
+func fromRecords(t *metadata.Topic, req *Request, keyless storage.Position, now storage.Time) ([]*write, error) {
 	var writes []*write
+	records, pins := req.Records, req.pinsRecords(t)
 	builders := map[storage.RangeID]*builder{}
 	for i := range records.Len() {
 		rec, err := records.At(i, now)
@@ -110,7 +97,9 @@ func fromRecords(t *metadata.Topic, records Records, keyless storage.Position, n
 			return nil, rpc.InRecord(i, err)
 		}
 		at := keyless
-		if rec.Key != nil {
+		if pins { // placeWrites pins the batch
+			at = partition.PositionOf(choosePartition(t, req.namedAt(i), rec.Key, keyless))
+		} else if rec.Key != nil {
 			at = storage.PositionOfKey(rec.Key)
 		}
 		owner := t.RangeAt(at)

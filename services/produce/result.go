@@ -30,6 +30,10 @@ type Result struct {
 	NextSequence uint64
 	// Parts has the outcome per range, if they were split.
 	Parts []Result
+	// Ranges is the number of slices that the records spanned, or 0 if narrower batches would not help.
+	Ranges int
+	// Warning, in a request's first result, says that a key's records may be read out of order.
+	Warning string
 }
 
 // collectResults returns what Append does.
@@ -99,7 +103,16 @@ func requireAllStored(writes []*write, maybeStored bool) error {
 
 // summarize returns the result of a write, and whether at least one part is stored.
 func (w *write) summarize() (r Result, someStored bool) {
-	r = Result{Index: w.index, Records: int(w.header.Records), Indexes: w.indexes, Duplicate: true}
+	r = Result{
+		Index:       w.index,
+		Records:     int(w.header.Records),
+		Indexes:     w.indexes,
+		Duplicate:   true,
+		MaybeStored: w.copied,
+	}
+	if !w.placed {
+		r.Ranges = len(w.parts)
+	}
 	for _, p := range w.leafWrites() {
 		r.AppendTime = max(r.AppendTime, p.appendTime)
 		someStored = someStored || p.state == written

@@ -84,6 +84,8 @@ func (c *call) findRange(w *write) (*metadata.Topic, *metadata.Range, error) {
 	}
 	if c.checkRange != nil {
 		err = c.checkRange(t, r)
+	} else if w.header.Pinned && !r.Partition.Pinned {
+		err = ErrConverted
 	}
 	return t, r, err
 }

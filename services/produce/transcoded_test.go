@@ -72,7 +72,7 @@ func TestWaitUntilEndsOnlyTheWaitForABlockedRange(t *testing.T) {
 		w, began := newWorld(t, 1), time.Now()
 		var b batch.Builder
 		b.Add(&batch.Record{Key: []byte("k")}, 0)
-		data, _ := b.Build(nil, batch.Options{Pinned: true})
+		data, _ := b.Build(nil, batch.Options{})
 		s := New(Deps{Self: self, Topics: w, Heads: w, Router: w, Cluster: atLevel(storage.CurrentLevel)})
 		req := Request{Transcoded: data, WaitUntil: began.Add(time.Second)}
 

@@ -179,9 +179,6 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 		return batch.Record{}, err
 	}
 	out := batch.Record{Key: key, Value: value, Time: now, Tombstone: r.GetTombstone()}
-	if out.Tombstone && key == nil {
-		return batch.Record{}, Fail(v1.Reason_INVALID_RECORD, nil, "a tombstone needs a key: set the key to delete")
-	}
 	if t := r.GetTime(); t != nil {
 		if err := t.CheckValid(); err != nil || t.AsTime().Before(time.Unix(0, math.MinInt64)) ||
 			t.AsTime().After(time.Unix(0, math.MaxInt64)) {
@@ -195,7 +192,7 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 		if err != nil {
 			return batch.Record{}, err
 		}
-		out.Headers = append(out.Headers, batch.RecordHeader{Key: []byte(h.GetKey()), Value: v})
+		out.Headers = append(out.Headers, batch.RecordHeader{Key: []byte(h.GetKey()), Value: v, Null: h.GetNull()})
 	}
 	return out, nil
 }
@@ -211,7 +208,8 @@ func RecordTo(r *batch.Record, appended storage.Time, enc v1.Encoding) *v1.Fetch
 		Tombstone:  r.Tombstone,
 	}
 	for _, h := range r.Headers {
-		out.Headers = append(out.Headers, &v1.Header{Key: string(h.Key), Value: Payload(notNil(h.Value), enc)})
+		out.Headers = append(out.Headers,
+			&v1.Header{Key: string(h.Key), Value: Payload(notNil(h.Value), enc), Null: h.Null})
 	}
 	return out
 }

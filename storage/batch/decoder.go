@@ -110,12 +110,13 @@ func (d *Decoder) Err() error { return d.err }
 // storage.ErrTooLarge for an oversized record.
 func Check(b []byte) (Header, error) { return checkBatch(b, allFlags) }
 
-// CheckNative is Check for a batch from a client of Malachi's own API. Of version 2, it allows only
-// tombstones. The caller compares the header's version with the feature level.
+// CheckNative is Check for a batch from a client of Malachi's own API. Of version 2, it allows
+// tombstones, null header values and the pinned flag. The caller checks the feature level, and the
+// partition of a pinned batch.
 func CheckNative(b []byte) (Header, error) {
-	h, err := checkBatch(b, flagKey|flagTombstone)
-	if h.Kind == KindSparse || h.Kafka || h.Pinned {
-		return Header{}, fmt.Errorf("only brokers write sparse, pinned and Kafka batches: %w", storage.ErrInvalid)
+	h, err := checkBatch(b, allFlags&^flagErase)
+	if h.Kind == KindSparse || h.Kafka {
+		return Header{}, fmt.Errorf("only brokers write sparse and Kafka batches: %w", storage.ErrInvalid)
 	}
 	return h, err
 }

@@ -98,11 +98,13 @@ func TestFullBatchOfTombstonesCanBeDowngraded(t *testing.T) {
 	}
 }
 
-func TestNativeProducersMayOnlyAddTombstones(t *testing.T) {
+func TestNativeProducersMayNotWriteWhatOnlyBrokersDo(t *testing.T) {
 	for name, f := range fixtures() {
 		b := encodeFixture(t, f)
 		version := b[offVersion]
-		if _, err := CheckNative(b); (err == nil) != (version == 1 || name == "tombstone") {
+		if _, err := CheckNative(
+			b,
+		); (err == nil) != (version == 1 || name == "tombstone" || name == "null-header" || name == "pinned") {
 			t.Errorf("%s: %v", name, err)
 		}
 		b[offVersion] = 1 // which would pass the check of the feature level

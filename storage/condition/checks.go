@@ -104,7 +104,7 @@ func (s *Checks) Record(own *Check, h *batch.Header, b []byte) {
 
 // mayWatch reports whether the position of any check lies within the bounds of a batch.
 func (s *Checks) mayWatch(h *batch.Header) bool {
-	if s.byPosition == nil || h.Lowest == h.Highest {
+	if s.byPosition == nil || h.Lowest == h.Highest && !h.Pinned {
 		return s.byPosition[h.Lowest] != nil
 	}
 	for p := range s.byPosition {
@@ -130,7 +130,7 @@ func (s *Checks) findLastRecords(b []byte) (map[string]*record, error) {
 			found = &record{}
 			last[string(r.Key)] = found
 		}
-		found.end = storage.EndAfter(d.Offset(), 1)
+		found.end, found.tombstone = storage.EndAfter(d.Offset(), 1), r.Tombstone
 	}
 	if len(last) == 0 || d.Err() != nil {
 		return nil, d.Err()

@@ -66,8 +66,9 @@ const (
 
 // record is a record of the key. Its end is 0 unless it was found in the open segment.
 type record struct {
-	id  string
-	end storage.End
+	id        string
+	end       storage.End
+	tombstone bool
 }
 
 // Check is one attempt at a conditional append.
@@ -109,6 +110,9 @@ func (c *Check) MarkContacted() { c.contacted = true }
 
 // LastID returns the ID of the key's last record, or "". It is valid at the step Refuse.
 func (c *Check) LastID() string { return c.last.id }
+
+// LastIsTombstone reports whether that record is a tombstone in the open segment.
+func (c *Check) LastIsTombstone() bool { return c.last.tombstone }
 
 // ExamineTail searches the batches that were given to Begin. It must precede any other search.
 // After maxTailBytes, it leaves the rest to the step Search. Errors: those of Examine.
@@ -152,13 +156,13 @@ func (c *Check) Examine(d *batch.Decoder, b []byte) error {
 }
 
 func mayHold(h *batch.Header, p storage.Position) bool {
-	return h.Kind == batch.KindData && h.Lowest <= p && p <= h.Highest
+	return h.Kind == batch.KindData && (h.Pinned || h.Lowest <= p && p <= h.Highest)
 }
 
 // note saves the decoder's current record if it has the key. That includes a tombstone: otherwise
 // a delayed copy of a refused request could create the key after its deletion.
 func (c *Check) note(d *batch.Decoder, r *batch.Record) {
 	if r.Key != nil && string(r.Key) == string(c.condition.Key) {
-		c.last = record{d.ID(r), storage.EndAfter(d.Offset(), 1)}
+		c.last = record{d.ID(r), storage.EndAfter(d.Offset(), 1), r.Tombstone}
 	}
 }

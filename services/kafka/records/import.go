@@ -73,7 +73,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
-		options.Slice = partition.SliceOf(to.Partition, int(to.Partition)+1) // the widest that it can have
+		options.Slice = partition.WidestSlice(to.Partition)
 	}
 	if IsIdempotent(b) {
 		var sum uint32

@@ -158,6 +158,7 @@ func (a *attempt) step(ctx context.Context, out *intrav1.AppendIfResponse) error
 		}
 	case condition.Refuse:
 		out.Outcome = &intrav1.AppendIfResponse_LastId{LastId: a.check.LastID()}
+		out.LastIsTombstone = a.check.LastIsTombstone()
 	}
 	return err
 }

@@ -33,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Config of a Service. Zero sizes take their defaults.
@@ -66,7 +67,10 @@ type Appender interface {
 		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
 	) (storage.RangeID, storage.Offset, error)
 	// Checkpoint makes a range's primary write its producer table to the open segment.
-	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) error
+	// It returns the location of a batch that consumers do not see.
+	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) (storage.RangeID, storage.Offset, error)
+	// FindHolders searches a topic with several partitions for a key.
+	FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error)
 }
 
 // Store is this broker's *rangelog.Store.

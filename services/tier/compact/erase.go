@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -30,15 +31,15 @@ func (s *Service) CheckErasable(ctx context.Context, name string, uid storage.To
 	case t.DeletionProtection:
 		return nil, fmt.Errorf("topic %s is protected: to erase a key, "+
 			"run `malachi topic update %s --deletion-protection=false` first: %w", name, name, storage.ErrConflict)
-	case len(t.Compaction.Incomplete())+len(findHolders(t, nil)) > compaction.MaxErasures:
+	case len(t.Compaction.Incomplete())+len(listCandidates(t, nil)) > compaction.MaxErasures:
 		return nil, fmt.Errorf("topic %s has %d incomplete erasures: retry when `malachi topic describe %s` "+
 			"shows fewer: %w", name, len(t.Compaction.Incomplete()), name, storage.ErrConflict)
 	}
 	return t, nil
 }
 
-// findHolders returns the active ranges that can hold a key.
-func findHolders(t *metadata.Topic, key []byte) []*metadata.Range {
+// listCandidates returns the active ranges that can hold a key.
+func listCandidates(t *metadata.Topic, key []byte) []*metadata.Range {
 	if t.IsPinned() {
 		return t.Owners()
 	}
@@ -50,14 +51,9 @@ func findHolders(t *metadata.Topic, key []byte) []*metadata.Range {
 //
 // A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id uint64, err error) {
-	holders, digest := findHolders(t, key), compaction.DigestOf(key)
-	erasures := make([]compaction.Erasure, len(holders))
 	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
-	if err := runEach(ctx, len(holders), func(ctx context.Context, i int) error {
-		r, marker, err := s.Broker.AppendMarker(ctx, t, holders[i], key)
-		erasures[i] = compaction.Erasure{Key: digest, Timeline: r.Timeline, RangeSeq: r.Seq, Marker: marker}
-		return err
-	}); err != nil {
+	erasures, err := s.appendMarkers(ctx, t, key)
+	if err != nil {
 		return 0, err
 	}
 	if err := runEach(ctx, len(erasures), func(ctx context.Context, i int) error {
@@ -77,6 +73,50 @@ func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id 
 		return id, nil
 	}
 	return 0, fmt.Errorf("the erasure is no longer listed: %w", storage.ErrOutcomeUnknown)
+}
+
+// appendMarkers ends a key's history in each range that can hold it, and returns those ends.
+//
+// Partitions have no mutual order, so a tombstone in one that does not hold the key could remove the
+// key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers do not
+// see. Those batches precede the search, so that no record is erased without a tombstone.
+func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key []byte) ([]compaction.Erasure, error) {
+	ranges := listCandidates(t, key)
+	erasures := make([]compaction.Erasure, len(ranges))
+	endAt := func(i int, r storage.RangeID, o storage.Offset) {
+		erasures[i] = compaction.Erasure{
+			Key:      compaction.DigestOf(key),
+			Timeline: r.Timeline,
+			RangeSeq: r.Seq,
+			Marker:   o,
+		}
+	}
+	var marked []int32 // the partitions that get a tombstone; nil for all ranges
+	if t.Partitions.Count > 1 {
+		if err := runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
+			r, o, err := s.Broker.Checkpoint(ctx, t, ranges[i])
+			endAt(i, r, o)
+			return err
+		}); err != nil {
+			return nil, err
+		}
+		holders, err := s.Broker.FindHolders(ctx, t, key)
+		if err != nil {
+			return nil, err
+		}
+		home, others := holders.PlanErasure()
+		if marked = others; home {
+			marked = append(marked, t.Partitions.HomeOf(key))
+		}
+	}
+	return erasures, runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
+		if marked != nil && !slices.Contains(marked, ranges[i].Partition.Number) {
+			return nil
+		}
+		r, o, err := s.Broker.AppendMarker(ctx, t, ranges[i], key)
+		endAt(i, r, o)
+		return err
+	})
 }
 
 // completeErasures deletes every copy of the records that a pass has erased. The brokers go first,

@@ -88,7 +88,7 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 		rolls.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, rollTimeout)
 			defer cancel()
-			if err := s.Broker.Checkpoint(ctx, t, r); err != nil {
+			if _, _, err := s.Broker.Checkpoint(ctx, t, r); err != nil {
 				return err
 			}
 			now, err := s.readTopic(ctx, t.Name, t.UID)
@@ -111,7 +111,8 @@ func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metad
 	kept := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(start) })
 	heirs := p.findHeirs(r, r.Closed[kept:], map[storage.RangeID]bool{})
 	return runEach(ctx, len(heirs), func(ctx context.Context, i int) error {
-		return s.Broker.Checkpoint(ctx, t, heirs[i])
+		_, _, err := s.Broker.Checkpoint(ctx, t, heirs[i])
+		return err
 	})
 }
 

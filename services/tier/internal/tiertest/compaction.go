@@ -3,11 +3,14 @@ package tiertest
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/tier/compact"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
@@ -58,9 +61,18 @@ func (w *World) AppendMarker(
 }
 
 // Checkpoint implements compact.Appender with a segment of its own.
-func (w *World) Checkpoint(_ context.Context, t *metadata.Topic, r *metadata.Range) error {
-	w.SealBatches(t, r.Slice.First(), w.BuildBatch(batch.Options{Kind: batch.KindControl}, batch.Record{}))
-	return nil
+func (w *World) Checkpoint(
+	_ context.Context, t *metadata.Topic, r *metadata.Range,
+) (storage.RangeID, storage.Offset, error) {
+	seg := w.SealBatches(t, r.Slice.First(), w.BuildBatch(batch.Options{Kind: batch.KindControl}, batch.Record{}))
+	return seg.ID.Range, seg.Base, nil
+}
+
+// FindHolders implements compact.Appender.
+func (w *World) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
+	t = w.View().TopicByUID(t.UID)
+	found, err := holders.New(w.Brokers[BrokerA].Fetcher().ScanRange).Find(ctx, t, [][]byte{key}, time.Minute)
+	return found.Keys[string(key)], err
 }
 
 // Live implements compact.Store. All replicas are sealed.

@@ -1,0 +1,273 @@
+// Package holders finds the partitions that hold a key. Kafka producers choose their partitions
+// themselves, so only the records can tell.
+//
+//   - holders.go searches for given keys, for tombstones, erasures and conditional appends.
+//   - watch.go notices that a topic's writers disagree, so that they can be warned.
+//
+// It keeps only caches, and no goroutine outlives a call.
+package holders
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+const (
+	// maxScans limits the ranges that a broker reads at a time, and maxScansPerSearch leaves some to
+	// other callers.
+	maxScans, maxScansPerSearch = 16, 4
+	// A search that times out counts as too large after minWorkBytes. Looking for one key in one range
+	// counts as lookupBytes.
+	minWorkBytes, lookupBytes = 8 << 20, 1 << 10
+	// maxCached bounds each cache. A full one is emptied, which also drops deleted topics.
+	maxCached = 1 << 16
+)
+
+// Scan is fetch.Service.ScanRange.
+type Scan func(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset, keys []storage.Position,
+	visit func(data []byte, end storage.End, skipped bool) bool,
+) error
+
+// Finder searches topics that have several partitions. It is safe for concurrent use.
+type Finder struct {
+	scan  Scan
+	slots chan struct{}
+
+	mu sync.Mutex
+	// orderly is the offset before which a range has no key of another partition. If the writers
+	// agree, a search therefore reads only what is new since the last one.
+	orderly map[rangeLayout]storage.Offset
+	watched map[topicLayout]*watched
+}
+
+type rangeLayout struct {
+	id     storage.RangeID
+	layout partition.Topic
+}
+
+// New returns a finder.
+func New(scan Scan) *Finder {
+	return &Finder{
+		scan: scan, slots: make(chan struct{}, maxScans),
+		orderly: map[rangeLayout]storage.Offset{}, watched: map[topicLayout]*watched{},
+	}
+}
+
+// Found is the result of a search.
+type Found struct {
+	// Keys has the keys that were found outside their home.
+	Keys map[string]partition.Holders
+	// Complete is false if the topic is too large for the time limit, or has damaged records.
+	Complete bool
+	// Scanned is the number of bytes that were decoded.
+	Scanned int
+}
+
+// search is the state of one call of Find.
+type search struct {
+	*Finder
+	topic            *metadata.Topic
+	current          map[storage.RangeID]bool // the ranges since the topic became partitioned
+	scanned, lookups atomic.Int64
+
+	mu    sync.Mutex
+	found map[string]partition.Holders
+}
+
+// Find searches the records that were acknowledged before t was read. It stops after limit, and
+// fails with storage.ErrUnavailable while a range cannot be read.
+func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, limit time.Duration) (Found, error) {
+	s := &search{Finder: f, topic: t, current: map[storage.RangeID]bool{}, found: map[string]partition.Holders{}}
+	for _, r := range t.Owners() {
+		for ; r != nil && r.Partition.Pinned && !s.current[r.ID]; r = parentOf(t, r) {
+			s.current[r.ID] = true
+		}
+	}
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	err := s.eachPartition(limited, func(ctx context.Context, r *metadata.Range) error {
+		return s.findTraces(ctx, r, keys)
+	})
+	if err == nil && len(s.found) > 0 {
+		f.noteScattered(t)
+		err = s.checkHomes(limited)
+	}
+	out := Found{Keys: s.found, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	switch {
+	case err == nil:
+		return out, nil
+	case ctx.Err() != nil:
+	case limited.Err() != nil: // without much work, a partition does not respond, and a retry can succeed
+		if out.Scanned+int(s.lookups.Load())*lookupBytes >= minWorkBytes {
+			return out, nil
+		}
+	case !rpc.Retryable(err): // damaged records must not block all tombstones
+		return out, nil
+	}
+	return out, fmt.Errorf(
+		"cannot find the partitions that hold a key: %s: %w",
+		storage.Text(err),
+		storage.ErrUnavailable,
+	)
+}
+
+func parentOf(t *metadata.Topic, r *metadata.Range) *metadata.Range {
+	if len(r.Parents) == 0 {
+		return nil
+	}
+	return t.Range(r.Parents[0].Range) // the ranges of a partitioned topic never merge
+}
+
+// eachPartition calls do for all ranges: concurrently for the partitions, and oldest first within one.
+func (s *search) eachPartition(ctx context.Context, do func(context.Context, *metadata.Range) error) error {
+	scans, ctx := errgroup.WithContext(ctx)
+	scans.SetLimit(maxScansPerSearch)
+	for n := range int32(s.topic.Partitions.Count) {
+		scans.Go(func() error {
+			for _, r := range s.topic.Partition(n) {
+				if err := do(ctx, r); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return scans.Wait()
+}
+
+// precedes reports whether r is, or is an ancestor of, the active range of a partition.
+func (s *search) precedes(r *metadata.Range, number int32) bool {
+	return !s.current[r.ID] || r.Slice.Holds(partition.PositionOf(number))
+}
+
+// isAway reports whether a record of a key in r is outside the key's home. With XXHash, a key follows
+// its slice through splits and conversions, so the records that its home has inherited are at home: a
+// tombstone beside them would cost native consumers the order that they have.
+func (s *search) isAway(r *metadata.Range, key []byte) bool {
+	home := s.topic.Partitions.HomeOf(key)
+	return r.Partition.Number != home && (s.topic.Partitions.Partitioner != partition.XXHash || !s.precedes(r, home))
+}
+
+// findTraces notes the last record of each key that r holds outside the key's home.
+func (s *search) findTraces(ctx context.Context, r *metadata.Range, keys [][]byte) error {
+	wanted, id := map[string]bool{}, rangeLayout{r.ID, s.topic.Partitions}
+	for _, key := range keys {
+		if s.isAway(r, key) {
+			wanted[string(key)] = true
+		}
+	}
+	from, orderly := s.loadOrderly(id), true
+	return s.scanRecords(ctx, r, from, wanted, func(rec *batch.Record) {
+		if orderly = orderly && !s.isAway(r, rec.Key); wanted[string(rec.Key)] {
+			inherited := s.precedes(r, s.topic.Partitions.HomeOf(rec.Key))
+			s.noteTrace(
+				string(rec.Key),
+				r.Partition.Number,
+				partition.Trace{Tombstone: rec.Tombstone, Inherited: inherited},
+			)
+		}
+	}, func(end storage.End, skipped bool) bool {
+		if orderly && !skipped {
+			s.storeOrderly(id, end.Next())
+		}
+		return true
+	})
+}
+
+func (s *search) noteTrace(key string, number int32, t partition.Trace) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.found[key].Others == nil {
+		s.found[key] = partition.Holders{Others: map[int32]partition.Trace{}}
+	}
+	s.found[key].Others[number] = t
+}
+
+// checkHomes sets NotAtHome. A record at home does not count if one of the other holders follows it.
+func (s *search) checkHomes(ctx context.Context) error {
+	var atHome sync.Map
+	err := s.eachPartition(ctx, func(ctx context.Context, r *metadata.Range) error {
+		wanted := map[string]bool{}
+		for key, h := range s.found {
+			if s.precedes(r, s.topic.Partitions.HomeOf([]byte(key))) && !slices.ContainsFunc(h.Moved(),
+				func(number int32) bool { return s.precedes(r, number) }) && len(h.Moved()) > 0 {
+				wanted[key] = true
+			}
+		}
+		return s.scanRecords(ctx, r, 0, wanted, func(rec *batch.Record) {
+			if wanted[string(rec.Key)] {
+				atHome.Store(string(rec.Key), true)
+				delete(wanted, string(rec.Key))
+			}
+		}, func(storage.End, bool) bool { return len(wanted) > 0 })
+	})
+	for key, h := range s.found {
+		_, held := atHome.Load(key)
+		h.NotAtHome = err == nil && !held && len(h.Moved()) > 0
+		s.found[key] = h
+	}
+	return err
+}
+
+// scanRecords visits at least the records of r that have a wanted key, and none without a key. After
+// each batch, it stops unless next returns true.
+func (s *search) scanRecords(
+	ctx context.Context, r *metadata.Range, from storage.Offset, wanted map[string]bool,
+	visit func(*batch.Record), next func(end storage.End, skipped bool) bool,
+) error {
+	if len(wanted) == 0 {
+		return nil
+	}
+	positions := make([]storage.Position, 0, len(wanted))
+	for key := range wanted {
+		positions = append(positions, storage.PositionOfKey([]byte(key)))
+	}
+	select {
+	case s.slots <- struct{}{}:
+		defer func() { <-s.slots }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	s.lookups.Add(int64(len(wanted)))
+	var d batch.Decoder
+	err := s.scan(ctx, s.topic, r, from, positions, func(data []byte, end storage.End, skipped bool) bool {
+		h, _ := d.Open(data) // Err reports a failure
+		s.scanned.Add(int64(h.PlainBytes))
+		for rec := new(batch.Record); d.Next(rec); {
+			if rec.Key != nil {
+				visit(rec)
+			}
+		}
+		return d.Err() == nil && next(end, skipped)
+	})
+	return errors.Join(err, d.Err())
+}
+
+func (f *Finder) loadOrderly(id rangeLayout) storage.Offset {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.orderly[id]
+}
+
+func (f *Finder) storeOrderly(id rangeLayout, before storage.Offset) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if len(f.orderly) >= maxCached {
+		clear(f.orderly)
+	}
+	f.orderly[id] = max(f.orderly[id], before)
+}

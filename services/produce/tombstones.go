@@ -1,0 +1,131 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+// maxSearchTime limits the search for the partitions that hold the keys of a request, and leaves
+// time to write it.
+const maxSearchTime = 3 * time.Second
+
+// deletions is what remains to be done for the tombstones of a request.
+type deletions struct {
+	notAtHome map[string]bool // the keys whose home must not get the tombstone
+	warning   string
+}
+
+// findHolders searches a topic that has several partitions.
+func (s *Service) findHolders(
+	ctx context.Context, t *metadata.Topic, keys [][]byte, limit time.Duration,
+) (holders.Found, error) {
+	now, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the cache may lack a segment with the key
+	if err != nil {
+		return holders.Found{}, err
+	}
+	if now.UID != t.UID || now.Partitions != t.Partitions {
+		return holders.Found{}, ErrConverted
+	}
+	return s.holders.Find(ctx, now, keys, limit)
+}
+
+// listDeleted returns the keys of the tombstones that name no partition, and the keys that have a
+// value in the same batches.
+func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[string]bool) {
+	valued, seen := map[string]bool{}, map[string]bool{}
+	var d batch.Decoder
+	for _, w := range writes {
+		if w.header.Version == 1 || w.header.Pinned {
+			continue
+		}
+		_, _ = d.Open(w.data) // parseRequest has checked it
+		for i, r := int32(0), new(batch.Record); d.Next(r); i++ {
+			switch {
+			case r.Key == nil:
+			case !r.Tombstone:
+				valued[string(r.Key)] = true
+			case req.namedPartition(w, i) == nil && !seen[string(r.Key)]:
+				seen[string(r.Key)], keys = true, append(keys, slices.Clone(r.Key))
+			}
+		}
+	}
+	return keys, valued
+}
+
+// deleteElsewhere stores a request's tombstones in the other partitions that hold their keys. It
+// comes before the request's own writes, so that a later value in those has the later append time.
+func (s *Service) deleteElsewhere(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
+) (out deletions, _ error) {
+	keys, valued := listDeleted(req, writes)
+	if len(keys) == 0 {
+		return out, nil
+	}
+	found, err := s.findHolders(ctx, t, keys, maxSearchTime)
+	if ticket.Charge(found.Scanned); err != nil {
+		return out, err
+	}
+	out.notAtHome, out.warning = map[string]bool{}, describeSearch(t, found)
+	targets := map[string][]int32{}
+	for key, h := range found.Keys {
+		h.NotAtHome = h.NotAtHome && !valued[key]
+		home, others := h.PlanTombstone()
+		if targets[key] = others; !home {
+			out.notAtHome[key] = true
+		}
+	}
+	var copies []*write
+	for _, w := range writes {
+		if len(targets) == 0 || w.header.Pinned {
+			continue
+		}
+		parts, err := divideWrite(w, "tombstone", func(i int32, r *batch.Record) []int32 {
+			if !r.Tombstone || r.Key == nil || req.namedPartition(w, i) != nil {
+				return nil
+			}
+			return targets[string(r.Key)]
+		})
+		if err != nil {
+			return out, err
+		}
+		copies, w.copied = append(copies, parts...), len(parts) > 0
+	}
+	newCall(s, t, copies, req.isStrict()).run(ctx)
+	if i := slices.IndexFunc(copies, func(w *write) bool { return w.state != written }); i >= 0 {
+		failure := rpc.Annotate(
+			copies[i].err,
+			"a key may not be deleted in all partitions that hold it",
+			"topic",
+			t.Name,
+		)
+		failure.OutcomeUnknown = slices.ContainsFunc(copies, func(w *write) bool { return w.state != rejected })
+		return out, failure
+	}
+	return out, nil
+}
+
+// describeSearch returns a warning if a tombstone may not have reached all values of its key.
+func describeSearch(t *metadata.Topic, found holders.Found) string {
+	switch {
+	case !found.Complete:
+		return fmt.Sprintf("topic %s could not be searched completely within %s, so a key may remain in another "+
+			"partition: set key_index in the topic's policy, or name the partition", t.Name, maxSearchTime)
+	case t.IsRepartitioned():
+		affected := "consumers"
+		if t.Partitions.Partitioner == partition.XXHash {
+			affected = "Kafka consumers"
+		}
+		return fmt.Sprintf("topic %s has records from before its partitions were added, so %s can read a key's "+
+			"tombstone and its values out of order: copy the topic to a new one to restore their order", t.Name, affected)
+	}
+	return ""
+}
