@@ -269,8 +269,8 @@ type Client struct {
 	bufs    sync.Pool // *pending
 	closed  atomic.Bool
 
-	conditional   producerPool
-	hasStateLevel atomic.Bool
+	conditional producerPool
+	level       atomic.Uint32
 
 	unobserved unobservedFailures
 	warnings   *warnings

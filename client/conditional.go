@@ -32,6 +32,8 @@ func IfAbsent() Condition { return Condition{} }
 type ConditionError struct {
 	// LastID is the ID of the key's last record, or empty if there is none.
 	LastID string
+	// LastIsTombstone means that the key is deleted. IfLast(LastID) writes it again.
+	LastIsTombstone bool
 
 	cause *Error
 }
@@ -39,6 +41,9 @@ type ConditionError struct {
 func (e *ConditionError) Error() string {
 	if e.LastID == "" {
 		return "condition failed: the key has no record"
+	}
+	if e.LastIsTombstone {
+		return "condition failed: the key is deleted, and its last record is the tombstone " + e.LastID
 	}
 	return "condition failed: the key's last record is " + e.LastID
 }
@@ -72,7 +77,7 @@ func (c *Client) ProduceIf(
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer c.onClose(func() { cancel(ErrClosed) })()
-	if err := c.requireStateLevel(ctx, topic, "conditional appends"); err != nil {
+	if err := c.requireLevel(ctx, topic, stateLevel, "conditional appends"); err != nil {
 		return nil, cmp.Or(explainCancel(ctx), err)
 	}
 	req := &malachiv1.ProduceIfRequest{Topic: topic, Condition: &malachiv1.ProduceIfRequest_IfAbsent{IfAbsent: true}}
@@ -103,7 +108,7 @@ func validateConditional(records []Record) error {
 }
 
 func encodeRecord(r *Record) *malachiv1.Record {
-	m := &malachiv1.Record{Key: encodePayload(r.Key), Tombstone: r.Tombstone}
+	m := &malachiv1.Record{Key: encodePayload(r.Key), Tombstone: r.Tombstone, ToPartition: r.ToPartition}
 	if !r.Tombstone {
 		m.Value = encodePayload(r.Value)
 	}
@@ -111,7 +116,7 @@ func encodeRecord(r *Record) *malachiv1.Record {
 		m.Time = timestamppb.New(r.Time)
 	}
 	for _, h := range r.Headers {
-		m.Headers = append(m.Headers, &malachiv1.Header{Key: h.Key, Value: encodePayload(h.Value)})
+		m.Headers = append(m.Headers, &malachiv1.Header{Key: h.Key, Value: encodePayload(h.Value), Null: r.IsNull(h)})
 	}
 	return m
 }
@@ -143,6 +148,7 @@ func (c *Client) sendConditional(ctx context.Context, req *malachiv1.ProduceIfRe
 	case len(resp.GetIds()) != len(req.GetRecords()):
 		return nil, invalidResponse("%d IDs for %d records", len(resp.GetIds()), len(req.GetRecords()))
 	}
+	c.reportWarning(resp.GetWarning())
 	return resp.GetIds(), nil
 }
 
@@ -172,7 +178,9 @@ func explainConditional(e *Error, unknown bool, took time.Duration) error {
 			Message: "the retry came too late to tell whether the records were stored: read the key",
 		}
 	}
-	return &ConditionError{LastID: e.Metadata["last_id"], cause: e}
+	return &ConditionError{
+		LastID: e.Metadata["last_id"], LastIsTombstone: e.Metadata["last_is_tombstone"] == "true", cause: e,
+	}
 }
 
 // conditionalProducer is an idempotent producer that one call uses at a time.

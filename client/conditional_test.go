@@ -111,9 +111,14 @@ func TestTombstonesWaitForTheirFeatureLevel(t *testing.T) {
 		t.Errorf("below the level: %v", err)
 	}
 	f.set(func() { f.level = stateLevel })
-	for _, bad := range []Record{{Tombstone: true}, {Key: r.Key, Value: r.Key, Tombstone: true}} {
+	for _, bad := range []Record{{Key: r.Key, Value: r.Key, Tombstone: true}, {ToPartition: new(int32(-1))}} {
 		if err := c.Produce(t.Context(), "t", bad); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%+v: %v", bad, err)
+		}
+	}
+	for _, newer := range []Record{{Tombstone: true}, {ToPartition: new(int32(0))}} {
+		if err := c.Produce(t.Context(), "t", newer); !errors.Is(err, ErrConflict) {
+			t.Errorf("%+v: %v", newer, err)
 		}
 	}
 	if err := c.Produce(t.Context(), "t", r); err != nil {

@@ -15,6 +15,7 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // pendingBatch is a batch that is open, queued or in flight. It is pooled.
@@ -42,6 +43,7 @@ type lane struct {
 	topic   *topic
 	index   uint32
 	keyless bool
+	pinned  bool // its batches go to the partition index
 	id      storage.ProducerID
 
 	mu        sync.Mutex
@@ -84,7 +86,7 @@ func (l *lane) addRecord(r *Record, e entry) error {
 		return errLaneSplit
 	}
 	now := time.Now()
-	b := l.scratch.convertRecord(r, now)
+	b := l.scratch.convertRecord(r, now, c.level.Load() >= placeLevel)
 	p := l.openBatch(now)
 	aged := now.Sub(p.opened) > max(c.cfg.DeliveryTimeout/16, c.cfg.Linger) // r would extend its deadline
 	if p.builder.Records() > 0 && (aged || p.builder.Bytes()+b.Bytes() > c.cfg.MaxBatchBytes) {
@@ -353,9 +355,11 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 
 // encodeBatch encodes p into the lane's request.
 func (l *lane) encodeBatch(p *pendingBatch) (err error) {
-	p.wire, err = p.builder.View(&p.packed, batch.Options{
-		Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence,
-	})
+	o := batch.Options{Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence, Pinned: l.pinned}
+	if l.pinned {
+		o.Slice = partition.WidestSlice(int32(l.index))
+	}
+	p.wire, err = p.builder.View(&p.packed, o)
 	l.outgoing.Batches[0] = p.wire
 	return err
 }
@@ -366,6 +370,7 @@ func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadlin
 	r, err := l.submitBatch(ctx, s, p, deadline)
 	if err == nil {
 		l.topic.client.brokers.markReachable(s)
+		l.topic.client.reportWarning(r.GetWarning())
 		err = checkResult(r, len(p.entries))
 	}
 	if err == nil && r.GetError() != nil {

@@ -28,7 +28,7 @@ func (t *topic) nextSequence(l *lane) uint64 {
 		return z.chooseSequence(l.id, l.next)
 	}
 	s := l.next
-	for t.orderedLane != nil && l.slice.Covers(t.orderedSlice) &&
+	for t.orderedLane != nil && !l.pinned && l.slice.Covers(t.orderedSlice) &&
 		!t.orderedSlice.Holds(batch.KeylessPosition(l.id, s)) {
 		s++
 	}

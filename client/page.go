@@ -19,10 +19,11 @@ type pageReader struct {
 	filter  *filter.Filter        // may be nil
 	batches []*malachiv1.RawBatch // not opened yet
 
-	header  batch.Header
-	decoder *batch.Decoder // one per batch, so that records stay valid; nil between batches
-	raw     batch.Record
-	from    storage.Offset // the batch's first offset that belongs to the page
+	header    batch.Header
+	partition *int32
+	decoder   *batch.Decoder // one per batch, so that records stay valid; nil between batches
+	raw       batch.Record
+	from      storage.Offset // the batch's first offset that belongs to the page
 
 	// The current item is a record or a *BatchError. end is the offset after it
 	// in the range of header.Slice, or 0 if the batch's header is damaged.
@@ -56,7 +57,7 @@ func (p *pageReader) readItem() bool {
 		default:
 			if p.end = p.decoder.Offset() + 1; p.end > p.from && p.filter.Match(&p.raw) {
 				p.record = toRecord(&p.raw, time.Unix(0, int64(p.decoder.AppendTime())))
-				if p.ids {
+				if p.record.Partition = p.partition; p.ids {
 					p.record.ID = p.decoder.ID(&p.raw)
 				}
 				return true
@@ -68,7 +69,7 @@ func (p *pageReader) readItem() bool {
 
 func (p *pageReader) openBatch() {
 	b := p.batches[0]
-	p.batches = p.batches[1:]
+	p.batches, p.partition = p.batches[1:], b.Partition
 	var err error
 	if p.header, err = batch.ParseHeader(b.GetData()); err != nil {
 		p.header = batch.Header{}
@@ -101,9 +102,9 @@ func toRecord(r *batch.Record, appended time.Time) Record {
 		Key: r.Key, Value: r.Value, Time: time.Unix(0, int64(r.Time)), AppendTime: appended, Tombstone: r.Tombstone,
 	}
 	if len(r.Headers) > 0 {
-		out.Headers = make([]Header, len(r.Headers)) // the decoder reuses its own
-		for i, h := range r.Headers {
-			out.Headers[i] = Header{Key: string(h.Key), Value: h.Value}
+		out.Headers = make([]Header, 0, len(r.Headers)) // the decoder reuses its own
+		for _, h := range r.Headers {
+			out.addHeader(string(h.Key), h.Value, h.Null)
 		}
 	}
 	return out

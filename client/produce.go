@@ -12,6 +12,7 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Record is a message in a topic.
@@ -22,6 +23,10 @@ type Record struct {
 	Value []byte
 	// Headers keep their order and may repeat a key.
 	Headers []Header
+	// NullHeaders means that each header with a nil Value is null, which Kafka distinguishes from
+	// empty. Otherwise, and below feature level 16, nil is written as an empty value. A consumer sets
+	// it if the record has a null header.
+	NullHeaders bool
 	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64
 	// of Unix nanoseconds.
 	Time time.Time
@@ -31,7 +36,29 @@ type Record struct {
 	// deduplication window. A consumer sets it only with ConsumeConfig.IDs. Produce ignores it.
 	ID string
 	// Tombstone marks the key as deleted. Value must be empty. Writing one needs feature level 11.
+	// Without a key, it is a null value that deletes nothing, and needs level 16.
 	Tombstone bool
+	// Partition is the Kafka partition that a consumer read the record from, or nil if the topic is
+	// elastic. Records share the number, so do not modify it. Produce ignores it.
+	Partition *int32
+	// ToPartition, if not nil, is the Kafka partition to write to, instead of the one that the
+	// topic's partitioner chooses. A tombstone then deletes its key only there. Records that name
+	// the same partition keep their order, but have none relative to those that name no partition.
+	// It needs feature level 16.
+	ToPartition *int32
+}
+
+// IsNull reports whether one of the record's headers has a null value.
+func (r Record) IsNull(h Header) bool { return r.NullHeaders && h.Value == nil }
+
+// addHeader appends a header that was read, and makes its value nil only if it is null.
+func (r *Record) addHeader(key string, value []byte, null bool) {
+	if null {
+		value, r.NullHeaders = nil, true
+	} else if value == nil {
+		value = []byte{}
+	}
+	r.Headers = append(r.Headers, Header{Key: key, Value: value})
 }
 
 // Header is one header of a record. Key is UTF-8.
@@ -131,8 +158,11 @@ func validateRecords(records []Record) error {
 
 // validateRecord checks r against the record limits.
 func validateRecord(r *Record) error {
-	if r.Tombstone && (r.Key == nil || len(r.Value) > 0) {
-		return fmt.Errorf("a tombstone needs a key, and cannot have a value: %w", ErrInvalid)
+	if r.Tombstone && len(r.Value) > 0 {
+		return fmt.Errorf("a tombstone cannot have a value: %w", ErrInvalid)
+	}
+	if p := r.ToPartition; p != nil && (*p < 0 || *p >= partition.Max) {
+		return fmt.Errorf("partition %d: want 0 to %d: %w", *p, partition.Max-1, ErrInvalid)
 	}
 	n := len(r.Key) + len(r.Value)
 	if len(r.Headers) > 0 {
@@ -240,6 +270,7 @@ type topic struct {
 	turn         atomic.Uint32 // which keyless lane collects now
 	orderedLane  *lane         // with KeylessInOrder, it or a descendant gets keyless records
 	orderedSlice storage.Slice // with KeylessInOrder, the position of keyless records
+	pinned       sync.Map      // of *lane by partition, for the records that name one
 
 	zoneRoutes atomic.Pointer[zoneRoutes] // nil without Config.Zone
 	refreshing atomic.Bool                // zoneRoutes is being fetched
@@ -275,8 +306,9 @@ func (t *topic) openLanes(ctx context.Context) error {
 	return nil
 }
 
-// fetchRoutes returns a topic's ranges, and discovers brokers as a side effect.
-func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
+// Routes returns what a writer may know of a topic: its ranges, its number of Kafka partitions, and
+// the cluster's feature level. It discovers brokers as a side effect.
+func (c *Client) Routes(ctx context.Context, topicName string) (*malachiv1.GetRoutesResponse, error) {
 	var resp *malachiv1.GetRoutesResponse
 	err := c.retry(ctx, "get routes", c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
 		resp, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topicName})
@@ -285,10 +317,13 @@ func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv
 	if err == nil {
 		c.brokers.pin.topics.Store(topicName, resp.GetTopicUid())
 	}
-	if resp.GetLevel() >= stateLevel {
-		c.hasStateLevel.Store(true)
-	}
+	c.noteLevel(resp.GetLevel())
 	c.brokers.addDiscovered(resp.GetServers())
+	return resp, err
+}
+
+func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
+	resp, err := c.Routes(ctx, topicName)
 	return resp.GetRoutes(), err
 }
 
@@ -312,10 +347,8 @@ func (ls *heldLanes) release() {
 // enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the
 // caller must release.
 func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
-	if r.Tombstone {
-		if err := t.client.requireStateLevel(ctx, t.name, "tombstones"); err != nil {
-			return err
-		}
+	if err := t.client.requireFeatures(ctx, t.name, r); err != nil {
+		return err
 	}
 	tracer := t.client.cfg.Tracer
 	if tracer == nil {
@@ -367,6 +400,15 @@ func (t *topic) bufferRecord(ctx context.Context, r *Record, e entry, held *held
 }
 
 func (t *topic) laneOf(r *Record) *lane {
+	if r.ToPartition != nil {
+		l, ok := t.pinned.Load(*r.ToPartition)
+		if !ok {
+			created := newLane(t, uint32(*r.ToPartition), false)
+			created.pinned = true
+			l, _ = t.pinned.LoadOrStore(*r.ToPartition, created)
+		}
+		return l.(*lane)
+	}
 	if r.Key == nil && t.orderedLane != nil {
 		return t.orderedLane.findOwner(t.orderedSlice.First())
 	}
@@ -394,7 +436,11 @@ func (t *topic) flush() []<-chan struct{} {
 		return nil // nothing was added yet
 	}
 	var out []<-chan struct{}
-	for _, ls := range [][]*lane{t.keyed, t.keyless} {
+	var pinned []*lane
+	for _, l := range t.pinned.Range {
+		pinned = append(pinned, l.(*lane))
+	}
+	for _, ls := range [][]*lane{t.keyed, t.keyless, pinned} {
 		for _, l := range ls {
 			for l := range l.withDescendants {
 				if done := l.flush(); done != nil {
@@ -412,8 +458,9 @@ type scratch struct {
 	keys    []byte
 }
 
-// convertRecord returns r as a batch.Record, which is valid until the next call.
-func (s *scratch) convertRecord(r *Record, now time.Time) batch.Record {
+// convertRecord returns r as a batch.Record, which is valid until the next call. Without
+// nulls, a null header value becomes empty.
+func (s *scratch) convertRecord(r *Record, now time.Time, nulls bool) batch.Record {
 	t := r.Time
 	if t.IsZero() {
 		t = now
@@ -422,7 +469,9 @@ func (s *scratch) convertRecord(r *Record, now time.Time) batch.Record {
 	for i := range r.Headers {
 		at := len(s.keys)
 		s.keys = append(s.keys, r.Headers[i].Key...) // earlier keys stay valid if this reallocates
-		s.headers = append(s.headers, batch.RecordHeader{Key: s.keys[at:], Value: r.Headers[i].Value})
+		s.headers = append(s.headers, batch.RecordHeader{
+			Key: s.keys[at:], Value: r.Headers[i].Value, Null: nulls && r.NullHeaders && r.Headers[i].Value == nil,
+		})
 	}
 	return batch.Record{
 		Key: r.Key, Value: r.Value, Headers: s.headers, Time: storage.Time(t.UnixNano()), Tombstone: r.Tombstone,

@@ -166,13 +166,13 @@ func yieldUntilError(
 func fromFetched(m *malachiv1.FetchedRecord) Record {
 	r := Record{
 		Key: m.GetKey().GetData(), Value: m.GetValue().GetData(), ID: m.GetId(), Tombstone: m.GetTombstone(),
-		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(),
+		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(), Partition: m.Partition,
 	}
 	if r.Key == nil && m.GetKey() != nil {
 		r.Key = []byte{}
 	}
 	for _, h := range m.GetHeaders() {
-		r.Headers = append(r.Headers, Header{Key: h.GetKey(), Value: h.GetValue().GetData()})
+		r.addHeader(h.GetKey(), h.GetValue().GetData(), h.GetNull())
 	}
 	return r
 }

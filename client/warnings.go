@@ -63,7 +63,11 @@ func (w *warning) flush() {
 }
 
 // warnings are a client's rate-limited warnings.
-type warnings struct{ failedRecords, retries, failedFlushes, deadLetters warning }
+type warnings struct {
+	failedRecords, retries, failedFlushes, deadLetters warning
+
+	fromBrokers sync.Map // the texts that were logged
+}
 
 func newWarnings(c *Client) *warnings {
 	return &warnings{
@@ -77,5 +81,15 @@ func newWarnings(c *Client) *warnings {
 func (w *warnings) flush() {
 	for _, kind := range []*warning{&w.failedRecords, &w.retries, &w.failedFlushes, &w.deadLetters} {
 		kind.flush()
+	}
+}
+
+// reportWarning logs the warning that a broker has given for a write, unless it is empty or known.
+func (c *Client) reportWarning(text string) {
+	if text == "" {
+		return
+	}
+	if _, logged := c.warnings.fromBrokers.LoadOrStore(text, true); !logged {
+		c.warn("a key can be in several partitions", "warning", text)
 	}
 }

@@ -77,7 +77,7 @@ func (j *job) run() {
 			end.Error.Reason = e.Reason
 		}
 		if e, ok := errors.AsType[*client.ConditionError](err); ok {
-			end.Error.Refused, end.Error.LastID = true, e.LastID
+			end.Error.Refused, end.Error.LastID, end.Error.LastIsTombstone = true, e.LastID, e.LastIsTombstone
 		}
 	}
 	j.ask(end)
@@ -156,7 +156,7 @@ func (j *job) perform(ctx context.Context) error {
 func convertFilter(f *protocol.Filter) client.Filter {
 	out := client.Filter{Key: f.Key, KeyPrefix: f.KeyPrefix, Contains: f.Contains}
 	for _, h := range f.Headers {
-		out.Headers = append(out.Headers, client.Header(h))
+		out.Headers = append(out.Headers, client.Header{Key: h.Key, Value: h.Value})
 	}
 	if f.FromMs != 0 {
 		out.TimeFrom = time.UnixMilli(f.FromMs)
@@ -169,9 +169,12 @@ func convertFilter(f *protocol.Filter) client.Filter {
 
 func (j *job) nextRecords() (records []client.Record) {
 	for _, r := range j.ask(protocol.Event{Type: "next"}).Records {
-		record := client.Record{Key: r.Key, Value: r.Value, Tombstone: r.Tombstone}
+		record := client.Record{Key: r.Key, Value: r.Value, Tombstone: r.Tombstone, ToPartition: r.Partition}
 		for _, h := range r.Headers {
-			record.Headers = append(record.Headers, client.Header(h))
+			if h.Null {
+				h.Value, record.NullHeaders = nil, true
+			}
+			record.Headers = append(record.Headers, client.Header{Key: h.Key, Value: h.Value})
 		}
 		records = append(records, record)
 	}

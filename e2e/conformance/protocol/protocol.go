@@ -116,13 +116,15 @@ type Record struct {
 	Value     []byte   `json:"value"`
 	Tombstone bool     `json:"tombstone"`
 	Headers   []Header `json:"headers,omitempty"`
+	// Partition is the one that a record was read from, or that it names when it is written.
+	Partition *int32 `json:"partition,omitempty"`
 }
 
 // FromClient converts a record of the Go SDK.
 func FromClient(r client.Record) Record {
-	out := Record{Key: r.Key, Value: r.Value, Tombstone: r.Tombstone}
+	out := Record{Key: r.Key, Value: r.Value, Tombstone: r.Tombstone, Partition: r.Partition}
 	for _, h := range r.Headers {
-		out.Headers = append(out.Headers, Header(h))
+		out.Headers = append(out.Headers, Header{Key: h.Key, Value: h.Value, Null: r.IsNull(h)})
 	}
 	return out
 }
@@ -131,6 +133,7 @@ func FromClient(r client.Record) Record {
 type Header struct {
 	Key   string `json:"key"`
 	Value []byte `json:"value"`
+	Null  bool   `json:"null,omitempty"`
 }
 
 // Error is what the SDK's typed error says.
@@ -140,6 +143,7 @@ type Error struct {
 	Canceled bool      `json:"canceled"`
 	Unknown  bool      `json:"unknown"`
 	// Refused means that the error has the type for a false condition, which holds LastID.
-	Refused bool   `json:"refused"`
-	LastID  string `json:"lastId"`
+	Refused         bool   `json:"refused"`
+	LastID          string `json:"lastId"`
+	LastIsTombstone bool   `json:"lastIsTombstone"`
 }
