@@ -251,13 +251,11 @@ func TestTopicConvertsInBothDirections(t *testing.T) {
 		c.wantLast("t", r)
 	}
 	ledger{}.add(c.fetchAll("t", 1)[:200]...).add(sent...).wantEqual(t, c.fetchAll("t", 3))
-	lock := func() error {
-		_, err := c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), client.Record{Key: []byte("lock")})
-		return err
+	lock := func(last string) ([]string, error) {
+		return c.native.ProduceIf(t.Context(), "t", client.IfLast(last), client.Record{Key: []byte("lock")})
 	}
-	if err := lock(); !strings.Contains(fmt.Sprint(err), "needs an elastic topic") {
-		t.Fatalf("a conditional append: %v", err)
-	}
+	held, err := lock("")
+	check(t, err)
 	old := place{0, c.findOffset("t", 0, latest)}
 
 	c.repartition("t", 0)
@@ -267,11 +265,11 @@ func TestTopicConvertsInBothDirections(t *testing.T) {
 	c.resize("t", 2)
 	c.wantLast("t", sent[99])
 	c.writeNative("t", 300, 400)
-	c.wantNumbered("t", 400)
-	check(t, lock())
+	_, err = lock(held[0])
+	check(t, err)
 
 	c.repartition("t", 2)
-	if again := c.fetchFrom("t", old); len(again) != 401 {
+	if again := c.fetchFrom("t", old); len(again) != 402 {
 		t.Fatalf("an offset from before the conversion leads to %d records", len(again))
 	}
 	history, last := c.fetchAll("t", 1), map[string][]byte{}
@@ -288,7 +286,7 @@ func TestTopicConvertsInBothDirections(t *testing.T) {
 		check(t, err)
 		n++
 	}
-	if n != 401 || len(history) != 401 {
+	if n != 402 || len(history) != 402 {
 		t.Fatalf("a native group read %d records, and partition 0 has %d", n, len(history))
 	}
 }
@@ -344,7 +342,7 @@ func TestOffsetsSurviveCompactionAndRestore(t *testing.T) {
 			r.Partition = int32(partition)
 		}
 		kept.add(c.send(all...)[200-keys+1:]...)
-		kept[place{int32(partition), 200}] = "" // the marker of key 0
+		kept[place{int32(partition), 201}] = "" // the marker of key 0 follows a control batch
 	}
 	testcluster.Call(t, c.native.Compaction().EraseKey,
 		&v1.EraseKeyRequest{Topic: "t", Key: &v1.Payload{Form: &v1.Payload_Text{Text: "0"}}})

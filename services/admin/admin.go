@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -122,10 +123,14 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
+	partitioner, err := partition.ParsePartitioner(req.GetPartitioner())
+	if err != nil {
+		return nil, err
+	}
 	t, err := s.deps.ControlPlane.CreateTopic(ctx, controlplane.NewTopic{
 		Name: req.GetName(), InitialRanges: int(req.GetInitialRanges()), Labels: req.GetLabels(),
 		DeletionProtection: req.GetDeletionProtection(), Policy: req.GetPolicy(), Nonce: nonceOf(req.GetNonce()),
-		Partitions: int(req.GetKafkaPartitions()), Overrides: overrides,
+		Partitions: int(req.GetKafkaPartitions()), Partitioner: partitioner, Overrides: overrides,
 	})
 	existed := req.GetIfNotExists() && errors.Is(err, storage.ErrTopicExists)
 	if existed {
@@ -160,6 +165,8 @@ func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
 		InitialRanges:      int32(t.InitialRanges),
 		ActiveRanges:       int32(len(t.Owners())),
 		KafkaPartitions:    int32(t.Partitions.Count),
+		Partitioner:        namePartitioner(t),
+		Repartitioned:      t.IsRepartitioned(),
 		Overrides:          t.Overrides.Texts(),
 	}
 	addKeeping(out, s.deps.ControlPlane.CachedState(), t)
@@ -293,7 +300,14 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 			return s.updateOverrides(ctx, t, *cmp.Or(req.Policy, &t.Policy), req.GetOverrides())
 		}
 	}
-	of := u.Labels != nil || u.DeletionProtection != nil || u.Overrides != nil
+	if req.Partitioner != nil {
+		p, err := partition.ParsePartitioner(req.GetPartitioner())
+		if err != nil {
+			return nil, err
+		}
+		u.Partitioner = &p
+	}
+	of := u.Partitioner != nil || u.Labels != nil || u.DeletionProtection != nil || u.Overrides != nil
 	if !of && req.Ranges == nil && req.KafkaPartitions == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())

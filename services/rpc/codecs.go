@@ -161,7 +161,7 @@ func countFields(data []byte, produce bool) error {
 		}
 		_, _, tag := protowire.ConsumeTag(field)
 		record, _ := protowire.ConsumeBytes(field[tag:])
-		return fields(record, storage.LimitHeaders, 5, nil)
+		return fields(record, storage.LimitHeaders, 7, nil)
 	})
 }
 
@@ -255,17 +255,12 @@ func (c jsonCodec) decodeRecords(dec *jsontext.Decoder) (out []*v1.Record, err e
 	return out, err
 }
 
-// ParseRecord decodes a record in the JSON request format. now is its default time. The result may
-// alias text.
-func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
+// ParseRecord decodes a record in the JSON request format. The result may alias text.
+func ParseRecord(text []byte) (*v1.Record, error) {
 	if !jsontext.Value(text).IsValid() {
-		return batch.Record{}, errors.New("not one JSON value")
+		return nil, errors.New("not one JSON value")
 	}
-	r, err := newJSONCodec(nil).decodeRecord(text)
-	if err != nil {
-		return batch.Record{}, err
-	}
-	return RecordFrom(r, now)
+	return newJSONCodec(nil).decodeRecord(text)
 }
 
 // mayHoldJSON reports whether text may contain a "json" field, possibly spelled with escapes.

@@ -48,6 +48,7 @@ var lists = []list{
 			"policy":              "Name of the topic's policy.",
 			"active_ranges":       "Number of ranges that accept writes.",
 			"kafka_partitions":    "Number of Kafka partitions, or 0 for an elastic topic.",
+			"partitioner":         "How Malachi's writers choose the Kafka partition of a key.",
 			"overrides":           "Settings that replace those of the policy, such as `retention.ms`.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {

@@ -33,6 +33,7 @@ type topicModel struct {
 	Name               types.String `tfsdk:"name"`
 	Ranges             types.Int64  `tfsdk:"ranges"`
 	KafkaPartitions    types.Int64  `tfsdk:"kafka_partitions"`
+	Partitioner        types.String `tfsdk:"partitioner"`
 	Labels             types.Map    `tfsdk:"labels"`
 	DeletionProtection types.Bool   `tfsdk:"deletion_protection"`
 	Policy             types.String `tfsdk:"policy"`
@@ -75,6 +76,12 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 					"Raising it converts the topic or adds partitions. " +
 					"0 makes the topic elastic, which invalidates all Kafka offsets. " +
 					"If it is unset, the partitions are not managed.",
+			},
+			"partitioner": schema.StringAttribute{
+				Optional: true,
+				Description: "How Malachi's writers choose the Kafka partition of a key: `murmur2` as in Java, " +
+					"`crc32` as in librdkafka, or `xxhash`, the default. Existing records stay in their partitions. " +
+					"If it is unset, the partitioner is not managed.",
 			},
 			"labels": schema.MapAttribute{
 				Optional:    true,
@@ -167,6 +174,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		if !next.KafkaPartitions.Equal(now.KafkaPartitions) {
 			t.planPartitions(ctx, next, &resp.Diagnostics)
 		}
+		if !next.Partitioner.Equal(now.Partitioner) {
+			t.planPartitioner(ctx, next, &resp.Diagnostics)
+		}
 		if !next.Ranges.Equal(now.Ranges) {
 			t.planRanges(ctx, now, next, req.Private, &resp.Diagnostics)
 		}
@@ -179,7 +189,9 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 			diags.AddAttributeError(path.Root("ranges"), strings.TrimPrefix(errorText(err), "initial_"), "")
 		}
 	}
-	if next.KafkaPartitions.ValueInt64() > 0 {
+	if hasKafkaPartitioner(next) {
+		t.cluster.requireLevel(ctx, partition.LevelPartitioner, diags)
+	} else if next.KafkaPartitions.ValueInt64() > 0 {
 		t.cluster.requireLevel(ctx, partition.Level, diags)
 	}
 	if next.Name.IsUnknown() {
@@ -309,7 +321,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	call := &v1.CreateTopicRequest{
 		Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
 		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text(),
-		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()),
+		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()), Partitioner: m.Partitioner.ValueString(),
 	}
 	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
 		func(ctx context.Context) (*v1.CreateTopicResponse, error) {
@@ -335,6 +347,9 @@ func (m *topicModel) setFromTopic(t *v1.Topic) {
 		types.StringValue(t.GetCreateTime().AsTime().Format(time.RFC3339Nano))
 	if !m.KafkaPartitions.IsNull() {
 		m.KafkaPartitions = types.Int64Value(int64(t.GetKafkaPartitions()))
+	}
+	if !m.Partitioner.IsNull() {
+		m.Partitioner = types.StringValue(partitionerOf(t))
 	}
 	if m.Ranges.IsNull() || m.Ranges.IsUnknown() {
 		m.Ranges = rangesOf(t)
@@ -413,6 +428,9 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	}
 	if !next.Policy.Equal(now.Policy) {
 		call.Policy = next.Policy.ValueStringPointer()
+	}
+	if p := next.Partitioner; !p.IsNull() && p.ValueString() != partitionerOf(found.GetTopic()) {
+		call.Partitioner = p.ValueStringPointer()
 	}
 	if merge {
 		call.Ranges, most = new(int32(next.Ranges.ValueInt64())), longCall

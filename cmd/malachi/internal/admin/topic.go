@@ -23,6 +23,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // api has the methods of AdminService, for session.Call.
@@ -80,6 +81,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	cmd.Flags().Var(flags.Count(&ranges, 1), "ranges", "initial number of ranges: a power of two, 1 to 256")
 	cmd.Flags().Var(flags.Count(&partitions, 0), "kafka-partitions",
 		"number of partitions for Kafka consumers, 1 to 2048; 0 for an elastic topic")
+	partitioner := addPartitionerFlag(cmd)
 	cmd.Flags().StringArrayVar(&labels, "label", nil, "a label, `key=value`; may be repeated")
 	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion")
 	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
@@ -100,6 +102,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			Name:               args[0],
 			InitialRanges:      ranges,
 			KafkaPartitions:    partitions,
+			Partitioner:        *partitioner,
 			Labels:             l,
 			DeletionProtection: protect,
 			Policy:             policy,
@@ -114,6 +117,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
 		} else if resp.GetTopic().GetKafkaPartitions() < partitions {
 			return errNoPartitions
+		} else if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
+			return err
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
@@ -124,6 +129,20 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 // errNoPartitions reports a broker that has ignored --kafka-partitions.
 var errNoPartitions = fmt.Errorf("the topic is elastic, because the broker is too old for partitions: "+
 	"upgrade the cluster, and run `malachi topic update TOPIC --kafka-partitions N`: %w", storage.ErrConflict)
+
+func addPartitionerFlag(cmd *cobra.Command) *string {
+	return cmd.Flags().String("partitioner", "", "`NAME` of the hash that places keys in Kafka partitions: "+
+		"murmur2 as in Java, crc32 as in librdkafka, or xxhash, the default")
+}
+
+// checkPartitioner reports a broker that has ignored --partitioner.
+func checkPartitioner(t *v1.Topic, wanted string) error {
+	if wanted == "" || wanted == cmp.Or(t.GetPartitioner(), partition.XXHash.String()) {
+		return nil
+	}
+	return fmt.Errorf("the partitioner was not set, because the broker is too old: upgrade the cluster, and run "+
+		"`malachi topic update %s --partitioner %s`: %w", t.GetName(), wanted, storage.ErrConflict)
+}
 
 // topicTable renders one row per topic.
 func topicTable(topics ...*v1.Topic) func(row func(...any)) {
@@ -215,6 +234,10 @@ func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
 		}
 		row(r.GetKafkaPartition(), r.GetSeq(), end)
 	}
+	if name := d.GetTopic().GetPartitioner(); name != "" {
+		row()
+		row("Partitioner: " + name)
+	}
 }
 
 func describeIndexProgress(left, total uint64) string {
@@ -246,7 +269,10 @@ resume it.
 --kafka-partitions converts the topic so that Kafka consumers can read it, or
 adds partitions. Its earlier records are in partition 0. A value of 0 makes the
 topic elastic again. That invalidates all Kafka offsets, and needs confirmation
-or --yes.`,
+or --yes.
+
+--partitioner makes Malachi's writers choose the same partition for a key as the
+topic's Kafka producers do. Existing records stay in their partitions.`,
 		Example: `  malachi topic update orders --ranges 8
   malachi topic update orders --label team=shop --unset-label owner
   malachi topic update orders --deletion-protection=false`,
@@ -255,6 +281,7 @@ or --yes.`,
 	fl := cmd.Flags()
 	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
 	fl.Var(flags.Count(&partitions, 0), "kafka-partitions", "new number of Kafka partitions, 1 to 2048; 0 for none")
+	partitioner := addPartitionerFlag(cmd)
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
@@ -273,6 +300,9 @@ or --yes.`,
 				return err
 			}
 		}
+		if *partitioner != "" {
+			req.Partitioner = partitioner
+		}
 		if fl.Changed("ranges") {
 			req.Ranges = &ranges
 		}
@@ -284,8 +314,8 @@ or --yes.`,
 			}
 		}
 		resizes := req.Ranges != nil || req.KafkaPartitions != nil
-		if !resizes && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
-			return exit.Usage("nothing to change: pass --ranges, --kafka-partitions, " +
+		if !resizes && req.Partitioner == nil && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
+			return exit.Usage("nothing to change: pass --ranges, --kafka-partitions, --partitioner, " +
 				"--label, --unset-label or --deletion-protection")
 		}
 		s, err := session.Open(cmd, client.Config{})
@@ -308,6 +338,12 @@ or --yes.`,
 		}
 		if resp.GetTopic().GetKafkaPartitions() < partitions {
 			return errNoPartitions
+		}
+		if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
+			return err
+		}
+		if warning := resp.GetOrderWarning(); warning != "" {
+			terminal.Say(std.Err, "malachi: warning: %s", warning)
 		}
 		if req.Ranges != nil {
 			terminal.Say(std.Err, "%s", describeResize(resp))

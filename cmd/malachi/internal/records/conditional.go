@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // conditionalAppend collects the input of produce --if-last or --if-absent for a single call.
@@ -52,6 +53,10 @@ func (f *produceFlags) validateState(given func(flag string) bool) error {
 		return exit.Usage("--on-error skip cannot be used with a condition, which stores all lines or none")
 	case c.isRequested() && !given("key") && f.keySep == "" && f.keyField == "" && f.format.Value != "json":
 		return exit.Usage("a condition needs a key: add --key")
+	case c.isRequested() && given("partition"):
+		return exit.Usage("--partition cannot be used with a condition: set the topic's --partitioner instead")
+	case f.partition < 0 || f.partition >= partition.Max:
+		return exit.Usage("--partition %d: want 0 to %d", f.partition, partition.Max-1)
 	case f.tombstone && !given("key"):
 		return exit.Usage("--tombstone needs --key")
 	case f.tombstone && (given("file") || given("input") || given("time-field")):
@@ -86,13 +91,17 @@ func (c *conditionalAppend) run(ctx context.Context, std terminal.Streams, j *jo
 	defer end()
 	ids, err := j.session.ProduceIf(sending, j.topic, client.IfLast(c.lastID), c.records...)
 	if refusal, ok := errors.AsType[*client.ConditionError](err); ok {
-		return errors.Join(incompleteError(0, "stored 0 records", err), c.printResult(std.Out, nil, refusal.LastID))
+		if refusal.LastIsTombstone {
+			err = fmt.Errorf("%w; to write the key again, pass that ID to --if-last", err)
+		}
+		return errors.Join(incompleteError(0, "stored 0 records", err),
+			c.printResult(std.Out, nil, refusal.LastID, refusal.LastIsTombstone))
 	}
 	if err != nil {
 		return explainConditional(j.session.Server, err)
 	}
 	terminal.Say(std.Err, "stored %s", terminal.Count(len(ids), "record"))
-	return c.printResult(std.Out, ids, ids[len(ids)-1])
+	return c.printResult(std.Out, ids, ids[len(ids)-1], false)
 }
 
 // explainConditional chooses the exit code for an error other than a refusal.
@@ -107,14 +116,15 @@ func explainConditional(server string, err error) error {
 }
 
 // printResult prints the new IDs, or after a refusal the ID of the key's last record.
-func (c *conditionalAppend) printResult(w io.Writer, ids []string, lastID string) (err error) {
+func (c *conditionalAppend) printResult(w io.Writer, ids []string, lastID string, deleted bool) (err error) {
 	switch {
 	case c.output.Value == "json":
 		err = json.NewEncoder(w).Encode(struct {
-			Stored bool     `json:"stored"`
-			IDs    []string `json:"ids"`
-			LastID string   `json:"lastId"`
-		}{len(ids) > 0, append([]string{}, ids...), lastID})
+			Stored  bool     `json:"stored"`
+			IDs     []string `json:"ids"`
+			LastID  string   `json:"lastId"`
+			Deleted bool     `json:"lastIsTombstone,omitempty"` // only in a refusal
+		}{len(ids) > 0, append([]string{}, ids...), lastID, deleted})
 	case len(ids) > 0:
 		_, err = fmt.Fprintln(w, strings.Join(ids, "\n"))
 	case lastID != "":

@@ -17,13 +17,14 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 type copyFlags struct {
 	from, until, cursorFile string
 	to                      session.Destination
 	follow, spread          bool
-	deadLetters             bool
+	deadLetters, byKey      bool
 }
 
 func newCopy(std terminal.Streams) *cobra.Command {
@@ -38,6 +39,10 @@ command stops at the current end of the source, unless --follow is given.
 
 With --cursor-file, the next run resumes where this one stopped. After a crash,
 about the last second of records is copied again.
+
+If both topics have the same number of Kafka partitions, each record keeps its
+partition, unless partitions were added to the source. Otherwise, and with
+--by-key, the destination chooses the partition from the key.
 
 With --dead-letters, FROM-TOPIC is a dead-letter topic. The records that came
 from TO-TOPIC are sent back without their dead-letter headers, and those of
@@ -66,6 +71,7 @@ only some records were copied.`,
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C")
 	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
+	fl.BoolVar(&f.byKey, "by-key", false, "let the destination's partitioner choose each record's Kafka partition")
 	fl.BoolVar(&f.deadLetters, "dead-letters", false, "send dead letters back to the topic that they came from")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if f.follow && f.until != "" {
@@ -108,7 +114,11 @@ func copyTopic(
 	}
 	w := &copier{session: target, topic: to, deadLetters: f.deadLetters}
 	defer target.Quit()
-	if err := checkCopyTarget(ctx, source, from, target, to); err != nil {
+	original, err := checkCopyTarget(ctx, source, from, target, to)
+	if err == nil && !f.byKey && !f.deadLetters && original.GetKafkaPartitions() > 0 {
+		w.keepsPartitions, err = mayKeepPartitions(ctx, std, original, target, to)
+	}
+	if err != nil {
 		return err
 	}
 	closing, end := withStopGrace(ctx) // the cursor is past every record read, so finish writing them
@@ -167,29 +177,58 @@ func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 	return session.OpenDestination(cmd, f.to, cfg)
 }
 
-// checkCopyTarget fails if the destination does not exist or is the source itself.
+// checkCopyTarget fails if the destination does not exist or is the source itself. It returns the
+// source, or nil if that cannot be described.
 func checkCopyTarget(
 	ctx context.Context, source *session.Session, from string, target *session.Session, to string,
-) error {
-	var uids [2]string
+) (*v1.Topic, error) {
+	var topics [2]*v1.Topic
 	for i, t := range []struct {
 		s    *session.Session
 		name string
 	}{{target, to}, {source, from}} {
 		r, err := session.Ask(ctx, t.s, "find topic",
 			malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
-		uids[i] = r.GetTopic().GetUid()
+		topics[i] = r.GetTopic()
 		if i == 0 && errors.Is(err, client.ErrUnauthenticated) {
-			return fmt.Errorf("the destination needs a valid key in --to-key-file: %w", client.AsError("copy", err))
+			return nil, fmt.Errorf(
+				"the destination needs a valid key in --to-key-file: %w",
+				client.AsError("copy", err),
+			)
 		}
 		if err != nil && i == 0 && exit.Code(err) != exit.Denied {
-			return err
+			return nil, err
 		}
 	}
-	if uids[0] != "" && uids[0] == uids[1] {
-		return exit.Usage("%s and %s are the same topic", from, to)
+	if uid := topics[0].GetUid(); uid != "" && uid == topics[1].GetUid() {
+		return nil, exit.Usage("%s and %s are the same topic", from, to)
 	}
-	return nil
+	return topics[1], nil
+}
+
+// mayKeepPartitions reports whether records can keep their partitions, and says so if they change.
+func mayKeepPartitions(
+	ctx context.Context, std terminal.Streams, from *v1.Topic, target *session.Session, to string,
+) (bool, error) {
+	t, err := target.Routes(ctx, to)
+	var why string
+	switch {
+	case err != nil:
+		return false, exit.Explain(target.Server, err)
+	case t.GetKafkaPartitions() < 2:
+		return false, nil
+	case t.GetKafkaPartitions() != from.GetKafkaPartitions():
+		why = fmt.Sprintf("%s has %d partitions, and %s has %d", from.GetName(), from.GetKafkaPartitions(), to,
+			t.GetKafkaPartitions())
+	case from.GetRepartitioned(): // only its ranges know the order of a key that has moved
+		why = "partitions were added to " + from.GetName()
+	case from.GetPartitioner() == "" || t.GetLevel() < uint32(partition.LevelPartitioner):
+		why = fmt.Sprintf("a cluster is below feature level %d", partition.LevelPartitioner)
+	default:
+		return true, nil
+	}
+	terminal.Say(std.Err, "malachi: warning: records are placed by key and can change their partition, because %s", why)
+	return false, nil
 }
 
 // copier writes records and remembers the first failure.
@@ -197,9 +236,10 @@ type copier struct {
 	session *session.Session
 	topic   string
 
-	deadLetters bool
-	skipped     int // dead letters of other topics
-	unlabeled   int // copied although they name no source
+	keepsPartitions bool
+	deadLetters     bool
+	skipped         int // dead letters of other topics
+	unlabeled       int // copied although they name no source
 
 	mu     sync.Mutex
 	stored int
@@ -211,6 +251,9 @@ func (w *copier) write(ctx context.Context, r *client.Record) error {
 		return err
 	}
 	record := *r
+	if w.keepsPartitions {
+		record.ToPartition = r.Partition
+	}
 	if w.deadLetters {
 		var source string
 		if record.Headers, source = stripDeadLetter(r.Headers); source != "" && source != w.topic {

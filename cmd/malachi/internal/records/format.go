@@ -88,6 +88,12 @@ var recordFields = map[byte]recordField{
 		}
 		return b
 	},
+	'p': func(_ string, r *client.Record) []byte {
+		if r.Partition == nil {
+			return nil
+		}
+		return strconv.AppendInt(nil, int64(*r.Partition), 10)
+	},
 	'T': func(topic string, _ *client.Record) []byte { return []byte(topic) },
 	'%': func(string, *client.Record) []byte { return []byte{'%'} },
 }
@@ -95,7 +101,7 @@ var recordFields = map[byte]recordField{
 // templateHelp describes the template syntax in two lines.
 var templateHelp = [2]string{
 	`%v value, %k key, %t time, %a arrival, %h headers, %i ID, %d true if deleted,`,
-	`%T topic, %% for %; \t, \0 and the like; \c at the end for no newline.`,
+	`%T topic, %p partition, %% for %; \t, \0 and the like; a final \c: no newline.`,
 }
 
 // textFormat compiles a template. Each record ends with a newline, unless the template ends with
@@ -156,7 +162,7 @@ func jsonFormat(show func([]byte) []byte, withTopic bool) recordFormat {
 
 // recordJSON encodes r as a single-line malachi.v1.Record.
 func recordJSON(topic string, r *client.Record) ([]byte, error) {
-	m := &v1.Record{Time: timestamppb.New(r.Time), Topic: topic, Tombstone: r.Tombstone}
+	m := &v1.Record{Time: timestamppb.New(r.Time), Topic: topic, Tombstone: r.Tombstone, Partition: r.Partition}
 	if !r.Tombstone {
 		m.Value = payload(r.Value)
 	}
@@ -164,7 +170,7 @@ func recordJSON(topic string, r *client.Record) ([]byte, error) {
 		m.Key = payload(r.Key)
 	}
 	for _, h := range r.Headers {
-		m.Headers = append(m.Headers, &v1.Header{Key: h.Key, Value: payload(h.Value)})
+		m.Headers = append(m.Headers, &v1.Header{Key: h.Key, Value: payload(h.Value), Null: r.IsNull(h)})
 	}
 	b, err := protojson.Marshal(m)
 	if err != nil {

@@ -2,6 +2,8 @@ package records
 
 import (
 	"bytes"
+	"cmp"
+	"encoding/json"
 	"errors"
 	"io"
 	"slices"
@@ -13,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 // input converts lines to records.
@@ -25,7 +28,9 @@ type input struct {
 	keySep    string
 	keyField  string
 	timeField string
-	template  client.Record // key and headers of all records
+	template  client.Record // key, headers and partition of all records
+
+	hasNullValue bool // a JSON record had "value":null
 }
 
 // errBlank marks a line that is ignored.
@@ -111,16 +116,30 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
 		return client.Record{}, exit.Usage("%s", textinput.NotUTF8)
 	}
-	b, err := rpc.ParseRecord(line, storage.Time(time.Now().UnixNano()))
+	var b batch.Record
+	m, err := rpc.ParseRecord(line)
+	if err == nil {
+		b, err = rpc.RecordFrom(m, storage.Time(time.Now().UnixNano()))
+	}
 	if err != nil {
 		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
 	r := client.Record{
 		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
-		Tombstone: b.Tombstone,
+		Tombstone: b.Tombstone, ToPartition: cmp.Or(m.ToPartition, in.template.ToPartition),
+	}
+	if b.Value == nil && !b.Tombstone && !in.hasNullValue {
+		var fields map[string]json.RawMessage
+		in.hasNullValue = json.Unmarshal(line, &fields) == nil && string(fields["value"]) == "null"
 	}
 	for _, h := range b.Headers {
-		r.Headers = append(r.Headers, client.Header{Key: string(h.Key), Value: h.Value})
+		header := client.Header{Key: string(h.Key), Value: append([]byte{}, h.Value...)}
+		if h.Null && len(h.Value) > 0 {
+			return client.Record{}, exit.Usage("a null header cannot have a value")
+		} else if h.Null {
+			header.Value, r.NullHeaders = nil, true
+		}
+		r.Headers = append(r.Headers, header)
 	}
 	return r, nil
 }

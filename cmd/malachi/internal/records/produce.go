@@ -39,6 +39,7 @@ type produceFlags struct {
 	format, onError, quote      flags.Choice
 	compression                 string
 	linger, timeout             time.Duration
+	partition                   int32
 	conditional                 *conditionalAppend
 }
 
@@ -77,6 +78,9 @@ one range, unless --spread is given.
 The command stops at the first invalid line, unless --on-error skip is given.
 Temporary failures are retried without duplicates until --timeout. If no broker
 responds at the start, no input is read.
+
+In a partitioned topic, --tombstone deletes the key in every partition that
+holds it, or only in the one that --partition names.
 
 With --if-last or --if-absent, all lines need the same key, and are stored
 together or not at all. The command prints their IDs. If the condition is false,
@@ -124,6 +128,8 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 	fl.Var(flags.Duration(&f.linger, 0), "linger", "time to wait for more records before sending a batch")
 	fl.Var(flags.Duration(&f.timeout, 2*time.Minute), "timeout", "delivery timeout per record, including retries")
 	fl.BoolVar(&f.tombstone, "tombstone", false, "mark --key as deleted, instead of reading input")
+	fl.Int32Var(&f.partition, "partition", 0,
+		"write to the Kafka partition with this `NUMBER` (default: the topic's partitioner chooses)")
 	f.conditional = addConditionFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := f.validateState(fl.Changed); err != nil {
@@ -141,6 +147,9 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 // input validates the flags and returns the line parser.
 func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	r := client.Record{Tombstone: f.tombstone}
+	if cmd.Flags().Changed("partition") {
+		r.ToPartition = &f.partition
+	}
 	var keyed []string
 	for _, name := range []string{"key", "key-sep", "key-field"} {
 		if cmd.Flags().Changed(name) {
@@ -259,16 +268,17 @@ func preserveInputOrder(cfg *client.Config) { cfg.KeylessInOrder, cfg.Lanes = tr
 // job is the state of one produce command. Its input goroutine may stay blocked in a read until the
 // process exits, but sends nothing after the context is cancelled.
 type job struct {
-	session     *session.Session
-	topic       string
-	input       *input
-	lines       lineReader
-	skip        bool // skip invalid lines
-	warned      bool // of a line that is not UTF-8
-	misread     bool // the reader's warning was printed
-	stderr      io.Writer
-	interactive bool                    // stdin is a terminal, so progress would overwrite the input
-	stop        context.CancelCauseFunc // ends the reading
+	session      *session.Session
+	topic        string
+	input        *input
+	lines        lineReader
+	skip         bool // skip invalid lines
+	warned       bool // of a line that is not UTF-8
+	warnedOfNull bool
+	misread      bool // the reader's warning was printed
+	stderr       io.Writer
+	interactive  bool                    // stdin is a terminal, so progress would overwrite the input
+	stop         context.CancelCauseFunc // ends the reading
 
 	mu           sync.Mutex
 	taken        int // records that the client took
@@ -347,6 +357,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		}
 		if err == nil {
 			j.warnOfEncoding(line)
+			j.warnOfNull()
 			err = send(r)
 		}
 		switch {
@@ -388,6 +399,15 @@ func (j *job) warnOfEncoding(line []byte) {
 	j.warned = true
 	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s",
 		j.lines.Line(), textinput.NotUTF8)
+}
+
+// warnOfNull reports the first null value, which Kafka's users take for a tombstone.
+func (j *job) warnOfNull() {
+	if j.input.hasNullValue && !j.warnedOfNull {
+		j.warnedOfNull = true
+		terminal.Say(j.stderr, `malachi: warning: line %d: "value":null is stored as an empty value; `+
+			`to delete the key, write "tombstone":true`, j.lines.Line())
+	}
 }
 
 // isLineError reports whether err concerns only one line, which can be skipped.
