@@ -30,6 +30,8 @@ var scenarios = []struct {
 	{"cursor", cursorsResumeAndReportGaps},
 	{"filters", filtersSelectRecords},
 	{"state-tombstones", tombstonesDifferFromEmptyValues},
+	{"state-nulls", nullsCanBeWrittenAgain},
+	{"state-partitions", recordsFollowThePartitionerOrNameTheirPartition},
 	{"state-conditions", conditionsNameTheLastRecord},
 	{"state-retries", storedAppendsAreNeverRefused},
 	{"state-counter", concurrentIncrementsAreExact},
@@ -105,7 +107,7 @@ func recordsSurviveUnchanged(t *trial) {
 	}
 	t.start("produce", job{next: each(records)}).mustSucceed()
 	describe := func(r protocol.Record) string {
-		return fmt.Sprintf("%v %x %x %x", r.Key == nil, r.Key, r.Value, r.Headers)
+		return fmt.Sprintf("%v %x %x %v", r.Key == nil, r.Key, r.Value, r.Headers)
 	}
 	var missing sync.Map
 	for _, r := range records {

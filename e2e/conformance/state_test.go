@@ -3,12 +3,14 @@ package conformance
 import (
 	"crypto/rand"
 	"fmt"
+	"hash/crc32"
 	"slices"
 	"strings"
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testwait"
 )
@@ -73,7 +75,9 @@ func conditionsNameTheLastRecord(t *trial) {
 	t.produceIf("", "x").mustFail(refusal(ids[1]))
 	t.produceIf(ids[0], "x", "y").mustFail(refusal(ids[1]))
 	mustAppend(ids[1], "deleted")
-	t.produceIf("", "x").mustFail(refusal(ids[2]))
+	deleted := refusal(ids[2])
+	deleted.LastIsTombstone = true
+	t.produceIf("", "x").mustFail(deleted)
 	mustAppend(ids[2], "3")
 	t.mustBeState("the topic", t.read(), "1", "2", "deleted", "3")
 	if stored := t.storedIDs(); !slices.Equal(ids, stored) {
@@ -145,6 +149,65 @@ func tombstonesDifferFromEmptyValues(t *trial) {
 		handle: func(protocol.Record) protocol.Action { return protocol.Throw },
 	}).mustSucceed()
 	t.mustBeState("the dead letters", dead.read(), all...)
+}
+
+// consumeAll reads the topic with the SDK.
+func (t *trial) consumeAll() (got []protocol.Record) {
+	t.start("consume", job{Job: protocol.Job{ExitAtEnd: true}, handle: func(r protocol.Record) protocol.Action {
+		got = append(got, r)
+		return ""
+	}}).mustSucceed()
+	return got
+}
+
+func nullsCanBeWrittenAgain(t *trial) {
+	inv.Covers(t.T, "INV-F7")
+	t.createTopic(1)
+	headers := []protocol.Header{{Key: "null", Value: []byte{}, Null: true}, {Key: "empty", Value: []byte{}}}
+	t.start("produce", job{next: each([]protocol.Record{{Value: []byte{}, Tombstone: true, Headers: headers}})}).
+		mustSucceed()
+	dead := t.sibling("dead")
+	t.start("group", job{
+		Job:    protocol.Job{ExitAtEnd: true, MaxAttempts: 1, DeadLetterTopic: dead.topic},
+		handle: func(protocol.Record) protocol.Action { return protocol.Throw },
+	}).mustSucceed()
+	for what, got := range map[string][]protocol.Record{
+		"stored": t.read(), "consumed": t.consumeAll(), "dead letter": dead.read(),
+	} {
+		if len(got) != 1 || got[0].Key != nil || !got[0].Tombstone || len(got[0].Headers) < 2 ||
+			!got[0].Headers[0].Null || got[0].Headers[1].Null {
+			t.Errorf("%s: got %+v", what, got)
+		}
+	}
+}
+
+// recordsFollowThePartitionerOrNameTheirPartition loses every second response. The value of each
+// record is the partition that it belongs in.
+func recordsFollowThePartitionerOrNameTheirPartition(t *trial) {
+	const count = 3
+	_, err := t.client.Admin().CreateTopic(t.Context(),
+		&v1.CreateTopicRequest{Name: t.topic, KafkaPartitions: count, Partitioner: "crc32"})
+	check(t.T, err)
+	var records []protocol.Record
+	for i := range int32(12) {
+		key := fmt.Append(nil, i/2)
+		r := protocol.Record{Key: key, Value: fmt.Append(nil, crc32.ChecksumIEEE(key)%count)}
+		if i%2 == 0 {
+			r.Partition, r.Value = new(i%count), fmt.Append(nil, i%count)
+		}
+		records = append(records, r)
+	}
+	var calls atomic.Int32
+	t.connectTo(startProxy(t.T, t.urls[0], func(method string) bool {
+		return strings.HasPrefix(method, "Produce") && calls.Add(1)%2 == 1
+	}))
+	t.start("produce", job{next: each(records)}).mustSucceed()
+	got := t.consumeAll()
+	if len(got) != len(records) || slices.ContainsFunc(got, func(r protocol.Record) bool {
+		return r.Partition == nil || fmt.Sprint(*r.Partition) != string(r.Value)
+	}) {
+		t.Errorf("got %+v", got)
+	}
 }
 
 // groupsResumeWithinCompactedRecords stops a member between records whose offsets are not adjacent.

@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 from datetime import UTC, datetime
 from typing import Any
 
-from malachi import Code, ConditionFailedError, Filter, MalachiError, NewRecord, Record
+from malachi import NULL, Code, ConditionFailedError, Filter, MalachiError, NewRecord, Record
 
 Message = dict[str, Any]
 
@@ -73,7 +73,8 @@ def decode(record: Message) -> Message:
         "value": b64decode(record["value"] or ""),
         "tombstone": record["tombstone"],
         "key": None if record["key"] is None else b64decode(record["key"]),
-        "headers": [(header["key"], b64decode(header["value"])) for header in record.get("headers", [])],
+        "headers": [(h["key"], NULL if h.get("null") else b64decode(h["value"])) for h in record.get("headers", [])],
+        "to_partition": record.get("partition"),
     }
 
 
@@ -88,14 +89,17 @@ def encode(record: Record) -> Message:
         "key": None if record.key is None else b64encode(record.key).decode(),
         "value": b64encode(record.value).decode(),
         "tombstone": record.tombstone,
-        "headers": [{"key": key, "value": b64encode(value).decode()} for key, value in record.headers],
+        "headers": [{"key": key, "value": b64encode(v).decode(), "null": v is NULL} for key, v in record.headers],
+        "partition": record.partition,
     }
 
 
 def describe(error: BaseException) -> Message:
     if not isinstance(error, MalachiError):
         return {"message": repr(error)}
-    refusal = {"refused": True, "lastId": error.last_id} if isinstance(error, ConditionFailedError) else {}
+    refusal: Message = {}
+    if isinstance(error, ConditionFailedError):
+        refusal = {"refused": True, "lastId": error.last_id, "lastIsTombstone": error.last_is_tombstone}
     canceled = error.code == Code.CANCELED
     return {
         "message": str(error),

@@ -50,7 +50,7 @@ def test_a_tombstone_is_sent_only_from_level_11(serve: Serve) -> None:
         with pytest.raises(MalachiError, match="feature level 11"):
             producer.send(key="k", tombstone=True)
         routes.level = 11
-        with pytest.raises(MalachiError, match="needs a key"):
+        with pytest.raises(MalachiError, match="feature level 16"):
             producer.send(tombstone=True)
         with pytest.raises(MalachiError, match="cannot have a value"):
             producer.send("v", key="k", tombstone=True)

@@ -62,7 +62,8 @@ interface WireRecord {
   key: string | null;
   value: string;
   tombstone: boolean;
-  headers?: { key: string; value: string }[];
+  headers?: { key: string; value: string; null?: boolean }[];
+  partition?: number;
 }
 
 interface Reply {
@@ -75,20 +76,22 @@ interface Reply {
 const fromBase64 = (data: string) => Uint8Array.from(atob(data), (c) => c.charCodeAt(0));
 const toBase64 = (data: Uint8Array) => btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
 
-type Payload = Pick<ConsumerRecord, "key" | "value" | "headers" | "tombstone">;
+type Payload = Pick<ConsumerRecord, "key" | "value" | "headers" | "tombstone" | "partition">;
 
-const encode = ({ key, value, headers, tombstone }: Payload) => ({
+const encode = ({ key, value, headers, tombstone, partition }: Payload) => ({
   key: key && toBase64(key),
   value: toBase64(value),
   tombstone,
-  headers: headers.map((header) => ({ key: header.key, value: toBase64(header.value) })),
+  headers: headers.map((header) => ({ ...header, value: toBase64(header.value) })),
+  partition,
 });
 
-const decode = ({ key, value, headers = [], tombstone }: WireRecord) => ({
+const decode = ({ key, value, headers = [], tombstone, partition }: WireRecord) => ({
   key: key === null ? null : fromBase64(key),
   value: fromBase64(value),
   tombstone,
-  headers: headers.map((header) => ({ key: header.key, value: fromBase64(header.value) })),
+  headers: headers.map((header) => ({ ...header, value: fromBase64(header.value) })),
+  toPartition: partition,
 });
 
 function decodeFilter({ key, keyPrefix, contains, headers, fromMs, untilMs }: WireFilter) {
@@ -110,7 +113,11 @@ function describe(error: unknown) {
     canceled: error.code === Code.Canceled,
     reason: error.reason,
     unknown: error.outcomeUnknown,
-    ...(error instanceof ConditionFailedError && { refused: true, lastId: error.lastId }),
+    ...(error instanceof ConditionFailedError && {
+      refused: true,
+      lastId: error.lastId,
+      lastIsTombstone: error.lastIsTombstone,
+    }),
   };
 }
 

@@ -4,7 +4,7 @@ import { checkName, checkOptions, connectionOf } from "./arguments.js";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
 import { RecordEncoder, type RecordInput, type TombstoneInput, withRecords } from "./encoder.js";
-import { invalid, MalachiError, needsStateLevel } from "./errors.js";
+import { invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { ConditionalService, ProduceIfRequestSchema } from "./gen/malachi/v1/conditional_pb.js";
 import { ProduceService } from "./gen/malachi/v1/produce_pb.js";
@@ -23,10 +23,13 @@ export interface ProduceIfOptions extends Abortable {
 export class ConditionFailedError extends MalachiError {
   /** The ID of the key's last record, or `undefined` if there is none. */
   readonly lastId: string | undefined;
+  /** True if the key is deleted. Passing `lastId` writes it again. */
+  readonly lastIsTombstone: boolean;
 
   constructor(message: string, metadata: Readonly<Record<string, string>> = {}) {
     super(Code.FailedPrecondition, message, { reason: Reason.CONDITION_FAILED, metadata });
     this.lastId = metadata.last_id === "" ? undefined : metadata.last_id;
+    this.lastIsTombstone = metadata.last_is_tombstone === "true";
   }
 
   /** @internal */
@@ -100,13 +103,14 @@ async function send(
       throw explain(error as MalachiError, unknown, Date.now() - began);
     })
     .finally(() => idle.push(stamp));
+  connection.reportWarning(message.warning);
   if (message.ids.length === records.length) return message.ids;
   throw new MalachiError(Code.Internal, "the response does not cover every record", { outcomeUnknown: true });
 }
 
 /** Only a timely refusal proves that an attempt with an unknown outcome was not stored. */
 function explain(error: MalachiError, unknown: boolean, tookMs: number): MalachiError {
-  if (error.code === Code.Unimplemented) return needsStateLevel("conditional appends").withOutcome(unknown);
+  if (error.code === Code.Unimplemented) return needsLevel(stateLevel, "conditional appends").withOutcome(unknown);
   if (error.reason !== Reason.CONDITION_FAILED) return error.withOutcome(unknown);
   if (!unknown || tookMs <= deduplicationWindowMs) return new ConditionFailedError(error.message, error.metadata);
   const message = "the retry came too late to tell whether the records were stored: read the key";

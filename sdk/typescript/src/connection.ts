@@ -81,6 +81,7 @@ export class Connection {
   /** The first cluster ID seen. It goes with every call, and other clusters refuse those. */
   #cluster: string | null = null;
   #warnAt = 0;
+  readonly #brokerWarnings = new Set<string>();
 
   constructor(options: ClientInput) {
     const { protocol = "connect", fetch: customFetch } = checkOptions(options);
@@ -166,6 +167,13 @@ export class Connection {
     if (now - start < retryWarning.afterMs || now < this.#warnAt) return;
     this.#warnAt = now + retryWarning.intervalMs;
     this.logger.warn(`still retrying ${operation} after ${Math.round((now - start) / 1000)} s: ${error.message}`);
+  }
+
+  /** Logs the warning that a broker has given for a write, unless it is empty or known. */
+  reportWarning(warning: string | undefined): void {
+    if (!warning || this.#brokerWarnings.has(warning)) return;
+    this.#brokerWarnings.add(warning);
+    this.logger.warn(warning);
   }
 
   /** Converts the error of a call to a broker, and fails over if the broker may be its cause. */

@@ -17,7 +17,9 @@ const field = {
   appendTime: 5,
   id: 6,
   tombstone: 8,
+  partition: 9,
   data: 1,
+  null: 3,
 } as const;
 const timestampField = { seconds: 1, nanos: 2 } as const;
 const empty = new Uint8Array();
@@ -70,6 +72,7 @@ function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecor
   let key: Uint8Array | undefined;
   let value: Uint8Array = empty;
   let [time, appendTime, id, tombstone] = [0, 0, "", false];
+  let partition: number | undefined;
   let encodedTime: Uint8Array | undefined;
   for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
     const tag = reader.uint32();
@@ -84,19 +87,22 @@ function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecor
     } else if (tag >>> 3 === field.appendTime) appendTime = readMilliseconds(reader);
     else if (tag >>> 3 === field.id) id = reader.string();
     else if (tag >>> 3 === field.tombstone) tombstone = reader.bool();
+    else if (tag >>> 3 === field.partition) partition = reader.int32();
     else skip(reader, tag);
   }
-  const record = { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
+  let record: ConsumerRecord = { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
   if (encodedTime) exactTimes.set(record.time, { encoded: encodedTime, ms: time });
+  if (partition !== undefined) record = { ...record, partition };
   return tombstone ? { ...record, tombstone } : record;
 }
 
-function readHeader(reader: BinaryReader): { key: string; value: Uint8Array } {
-  const header = { key: "", value: empty as Uint8Array };
+function readHeader(reader: BinaryReader): ConsumerRecord["headers"][number] {
+  const header: ConsumerRecord["headers"][number] = { key: "", value: empty };
   for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
     const tag = reader.uint32();
     if (tag >>> 3 === field.key) header.key = reader.string();
     else if (tag >>> 3 === field.value) header.value = readPayload(reader);
+    else if (tag >>> 3 === field.null) header.null = reader.bool();
     else skip(reader, tag);
   }
   return header;

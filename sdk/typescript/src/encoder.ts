@@ -4,7 +4,7 @@ import { timestampFromMs, TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
 import { describeType, toMilliseconds } from "./arguments.js";
 import { findExactTime } from "./decoder.js";
-import { invalid, MalachiError } from "./errors.js";
+import { checkRange, invalid, MalachiError, placeLevel, stateLevel } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
 import type { Tracer } from "./tracer.js";
@@ -12,6 +12,8 @@ import type { Tracer } from "./tracer.js";
 export interface Header {
   key: string;
   value: Uint8Array | string;
+  /** Marks the value as null, which Kafka distinguishes from an empty one. The value must be empty. */
+  null?: boolean | undefined;
 }
 
 /** A record to write. Strings are stored as UTF-8. */
@@ -22,8 +24,17 @@ export interface ProducerRecord {
   headers?: readonly Header[];
   /** The producer's timestamp. The default is the time of arrival at the broker. */
   time?: Date;
-  /** Marks the key as deleted. The value must be empty. It needs feature level 11. */
+  /**
+   * Marks the key as deleted. The value must be empty. It needs feature level 11. Without a key, it
+   * is a null value that deletes nothing, and needs level 16.
+   */
   tombstone?: boolean | undefined;
+  /**
+   * The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
+   * tombstone then deletes its key only there. Records that name the same partition keep their
+   * order, but have none relative to those that name no partition. It needs feature level 16.
+   */
+  toPartition?: number | undefined;
 }
 
 type Data = ArrayBufferView | ArrayBuffer | string;
@@ -34,13 +45,14 @@ export interface RecordInput {
   value: Data;
   /** A list of headers or of pairs, a `Map`, or an object, whose undefined values are left out. */
   headers?:
-    | Iterable<{ key: string; value: Data } | readonly [string, Data]>
+    | Iterable<{ key: string; value: Data; null?: boolean | undefined } | readonly [string, Data]>
     | Readonly<Record<string, Data | undefined>>
     | null
     | undefined;
   /** A number is in milliseconds since the epoch. */
   time?: Date | number | null | undefined;
   tombstone?: boolean | null | undefined;
+  toPartition?: number | null | undefined;
 }
 
 /** A tombstone, whose empty value may be left out. */
@@ -54,11 +66,23 @@ interface Encoded {
   /** A `Record` message with its length prefix. */
   encoded: Uint8Array;
   key: Uint8Array | undefined;
+  /** The feature level that the record needs, or 0. */
+  level: number;
   endSpan?: (error: unknown) => void;
 }
 
 /** Field numbers in proto/malachi/v1. The tests decode the result with the generated code. */
-const field = { records: 2, key: 1, value: 2, headers: 3, time: 4, tombstone: 6, data: 1 } as const;
+const field = {
+  records: 2,
+  key: 1,
+  value: 2,
+  headers: 3,
+  time: 4,
+  tombstone: 6,
+  toPartition: 8,
+  data: 1,
+  null: 3,
+} as const;
 const slabBytes = 64 << 10;
 const noHeaders: readonly Header[] = [];
 const utf8 = new TextEncoder();
@@ -80,8 +104,8 @@ export class RecordEncoder {
     const headers = listHeaders(record);
     const span = tracer.startSend(topic, headers);
     try {
-      const { key, value, time, tombstone } = record as RecordInput;
-      const plain = { key, value, time, tombstone, headers };
+      const { key, value, time, tombstone, toPartition } = record as RecordInput;
+      const plain = { key, value, time, tombstone, toPartition, headers };
       const traced = this.encodeIfFits({ ...plain, headers: [...headers, ...span.headers] });
       return { ...(traced ?? this.encode(plain)), endSpan: span.end };
     } catch (error) {
@@ -106,19 +130,23 @@ export class RecordEncoder {
     const tombstone = record.tombstone ?? false;
     if (typeof tombstone !== "boolean") throw invalid("the record's tombstone is not a boolean: use true or false");
     const value = this.#toBytes("value", tombstone ? (record.value ?? "") : record.value, 1 << 20);
-    if (tombstone && (!key || value.length > 0)) throw invalid("a tombstone needs a key, and cannot have a value");
+    if (tombstone && value.length > 0) throw invalid("a tombstone cannot have a value");
+    const partition = record.toPartition == null ? undefined : checkRange("toPartition", record.toPartition, 0, 2047);
     const time = record.time == null ? undefined : (findExactTime(record.time) ?? encodeTime(record.time));
     let content = (key?.length ?? 0) + value.length;
     let length =
       (key ? payloadSize(key) : 0) + (tombstone ? 2 : payloadSize(value)) + (time ? fieldSize(time.length) : 0);
+    if (partition !== undefined) length += partition < 0x80 ? 2 : 3;
     checkLimit("header list", list.length, 64, "entries");
     const headers = list.map((header) => {
       const name = this.#toBytes("header key", header.key, 256);
       const data = this.#toBytes("header value", header.value, 1 << 20);
-      const size = fieldSize(name.length) + payloadSize(data);
+      const isNull = header.null === true;
+      if (isNull && data.length > 0) throw invalid("a null header cannot have a value");
+      const size = fieldSize(name.length) + payloadSize(data) + (isNull ? 2 : 0);
       content += name.length + data.length;
       length += fieldSize(size);
-      return { name, data, size };
+      return { name, data, isNull, size };
     });
     checkLimit("content", content, 1 << 20, "bytes");
 
@@ -126,17 +154,17 @@ export class RecordEncoder {
     this.#writeVarint(length);
     if (key) this.#writePayload(field.key, key);
     if (!tombstone) this.#writePayload(field.value, value);
-    for (const { name, data, size } of headers) {
+    for (const { name, data, isNull, size } of headers) {
       this.#writeTag(field.headers, size);
       this.#writeBytes(field.key, name);
       this.#writePayload(field.value, data);
+      if (isNull) this.#writeNumber(field.null, 1);
     }
     if (time) this.#writeBytes(field.time, time);
-    if (tombstone) {
-      this.#writeVarint((field.tombstone << 3) | WireType.Varint);
-      this.#writeVarint(1);
-    }
-    return { encoded: this.#slab.subarray(start, this.#at), key };
+    if (tombstone) this.#writeNumber(field.tombstone, 1);
+    if (partition !== undefined) this.#writeNumber(field.toPartition, partition);
+    const level = partition !== undefined || (tombstone && !key) ? placeLevel : tombstone ? stateLevel : 0;
+    return { encoded: this.#slab.subarray(start, this.#at), key, level };
   }
 
   #toBytes(name: string, data: unknown, limit: number): Uint8Array {
@@ -177,6 +205,11 @@ export class RecordEncoder {
     this.#writeTag(number, data.length);
     this.#slab.set(data, this.#at);
     this.#at += data.length;
+  }
+
+  #writeNumber(number: number, value: number): void {
+    this.#writeVarint((number << 3) | WireType.Varint);
+    this.#writeVarint(value);
   }
 
   #writeTag(number: number, length: number): void {

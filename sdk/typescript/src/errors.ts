@@ -94,10 +94,12 @@ export function invalid(message: string): MalachiError {
 
 /** The feature level of tombstones and conditional appends. */
 export const stateLevel = 11;
+/** The feature level of named partitions, and of tombstones without a key. */
+export const placeLevel = 16;
 
-export function needsStateLevel(feature: string): MalachiError {
-  const advice = `upgrade the brokers, and run malachi cluster level ${stateLevel}`;
-  const message = `${feature} need feature level ${stateLevel}: ${advice}`;
+export function needsLevel(level: number, feature: string): MalachiError {
+  const advice = `upgrade the brokers, and run malachi cluster level ${level}`;
+  const message = `${feature} need feature level ${level}: ${advice}`;
   return new MalachiError(Code.FailedPrecondition, message, { reason: Reason.CONFLICT });
 }
 

@@ -5,15 +5,7 @@ import type { Client } from "./client.js";
 import { Compressor } from "./compressor.js";
 import type { Connection } from "./connection.js";
 import { produceRequest, RecordEncoder, type RecordInput, type TombstoneInput } from "./encoder.js";
-import {
-  canceled,
-  checkRange,
-  fromProduceError,
-  invalid,
-  MalachiError,
-  needsStateLevel,
-  stateLevel,
-} from "./errors.js";
+import { canceled, checkRange, fromProduceError, invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { Lane } from "./lane.js";
 import { CountingLog } from "./log.js";
@@ -51,7 +43,8 @@ interface Pending {
   readonly encoded: Uint8Array;
   /** What the record counts towards the batch and the buffer. */
   readonly bytes: number;
-  readonly tombstone: boolean;
+  /** The feature level that the record needs, or 0. */
+  readonly level: number;
   readonly sender: Sender;
   readonly onResult: EnqueueOptions["onResult"];
   readonly epoch: Epoch;
@@ -215,10 +208,10 @@ export class Producer {
   }
 
   #prepare(record: RecordInput | TombstoneInput, onResult: Pending["onResult"]): Pending {
-    const { encoded, key, endSpan } = this.#encoder.encodeTraced(record, this.#topic, this.#connection.tracer);
+    const { encoded, key, level, endSpan } = this.#encoder.encodeTraced(record, this.#topic, this.#connection.tracer);
     const bytes = encoded.length + recordOverhead;
-    const tombstone = record.tombstone === true;
-    return { encoded, bytes, tombstone, sender: this.#pickSender(key), onResult, epoch: this.#epoch, endSpan };
+    const sender = this.#pickSender(key, record.toPartition);
+    return { encoded, bytes, level, sender, onResult, epoch: this.#epoch, endSpan };
   }
 
   /** A record larger than the whole buffer is admitted alone. */
@@ -245,10 +238,10 @@ export class Producer {
     }
   }
 
-  #pickSender(key: Uint8Array | undefined): Sender {
+  #pickSender(key: Uint8Array | undefined, partition: number | null | undefined): Sender {
     let hash = 0x811c9dc5; // FNV-1a
     for (const byte of key ?? []) hash = Math.imul(hash ^ byte, 0x01000193);
-    return this.#senders[(hash >>> 0) % this.#senders.length] as Sender;
+    return this.#senders[(partition ?? hash >>> 0) % this.#senders.length] as Sender;
   }
 
   /** Performs a lane's steps until it is idle. */
@@ -292,10 +285,13 @@ export class Producer {
   async #attempt(sender: Sender, sequence: number, items: Pending[]): Promise<[(MalachiError | undefined)[], boolean]> {
     let idempotent = false;
     try {
-      // An older broker would store a tombstone as an empty value.
-      const needed = items.some((item) => item.tombstone) ? stateLevel : 0;
+      // An older broker would store a tombstone as an empty value, and ignore a partition.
+      const needed = items.reduce((most, item) => Math.max(most, item.level), 0);
       const level = await this.#readLevel(needed);
-      if (level < needed) throw needsStateLevel("batches with a tombstone");
+      if (level < needed) {
+        const feature = needed === stateLevel ? "a tombstone" : "a named partition or a tombstone without a key";
+        throw needsLevel(needed, `batches with ${feature}`);
+      }
       idempotent = level >= idempotentLevel;
       const { producer, skipped = 0 } = sender;
       const stamp = idempotent && { producer, sequence: BigInt(sequence + skipped) };
@@ -303,6 +299,7 @@ export class Producer {
       const request = produceRequest({ topic: this.#topic, allowPartial: true, ...stamp }, records);
       const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true, compressor: this.#compressor };
       const { message } = await this.#connection.unary(ProduceService.method.produce, request, options);
+      this.#connection.reportWarning(message.results[0]?.warning);
       const errors = errorsByRecord(message, items.length);
       if (errors.some((error) => error?.code === Code.Unavailable)) this.#connection.failOver();
       // A resend must keep its sequence, so skip only after the whole batch is stored.

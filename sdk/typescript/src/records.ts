@@ -9,7 +9,8 @@ import type { Logger } from "./log.js";
 export interface ConsumerRecord {
   readonly key: Uint8Array | undefined;
   readonly value: Uint8Array;
-  readonly headers: readonly { key: string; value: Uint8Array }[];
+  /** `null` is true for a header whose value is null, as Kafka has it. That value is empty. */
+  readonly headers: readonly { key: string; value: Uint8Array; null?: boolean }[];
   /** The producer's timestamp. */
   readonly time: Date;
   /** When the broker accepted the record. */
@@ -18,6 +19,8 @@ export interface ConsumerRecord {
   readonly id: string;
   /** True if the record marks its key as deleted. Its value is then empty. */
   readonly tombstone?: boolean;
+  /** The Kafka partition that holds the record, unless the topic is elastic. Producers ignore it. */
+  readonly partition?: number;
 }
 
 /** The options that both kinds of consumer share. */

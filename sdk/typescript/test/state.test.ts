@@ -51,7 +51,7 @@ test("a tombstone is sent only from level 11, and keeps its flag with a tracer",
   const producer = new Producer(new Client({ ...options, fetch, tracer }), "t");
   await assert.rejects(producer.send({ key: "k", tombstone: true }), /feature level 11/);
   level = 11;
-  await assert.rejects(producer.send({ value: "", tombstone: true }), /needs a key/);
+  await assert.rejects(producer.send({ value: "", tombstone: true }), /feature level 16/);
   await assert.rejects(producer.send({ ...record, tombstone: true }), /cannot have a value/);
   await producer.send({ key: "k", tombstone: true });
   assert.deepEqual(sent, [true]);

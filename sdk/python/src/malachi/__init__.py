@@ -10,10 +10,11 @@ from ._errors import ConditionFailedError, MalachiError
 from ._filter import Filter
 from ._group import AsyncGroupConsumer, GroupConsumer
 from ._producer import AsyncProducer, Producer
-from ._records import Record
+from ._records import NULL, Record
 from .v1.common_pb import Gap, Reason
 
 __all__ = [
+    "NULL",
     "AsyncClient",
     "AsyncConsumer",
     "AsyncGroupConsumer",

@@ -11,7 +11,7 @@ from connectrpc.code import Code
 from protobuf import Oneof
 
 from ._connection import GET_ROUTES, Connection, method
-from ._errors import ConditionFailedError, MalachiError, check_type, needs_state_level
+from ._errors import STATE_LEVEL, ConditionFailedError, MalachiError, check_type, needs_level
 from ._process import check_fork, reset_after_fork
 from ._records import NO_VALUE, Data, Headers, encode_record, require_value, to_bytes
 from ._tracer import EndSpan, Tracer, trace_record
@@ -107,6 +107,7 @@ class ConditionalWriter:
             raise _explain(error, unknown, time.time() - began) from error.__cause__
         finally:
             idle.append((request.producer, request.sequence + 1))
+        self._connection.report_warning(response.warning)
         if len(response.ids) != len(request.records):
             raise MalachiError(Code.INTERNAL, "the response does not cover every record", outcome_unknown=True)
         return list(response.ids)
@@ -115,7 +116,7 @@ class ConditionalWriter:
 def _explain(error: MalachiError, unknown: bool, took: float) -> MalachiError:
     """Only a timely refusal proves that an attempt with an unknown outcome was not stored."""
     if error.code == Code.UNIMPLEMENTED:
-        error = needs_state_level("conditional appends")
+        error = needs_level(STATE_LEVEL, "conditional appends")
     if error.reason != Reason.CONDITION_FAILED:
         return error.with_outcome(unknown=unknown)
     if unknown and took > _DEDUPLICATION_WINDOW:

@@ -71,6 +71,7 @@ class Connection:
         self.needs_discovery = discovery  # until a response has listed the brokers
         self.runtime = runtime
         self._transport = transport
+        self._warnings: set[str] = set()
         self._retries = Throttle(30)
         self._brokers = brokers
         self._credential = credential
@@ -134,6 +135,12 @@ class Connection:
         elapsed = time.monotonic() - started
         if elapsed >= _QUIET_RETRY_SECONDS and self._retries.add():
             logger.warning("still retrying %s after %d s: %s", operation, elapsed, error)
+
+    def report_warning(self, warning: str) -> None:
+        """Log the warning that a broker has given for a write, unless it is empty or known."""
+        if warning and warning not in self._warnings:
+            self._warnings.add(warning)
+            logger.warning("%s", warning)
 
     def fail_over(self) -> None:
         """Move to the next broker, after a failure inside a successful response."""

@@ -18,6 +18,8 @@ from .v1.produce_pb import ProduceError
 
 # The feature level of tombstones and conditional appends.
 STATE_LEVEL = 11
+# The feature level of named partitions, and of tombstones without a key.
+PLACE_LEVEL = 16
 
 _KNOWN_REASONS = frozenset(Reason)
 _TEMPORARY_REASONS = {
@@ -115,10 +117,15 @@ class ConditionFailedError(MalachiError):
         """The ID of the key's last record, or None if there is none."""
         return self.metadata.get("last_id") or None
 
+    @property
+    def last_is_tombstone(self) -> bool:
+        """Whether the key is deleted. Passing `last_id` writes it again."""
+        return self.metadata.get("last_is_tombstone") == "true"
 
-def needs_state_level(feature: str) -> MalachiError:
-    advice = f"upgrade the brokers, and run malachi cluster level {STATE_LEVEL}"
-    message = f"{feature} need feature level {STATE_LEVEL}: {advice}"
+
+def needs_level(level: int, feature: str) -> MalachiError:
+    advice = f"upgrade the brokers, and run malachi cluster level {level}"
+    message = f"{feature} need feature level {level}: {advice}"
     return MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.CONFLICT)
 
 

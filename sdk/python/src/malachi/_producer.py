@@ -19,6 +19,7 @@ from ._client import AsyncClient, BaseClient, Client, connection_of
 from ._compression import Compressor
 from ._connection import GET_ROUTES, method
 from ._errors import (
+    PLACE_LEVEL,
     STATE_LEVEL,
     MalachiError,
     canceled,
@@ -26,7 +27,7 @@ from ._errors import (
     check_range,
     from_produce_error,
     invalid,
-    needs_state_level,
+    needs_level,
 )
 from ._lane import Expire, Lane, Outcome, Send, Wait
 from ._process import call_at_exit, check_fork, reset_after_fork
@@ -193,7 +194,11 @@ class BaseProducer:
         return self._buffered_bytes <= 0 or self._buffered_bytes + pending.size <= self._max_buffered_bytes
 
     def _try_add(self, pending: _Pending, key: Data | None) -> bool:
-        track = self._tracks[zlib.crc32(key.encode() if isinstance(key, str) else key or b"") % self._lane_count]
+        if pending.record.has_field("to_partition"):
+            place = pending.record.to_partition
+        else:
+            place = zlib.crc32(key.encode() if isinstance(key, str) else key or b"")
+        track = self._tracks[place % self._lane_count]
         with self._changed.lock:
             if self._closed or not self._has_room(pending):
                 return False
@@ -344,10 +349,11 @@ class BaseProducer:
         count, idempotent = len(step.items), False
         faults: list[MalachiError | None] = [canceled(outcome_unknown=True)] * count
         try:
-            # An older broker would store a tombstone as an empty value.
-            needed = STATE_LEVEL if self._level < STATE_LEVEL and any(p.record.tombstone for p in step.items) else 0
+            # An older broker would store a tombstone as an empty value, and ignore a partition.
+            needed = max(_level_of(p.record) for p in step.items) if self._level < PLACE_LEVEL else 0
             if (level := await self._read_level(needed)) < needed:
-                raise needs_state_level("batches with a tombstone")
+                feature = "a tombstone" if needed == STATE_LEVEL else "a named partition or a tombstone without a key"
+                raise needs_level(needed, f"batches with {feature}")
             idempotent = level >= _IDEMPOTENT_LEVEL
             request = ProduceRequest(topic=self._topic, records=[p.record for p in step.items], allow_partial=True)
             if idempotent:
@@ -356,6 +362,7 @@ class BaseProducer:
                 _PRODUCE, request, retry_timeout=0, at_most_once=True, compressor=self._compressor
             )
             faults = _errors_by_record(response, count)
+            self._connection.report_warning(response.results[0].warning)
             # A resend must keep its sequence, so skip only after the whole batch is stored.
             if not any(faults):
                 track.skipped = max(track.skipped, response.results[0].next_sequence - step.sequence - 1)
@@ -454,15 +461,22 @@ class Producer(BaseProducer):
         headers: Headers = (),
         time: datetime | None = None,
         tombstone: bool = False,
+        to_partition: int | None = None,
         cancel: Cancel | None = None,
     ) -> None:
         """Write a record, and return when it is durable. Strings are stored as UTF-8.
 
-        A `tombstone` marks the key as deleted. It has no value, and needs feature level 11.
+        A `tombstone` marks the key as deleted. It has no value, and needs feature level 11. Without
+        a key, it is a null value that deletes nothing, and needs level 16.
+
+        `to_partition` is the Kafka partition to write to, instead of the one that the topic's
+        partitioner chooses. A tombstone then deletes its key only there. Records that name the same
+        partition keep their order, but have none relative to those that name no partition. It needs
+        feature level 16.
 
         Setting `cancel` ends only the wait: a buffered record is still sent, as by `enqueue`.
         """
-        run(self._send(*encode_record(value, key, headers, time, tombstone), key, cancel))
+        run(self._send(*encode_record(value, key, headers, time, tombstone, to_partition), key, cancel))
 
     def enqueue(
         self,
@@ -472,6 +486,7 @@ class Producer(BaseProducer):
         headers: Headers = (),
         time: datetime | None = None,
         tombstone: bool = False,
+        to_partition: int | None = None,
         cancel: Cancel | None = None,
         on_result: OnResult | None = None,
     ) -> None:
@@ -481,7 +496,7 @@ class Producer(BaseProducer):
         every `flush` and `close` until `clear_failure`. `on_result` gets None if the record is
         durable. It runs on the producer's thread, and must not call the producer.
         """
-        record, size = encode_record(value, key, headers, time, tombstone)
+        record, size = encode_record(value, key, headers, time, tombstone, to_partition)
         pending = self._prepare(record, size, cancel, on_result)
         if not self._try_add(pending, key):  # the usual case needs no coroutine
             run(self._add(pending, key, cancel))
@@ -514,10 +529,11 @@ class AsyncProducer(BaseProducer):
         headers: Headers = (),
         time: datetime | None = None,
         tombstone: bool = False,
+        to_partition: int | None = None,
     ) -> None:
         """Write a record, and return when it is durable."""
         self._runtime.check_caller()
-        await self._send(*encode_record(value, key, headers, time, tombstone), key, None)
+        await self._send(*encode_record(value, key, headers, time, tombstone, to_partition), key, None)
 
     async def enqueue(
         self,
@@ -527,13 +543,14 @@ class AsyncProducer(BaseProducer):
         headers: Headers = (),
         time: datetime | None = None,
         tombstone: bool = False,
+        to_partition: int | None = None,
         on_result: OnResult | None = None,
     ) -> None:
         """Copy a record into the buffer. If it raises or is canceled, the record is not sent."""
         self._runtime.check_caller()
         if self._runtime.must_share():
             await self._runtime.share()
-        record, size = encode_record(value, key, headers, time, tombstone)
+        record, size = encode_record(value, key, headers, time, tombstone, to_partition)
         pending = self._prepare(record, size, None, on_result)
         if not self._try_add(pending, key):
             await self._add(pending, key, None)
@@ -567,6 +584,13 @@ def _call_back(callback: OnResult, error: MalachiError | None) -> None:
         callback(error)
     except BaseException:  # even SystemExit would end only this worker
         logger.exception("on_result raised an exception")
+
+
+def _level_of(record: Record) -> int:
+    """Return the feature level that a record needs, or 0."""
+    if record.has_field("to_partition") or (record.tombstone and record.key is None):
+        return PLACE_LEVEL
+    return STATE_LEVEL if record.tombstone else 0
 
 
 def _errors_by_record(response: ProduceResponse, count: int) -> list[MalachiError | None]:

@@ -9,7 +9,7 @@ from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
-from ._errors import MalachiError, check_type, invalid
+from ._errors import MalachiError, check_count, check_type, invalid
 from .v1 import common_pb
 from .v1.common_pb import Header, Payload, Reason
 from .v1.fetch_pb import FetchedRecord
@@ -22,6 +22,15 @@ _FRAMING_BYTES = 40
 _MAX_BYTES, _MAX_HEADERS = 1 << 20, 64
 
 logger = logging.getLogger("malachi")
+
+
+class _Null(bytes):
+    def __repr__(self) -> str:
+        return "NULL"
+
+
+NULL: bytes = _Null()
+"""A null header value, which Kafka distinguishes from an empty one. Test for it with `is`."""
 
 
 class Record:
@@ -43,8 +52,8 @@ class Record:
 
     @property
     def headers(self) -> list[tuple[str, bytes]]:
-        """In their order. A key may repeat."""
-        return [(header.key, _bytes_of(header.value) or b"") for header in self._wire.headers]
+        """In their order. A key may repeat. A null value is `NULL`, which equals `b""`."""
+        return [(h.key, NULL if h.null else _bytes_of(h.value) or b"") for h in self._wire.headers]
 
     @property
     def time(self) -> datetime:
@@ -66,6 +75,11 @@ class Record:
         """Whether the record marks its key as deleted. Its value is then empty."""
         return self._wire.tombstone
 
+    @property
+    def partition(self) -> int | None:
+        """The Kafka partition that holds the record, or None if the topic is elastic."""
+        return self._wire.partition if self._wire.has_field("partition") else None
+
     def __repr__(self) -> str:
         content = "tombstone=True" if self.tombstone else f"value={self.value!r}"
         return f"Record(key={self.key!r}, {content}, headers={self.headers!r})"
@@ -84,7 +98,12 @@ def require_value(value: Data, tombstone: bool) -> None:
 
 
 def encode_record(
-    value: Data, key: Data | None, headers: Headers, time: datetime | Timestamp | None, tombstone: bool
+    value: Data,
+    key: Data | None,
+    headers: Headers,
+    time: datetime | Timestamp | None,
+    tombstone: bool,
+    to_partition: int | None = None,
 ) -> tuple[common_pb.Record, int]:
     """Copy a record into its wire form, and estimate its encoded size.
 
@@ -95,9 +114,12 @@ def encode_record(
     record, size = common_pb.Record(value=to_payload(value)), len(value)
     if tombstone:
         check_type("tombstone", tombstone, bool, "True or False")
-        if key is None or value:
-            raise invalid("a tombstone needs a key, and cannot have a value")
+        if value:
+            raise invalid("a tombstone cannot have a value")
         record = common_pb.Record(tombstone=True)
+    if to_partition is not None:
+        check_count("to_partition", to_partition, 0, 2047)
+        record.to_partition = to_partition
     if key is not None:
         key = to_bytes("key", key)
         record.key = to_payload(key)
@@ -113,7 +135,7 @@ def encode_record(
             size += _check_limit("header key size", len(to_bytes("header key", name)), 256) + len(encoded)
             if not isinstance(name, str):
                 raise invalid(f"the record's header key is {name!r}: use str")
-            record.headers.append(Header(key=name, value=to_payload(encoded)))
+            record.headers.append(Header(key=name, value=to_payload(encoded), null=isinstance(data, _Null)))
         count = _check_limit("header count", len(record.headers), _MAX_HEADERS)
     if time is not None:
         record.time = time if isinstance(time, Timestamp) else to_timestamp("the record's time", time)
