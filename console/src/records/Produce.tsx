@@ -1,5 +1,5 @@
 import { type ConsumerRecord, Producer, type ProducerRecord } from "@malachilog/client";
-import type { ReactNode } from "react";
+import { type ReactNode, useState } from "react";
 import { patientClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm } from "../ui/Dialog";
@@ -18,12 +18,40 @@ async function produce(topic: string, record: ProducerRecord): Promise<ReactNode
 }
 
 export function ProduceAgain({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
-  const { key, value, headers, tombstone } = record;
+  const { key, value, headers, tombstone, partition } = record;
+  const [target, setTarget] = useState(topic);
+  // The number of a partition means nothing in another topic, so there the user must enter it.
+  const kept = target.trim() === topic ? partition : undefined;
   return (
-    <ActionForm submit="Produce" action={(field) => produce(field("topic").trim(), { key, value, headers, tombstone })}>
+    <ActionForm
+      submit="Produce"
+      action={(field) => {
+        const named = partition === undefined ? "" : field("partition").trim();
+        const toPartition = named === "" ? undefined : Number(named);
+        return produce(field("topic").trim(), { key, value, headers, tombstone, toPartition });
+      }}
+    >
       <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
-      {tombstone && <Notice tone="warn">It is a tombstone, so it marks the key as deleted in that topic.</Notice>}
-      <TextField label="Topic" name="topic" defaultValue={topic} required autoFocus />
+      {tombstone && key && (
+        <Notice tone="warn">It is a tombstone, so it marks the key as deleted in that topic.</Notice>
+      )}
+      <TextField
+        label="Topic"
+        name="topic"
+        value={target}
+        onChange={(e) => setTarget(e.target.value)}
+        required
+        autoFocus
+      />
+      {partition !== undefined && (
+        <TextField
+          key={kept}
+          label="Kafka partition"
+          name="partition"
+          defaultValue={kept}
+          hint={`The record is in partition ${partition}. If this is empty, the topic's partitioner chooses.`}
+        />
+      )}
     </ActionForm>
   );
 }

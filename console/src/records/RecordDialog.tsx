@@ -86,6 +86,7 @@ function Contents({ topic, record }: { topic: string; record: ConsumerRecord }):
             "History",
             record.key && <Link href={recordsPath(topic, { key: printKey(record.key) })}>Records with this key</Link>,
           ],
+          ["Kafka partition", record.partition?.toString()],
           ["Appended", zoned(record.appendTime)],
           ["Producer time", zoned(record.time)],
           ["ID", <span className="mono">{record.id}</span>],
@@ -94,11 +95,20 @@ function Contents({ topic, record }: { topic: string; record: ConsumerRecord }):
       {record.headers.length > 0 && (
         <section aria-label="Headers">
           <h3>Headers</h3>
-          <Facts rows={record.headers.map((h) => [visible(h.key), mono(h.value)])} />
+          <Facts
+            rows={record.headers.map((h) => [
+              visible(h.key),
+              h.null ? <span className="unknown">null</span> : mono(h.value),
+            ])}
+          />
         </section>
       )}
       {record.tombstone ? (
-        <Notice>This record is a tombstone: it has no value, and marks its key as deleted.</Notice>
+        <Notice>
+          {record.key
+            ? "This record is a tombstone: it has no value, and marks its key as deleted."
+            : "This record has a null value."}
+        </Notice>
       ) : (
         <Value bytes={record.value} />
       )}

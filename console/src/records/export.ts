@@ -8,13 +8,15 @@ function toPayload(bytes: Uint8Array): { text: string } | { data: string } {
 }
 
 /** Formats a record as `malachi consume -o json` does, so `malachi produce --input json` can read it. */
-export function toJsonLine({ key, value, headers, time, tombstone }: ConsumerRecord): string {
+export function toJsonLine({ key, value, headers, time, tombstone, partition }: ConsumerRecord): string {
   const line = {
     key: key && toPayload(key),
     value: tombstone ? undefined : toPayload(value),
-    headers: headers.length > 0 ? headers.map((h) => ({ key: h.key, value: toPayload(h.value) })) : undefined,
+    headers:
+      headers.length > 0 ? headers.map((h) => ({ key: h.key, value: toPayload(h.value), null: h.null })) : undefined,
     time: time.toISOString(),
     ...(tombstone && { tombstone }),
+    partition,
   };
   return `${JSON.stringify(line)}\n`;
 }

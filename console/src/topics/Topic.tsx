@@ -155,6 +155,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],
+            ["Partitioner", topic.partitioner || undefined],
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],
           ]}
