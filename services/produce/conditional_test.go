@@ -2,6 +2,7 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -19,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // staleCluster has a cache that knows neither its level nor its policy.
@@ -207,5 +209,22 @@ func TestTombstonesNeedTheLevelAndNoValue(t *testing.T) {
 		if _, err := s.Append(t.Context(), admission.Internal(), "t", c.req); nameOutcome(err) != c.want {
 			t.Errorf("case %d: got %v, want %s", i, err, c.want)
 		}
+	}
+}
+
+func TestAppendDuringAChangeOfPartitionerHasAnUnknownOutcome(t *testing.T) {
+	inv.Covers(t, "INV-K2")
+	w := newWorld(t, 1)
+	uid := storage.TopicUID{9}
+	w.must(&metadata.CreateTopic{Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: 2, Time: 1})
+	before := w.view().TopicByUID(uid)
+	if err := w.service().confirmPlace(t.Context(), before); err != nil {
+		t.Errorf("without a change: %v", err)
+	}
+	w.must(&metadata.UpdateTopic{
+		Name: "p", UID: uid, Nonce: w.nonce(), ExpectVersion: before.MetaVersion, Partitioner: new(partition.CRC32),
+	})
+	if err := w.service().confirmPlace(t.Context(), before); !errors.Is(err, storage.ErrOutcomeUnknown) {
+		t.Errorf("after a change: %v", err)
 	}
 }

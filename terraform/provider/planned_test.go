@@ -97,6 +97,19 @@ func TestPartitionsGrowAndConvert(t *testing.T) {
 	wantDepths(t, c, 0)
 }
 
+func TestPartitionerIsSetAndChangedWithAWarning(t *testing.T) {
+	w, _ := start(t)
+	orders := func(name string) string {
+		return ordersWithRanges(fmt.Sprintf("null\n  kafka_partitions = 2\n  partitioner = %q", name))
+	}
+	w.apply(orders("murmur2"))
+	w.plan(0)
+	w.wants(w.apply(orders("xxhash")), "can move to another partition")
+	w.plan(0)
+	w.configure(orders("java"))
+	w.wants(w.plan(1), "unknown partitioner")
+}
+
 func TestImportMergesNoRanges(t *testing.T) {
 	w, c := start(t, "orders")
 	const block = "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n"

@@ -60,3 +60,19 @@ func TestPartitionSkipsOffsetsWithoutRecords(t *testing.T) {
 		}
 	}
 }
+
+func TestPartitionerNeedsItsLevelAndSurvivesEncoding(t *testing.T) {
+	for _, cmd := range []Command{
+		&CreateTopic{Name: "t", Partitions: 2, Partitioner: partition.Murmur2},
+		&UpdateTopic{Name: "t", Partitioner: new(partition.XXHash)},
+	} {
+		b, err := Encode(cmd)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, level, err := decode(b, storage.CurrentLevel, nil)
+		if err != nil || level != partition.LevelPartitioner || LevelOf(got) != level {
+			t.Errorf("%+v is decoded as %+v: %v", cmd, got, err)
+		}
+	}
+}

@@ -122,19 +122,19 @@ func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
 	})
 }
 
-// slowAppender takes a second for each marker, and fails in one partition.
+// slowAppender takes a second for each checkpoint, and fails in one partition.
 type slowAppender struct {
 	compact.Appender
 	blocked int32
 }
 
-func (a *slowAppender) AppendMarker(
-	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
+func (a *slowAppender) Checkpoint(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (storage.RangeID, storage.Offset, error) {
 	if <-time.After(time.Second); r.Partition.Number == a.blocked {
 		return storage.RangeID{}, 0, storage.ErrUnavailable
 	}
-	return a.Appender.AppendMarker(ctx, t, r, key)
+	return a.Appender.Checkpoint(ctx, t, r)
 }
 
 func TestErasureStartsInAllPartitionsTogether(t *testing.T) {
