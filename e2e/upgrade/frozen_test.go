@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -91,6 +92,7 @@ func TestFreeze(t *testing.T) {
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 		b := newSingle(t, *freeze)
 		b.FoldSegments, b.FoldAfter = 2, time.Second
+		b.Kafka = testport.Reserve(t, 1)[0]
 		t.Setenv("MALACHI_ADMIN_KEYS", hashTestKey(t, bootstrapKey))
 		b.Start()
 		setAccess(t, connectAs(t, b, testKey(bootstrapKey)), &v1.SetAccessRequest{Mode: v1.AccessMode_OPEN})
@@ -126,6 +128,7 @@ func TestFreeze(t *testing.T) {
 		write("gone", 0, 30)
 		writeElasticTopic(t, b, *freeze)
 		writeFoldedTopic(t, b, *freeze)
+		writeKeyedTopics(t, b, *freeze)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -140,6 +143,7 @@ func TestFreeze(t *testing.T) {
 			write(topic, n*2/3, n)
 		}
 		sendBatch(t, b, 2, elasticRecords, elasticRecords+keys) // the open segments begin with a producer table
+		writePlacedAppend(t, b)
 		s := ask(t, c)
 		s.Level, s.Vnodes = readLevel(t, c), describeVnodes(t, c)
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
@@ -260,7 +264,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			t.Setenv("MALACHI_PRODUCER_EXPIRY", "876000h") // however old the archive is
 			dir, before := frozen(t, name)
 			b := newSingle(t, binary)
-			b.Dir = dir
+			b.Dir, b.Kafka = dir, testport.Reserve(t, 1)[0]
 			b.Start()
 			if before.Level >= 6 {
 				checkUsers(t, b, before.Access)
@@ -296,6 +300,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 				checkContains(t, "vnodes", describeVnodes(t, c), before.Vnodes)
 				checkFoldedTopic(t, c)
 			}
+			if before.Level >= keyedLevel {
+				checkKeyedTopics(t, b, c, false)
+			}
 			b.Stop()
 		})
 	}
@@ -313,7 +320,7 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	binary := testhost.Binary(t)
 	dir, before := frozen(t, version+"-killed")
 	b := newSingle(t, binary)
-	b.Bucket += "-of-its-own"
+	b.Bucket, b.Kafka = b.Bucket+"-of-its-own", testport.Reserve(t, 1)[0]
 	b.Start()
 	b.malachi(binary, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")
 	c := connect(t, "none", b)
@@ -332,6 +339,9 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	}
 	if before.Level >= 5 {
 		checkFoldedTopic(t, c)
+	}
+	if before.Level >= keyedLevel {
+		checkKeyedTopics(t, b, c, true)
 	}
 }
 
