@@ -12,10 +12,14 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -147,5 +151,36 @@ func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	s.await(t, "malachi: stored 2 records, skipped 1 line")
 	if strings.Contains(s.text(), terminal.ClearLine) {
 		t.Errorf("a line was cleared:\n%q", s.text())
+	}
+}
+
+func TestTerminalAsksBeforeATopicKeepsLess(t *testing.T) {
+	inv.Covers(t, "INV-F1")
+	server := clienttest.Start(t)
+	admin := server.Client(t).Admin()
+	testcluster.Call(t, admin.CreateTopic, &v1.CreateTopicRequest{Name: "ledger", DeletionProtection: true})
+	testcluster.Call(t, admin.CreatePolicy, &v1.CreatePolicyRequest{Name: "day", Settings: &v1.PolicySettings{
+		RetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(24 * time.Hour)}},
+	}})
+	for _, c := range []struct{ command, answer, keeps string }{
+		{"policy update default --retention-max-age 7d", "n", "all records"},
+		{"policy update default --retention-max-age 7d", "y", "records for 7d"},
+		{"topic bind ledger day", "n", "records for 7d"},
+		{"topic bind ledger day", "y", "records for 1d"},
+	} {
+		s := newScreen(t)
+		code := s.run(t.Context(), append(strings.Fields(c.command), "--server", server.URL())...)
+		s.await(t, "[y/N] ")
+		s.await(t, "ledger")
+		if _, err := s.keys.WriteString(c.answer + "\n"); err != nil {
+			t.Fatal(err)
+		}
+		if got := s.ended(t, code); (got == exit.OK) != (c.answer == "y") {
+			t.Errorf("%+v: exit %d", c, got)
+		}
+		got := testcluster.Call(t, admin.DescribeTopic, &v1.DescribeTopicRequest{Name: "ledger"}).GetTopic()
+		if got.GetKeeps() != c.keeps || got.GetHoldEndTime() != nil {
+			t.Errorf("%+v: %v", c, got)
+		}
 	}
 }

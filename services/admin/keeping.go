@@ -67,7 +67,10 @@ func (s *Service) changePolicy(ctx context.Context, u controlplane.PolicyUpdate)
 }
 
 // changeTopic applies an update, and names the topic if it keeps less.
-func (s *Service) changeTopic(ctx context.Context, u controlplane.TopicUpdate) (*metadata.Topic, *v1.Reductions, error) {
+func (s *Service) changeTopic(
+	ctx context.Context,
+	u controlplane.TopicUpdate,
+) (*metadata.Topic, *v1.Reductions, error) {
 	var change root.Change
 	var before *metadata.Topic
 	u.Observe = func(st *root.State, t *metadata.Topic) { change.Before, before = st, t }

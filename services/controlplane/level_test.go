@@ -11,6 +11,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
 )
 
 func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
@@ -94,7 +96,32 @@ func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
 			t.Errorf("%v is previewed at level 1: %v", u, err)
 		}
 	}
-	if _, _, err := c.PreviewPolicy(t.Context(), PolicyUpdate{Name: "p", Create: true}); err != nil {
+	if _, err := c.PreviewPolicy(t.Context(), PolicyUpdate{Name: "p", Create: true}); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestChangeThatCannotBeHeldIsRefused(t *testing.T) {
+	inv.Covers(t, "INV-F1", "INV-T12")
+	t.Parallel()
+	for level, consent := range map[storage.Level]Consent{keep.Level - 1: {}, keep.Level: {ClockFault: "skew"}} {
+		n := newNode(t)
+		n.deps.Level = level
+		c := n.start()
+		limit := func(n uint64) root.Settings { return root.Settings{RetentionMaxBytes: new(tiering.Max(n))} }
+		if _, err := c.CreateTopic(t.Context(), NewTopic{Name: "t", DeletionProtection: true}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := c.UpdatePolicy(t.Context(),
+			PolicyUpdate{Name: "p", Create: true, Settings: limit(1 << 30), Consent: consent}); err != nil {
+			t.Fatal(err)
+		}
+		for _, consent.Confirmed = range []bool{false, true} {
+			_, policyErr := c.UpdatePolicy(t.Context(), PolicyUpdate{Settings: limit(1 << 31), Consent: consent})
+			_, bindErr := c.UpdateTopic(t.Context(), TopicUpdate{Name: "t", Policy: new("p"), Consent: consent})
+			if (policyErr == nil) != consent.Confirmed || (bindErr == nil) != consent.Confirmed {
+				t.Errorf("level %d, %+v: %v, and %v", level, consent, policyErr, bindErr)
+			}
+		}
 	}
 }

@@ -241,10 +241,10 @@ resource "malachi_topic" "orders" {
 
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `malachi_storage_policy.week.name`, true))
 	// Which has not that retention yet.
-	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" immediately deletes`)
+	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" deletes`, "Protected topics keep their records")
 	w.apply(fmt.Sprintf(hcl, "", "orders", `"week"`, true))
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `"week"`, true))
-	w.wants(w.plan(changes), `the change of policy "week" immediately deletes`, "of records; this cannot be undone",
+	w.wants(w.plan(changes), `the change of policy "week" deletes`, "of records; this cannot be undone",
 		"Topics: orders (")
 	keepNothing := "nothing"
 	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{
@@ -253,6 +253,10 @@ resource "malachi_topic" "orders" {
 		t.Fatal(err)
 	}
 	w.configure(fmt.Sprintf(hcl, "", "orders", `"nothing"`, true))
+	w.wants(w.plan(changes), `policy "nothing" deletes`)
+	w.configure(fmt.Sprintf(hcl, "", "orders", `"week"`, false))
+	w.terraform(0, "apply", "-auto-approve")
+	w.configure(fmt.Sprintf(hcl, "", "orders", `"nothing"`, false))
 	w.wants(w.plan(changes), `policy "nothing" immediately deletes`)
 	w.configure(fmt.Sprintf(hcl, "", "orders", `terraform_data.p.output`, true) +
 		"\nresource \"terraform_data\" \"p\" {\n  input = \"nothing\"\n}\n")

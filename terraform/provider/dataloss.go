@@ -106,6 +106,10 @@ func (c *cluster) planDataLoss(
 func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
 	var bytes uint64
 	var of, compacted []string
+	held, when := map[string]bool{}, ""
+	for _, r := range preview.GetReductions().GetTopics() {
+		held[r.GetTopic()] = r.GetHoldEndTime() != nil
+	}
 	for _, t := range preview.GetTopics() {
 		if t.GetCompaction() != nil {
 			compacted = append(compacted, t.GetTopic())
@@ -113,14 +117,13 @@ func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPol
 		if d := t.GetDeleted(); d.GetSegments() > 0 {
 			bytes += d.GetBytes()
 			of = append(of, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
+			if !held[t.GetTopic()] {
+				when = "immediately "
+			}
 		}
 	}
 	warnOfReductions(diags, what, preview.GetReductions())
 	if len(of) > 0 {
-		when := "immediately "
-		if preview.GetReductions().GetHeldCount() > 0 {
-			when = ""
-		}
 		diags.AddWarning(fmt.Sprintf("%s %sdeletes %s of records; this cannot be undone",
 			what, when, values.RoughSize(bytes)), summarizeTopics(of))
 	}
@@ -151,7 +154,10 @@ func warnOfReductions(diags *diag.Diagnostics, what string, r *v1.Reductions) {
 
 func describeReductions(r *v1.Reductions) (lines []string) {
 	for _, t := range r.GetTopics()[:min(len(r.GetTopics()), maxNamedTopics)] {
-		lines = append(lines, fmt.Sprintf("Topic %s keeps %s, instead of %s.", t.GetTopic(), t.GetAfter(), t.GetBefore()))
+		lines = append(
+			lines,
+			fmt.Sprintf("Topic %s keeps %s, instead of %s.", t.GetTopic(), t.GetAfter(), t.GetBefore()),
+		)
 	}
 	if more := int(r.GetCount()) - len(lines); more > 0 {
 		lines = append(lines, fmt.Sprintf("%d more topics keep fewer records.", more))

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -199,4 +200,44 @@ resource "malachi_topic" "orders" {
 	if !describeOrders(t, c).GetTopic().GetDeletionProtection() {
 		t.Error("the plan of a deleted topic changed its successor")
 	}
+}
+
+func TestPlanWarnsOfChangesThatDeleteTogether(t *testing.T) {
+	inv.Covers(t, "INV-F1")
+	w, _ := start(t)
+	const hcl = `
+import {
+  to = malachi_storage_policy.default
+  id = "default"
+}
+resource "malachi_storage_policy" "default" {
+  name               = "default"
+  replication_factor = 1
+  retention_max_age  = %s
+}
+resource "malachi_storage_policy" "events" {
+  name              = "events"
+  retention_max_age = %s
+}
+resource "malachi_storage_policy" "heir" {
+  name = "heir"
+}
+resource "malachi_topic" "ledger" {
+  name                = "ledger"
+  policy              = malachi_storage_policy.%s.name
+  deletion_protection = %t
+}`
+	const named = "Topic ledger keeps records for 7d, instead of all records."
+	w.apply(fmt.Sprintf(hcl, "null", `"off"`, "events", true))
+	w.configure(fmt.Sprintf(hcl, `"7d"`, `"off"`, "events", true))
+	if out := w.plan(changes); strings.Contains(out, "Warning") {
+		t.Errorf("a warning for a change that affects no topic:\n%s", out)
+	}
+	w.configure(fmt.Sprintf(hcl, `"7d"`, `"off"`, "heir", true))
+	w.wants(w.plan(changes), "with the plan's other changes", named)
+	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", true))
+	w.wants(w.plan(changes), "with the plan's other changes", named)
+	w.wants(w.apply(fmt.Sprintf(hcl, `"7d"`, "null", "events", true)), "Protected topics keep their records for a day")
+	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", false))
+	w.wants(w.plan(changes), "deletion is held in topic ledger")
 }

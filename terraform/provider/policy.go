@@ -365,7 +365,11 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	}
 	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
 	// Topics may have been created or bound since the plan.
-	warnOfReductions(&resp.Diagnostics, fmt.Sprintf("the applied change of policy %s", next.name), updated.GetReductions())
+	warnOfReductions(
+		&resp.Diagnostics,
+		fmt.Sprintf("the applied change of policy %s", next.name),
+		updated.GetReductions(),
+	)
 	resp.State.Raw = req.Plan.Raw
 }
 

@@ -204,13 +204,6 @@ func (s Set) Extends(p tiering.Policy) bool {
 		p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet)
 }
 
-// KeepsLess reports whether the policy next can remove a record that old keeps.
-func KeepsLess(next, old tiering.Policy) bool {
-	return next.Compaction && !old.Compaction ||
-		next.RetentionAge.On && (!old.RetentionAge.On || next.RetentionAge.Value < old.RetentionAge.Value) ||
-		next.RetentionBytes.On && (!old.RetentionBytes.On || next.RetentionBytes.Value < old.RetentionBytes.Value)
-}
-
 // ToProto returns the stored form, which is nil for the zero value.
 func (s Set) ToProto() *intrav1.TopicOverrides {
 	if s.IsZero() {

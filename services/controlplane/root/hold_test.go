@@ -88,7 +88,12 @@ func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
 
 func (w *holdWorld) randomPolicyCommand(confirmed bool) Command {
 	st, r := w.machine.State(), w.random
-	c := &UpdatePolicy{Name: pick(r, holdPolicies...), ExpectVersion: st.PolicyVersion, Time: w.now, Confirmed: confirmed}
+	c := &UpdatePolicy{
+		Name:          pick(r, holdPolicies...),
+		ExpectVersion: st.PolicyVersion,
+		Time:          w.now,
+		Confirmed:     confirmed,
+	}
 	binary.BigEndian.PutUint64(c.Nonce[:], st.PolicyVersion)
 	_, exists := st.NamedPolicy(c.Name)
 	if c.Create = !exists; exists && r.IntN(30) == 0 {
@@ -207,7 +212,10 @@ func TestRandomChangesAreNamedAndHeld(t *testing.T) {
 		}
 		want(t, w.machine, foundAtHoldLevel(), OutcomeOK)
 		for i, policy := range holdPolicies {
-			w.topics = append(w.topics, &metadata.Topic{Name: fmt.Sprint("t", i), Policy: policy, DeletionProtection: true})
+			w.topics = append(
+				w.topics,
+				&metadata.Topic{Name: fmt.Sprint("t", i), Policy: policy, DeletionProtection: true},
+			)
 		}
 		func() {
 			defer func() {
@@ -236,7 +244,12 @@ func TestRandomChangesAreNamedAndHeld(t *testing.T) {
 func changeDefault(t *testing.T, m *Machine, at storage.Time, confirmed bool, c Settings) {
 	t.Helper()
 	v := m.State().PolicyVersion
-	want(t, m, &UpdatePolicy{Nonce: nonce(byte(v)), ExpectVersion: v, Change: c, Time: at, Confirmed: confirmed}, OutcomeOK)
+	want(
+		t,
+		m,
+		&UpdatePolicy{Nonce: nonce(byte(v)), ExpectVersion: v, Change: c, Time: at, Confirmed: confirmed},
+		OutcomeOK,
+	)
 }
 
 func TestConfirmationEndsOnlyTheHoldsOfItsSettings(t *testing.T) {
@@ -245,7 +258,9 @@ func TestConfirmationEndsOnlyTheHoldsOfItsSettings(t *testing.T) {
 	want(t, m, foundAtHoldLevel(), OutcomeOK)
 	changeDefault(t, m, 1, false, Settings{RetentionMaxAge: age(time.Hour), Compaction: new(true)})
 	changeDefault(t, m, 2, true, Settings{Compaction: new(true), Tiering: new(true)})
-	if k := m.State().KeepingOf(topic, 3); k.Enforced != (keep.Rules{Compaction: keep.CompactionOn}) || k.HoldEnd != day+1 {
+	if k := m.State().
+		KeepingOf(topic, 3); k.Enforced != (keep.Rules{Compaction: keep.CompactionOn}) ||
+		k.HoldEnd != day+1 {
 		t.Errorf("after confirming compaction: %+v", k)
 	}
 	changeDefault(t, m, 4, true, Settings{RetentionMaxAge: age(time.Hour)})
@@ -266,7 +281,9 @@ func TestHoldKeepsTheEarlierLimitAndSurvivesManyChanges(t *testing.T) {
 		if i >= m.State().rules().maxHeldChanges {
 			wanted = tiering.Limit[time.Duration]{}
 		}
-		if p, _ := m.State().NamedPolicy(DefaultPolicy); got != wanted || len(p.held) > m.State().rules().maxHeldChanges {
+		if p, _ := m.State().
+			NamedPolicy(DefaultPolicy); got != wanted ||
+			len(p.held) > m.State().rules().maxHeldChanges {
 			t.Fatalf("after %d changes, %d are stored, and the limit is %+v", i+1, len(p.held), got)
 		}
 	}

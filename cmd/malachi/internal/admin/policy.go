@@ -81,7 +81,12 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: "+
 				"records are deleted as soon as their segment is sealed", args[0])
 		}
-		reportChange(std, resp.GetReductions(), resp.GetPolicy().GetWarnings(), "run `malachi topic bind TOPIC "+args[0]+" --yes`")
+		reportChange(
+			std,
+			resp.GetReductions(),
+			resp.GetPolicy().GetWarnings(),
+			"run `malachi topic bind TOPIC "+args[0]+" --yes`",
+		)
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
