@@ -1,0 +1,308 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+)
+
+type restoreFlags struct {
+	from, cluster, topic, as string
+	uid                      string
+	plan, yes                bool
+	withoutUnreachable       bool
+}
+
+func newRestore(std terminal.Streams) *cobra.Command {
+	var f restoreFlags
+	cmd := &cobra.Command{
+		Use: "restore --from URL", Short: "Restore topics from a bucket", Args: flags.Subcommand,
+		Long: `Restore policies, topics and consumer groups from another cluster's bucket,
+which is only read. The command shows a plan and asks for confirmation.
+
+Existing topics are not affected, and restored ones keep what they kept in the
+source. If the command is interrupted, run it again. Exit code 7 means that
+something was left out or is incomplete.
+
+Restored topics read from the source bucket until "malachi restore adopt" has
+copied them.`,
+		Example: `  malachi restore --from 's3://my-logs/malachi?region=eu-central-1'
+  malachi restore --from dir:/backup --topic orders --as orders-old`,
+	}
+	fl := cmd.Flags()
+	fl.StringVar(&f.from, "from", "", "`URL` of the source bucket")
+	fl.StringVar(&f.cluster, "cluster", "", "`ID` of the source cluster, if the bucket holds several")
+	fl.StringVar(&f.topic, "topic", "", "restore only this `TOPIC`")
+	fl.StringVar(&f.uid, "uid", "", "`UID` of --topic, if several topics had its name; the default is the newest")
+	fl.StringVar(&f.as, "as", "", "restore --topic under this `NAME`, copying its objects immediately")
+	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
+	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false,
+		"permanently omit segments that are in other, unreachable buckets")
+	fl.BoolVarP(&f.yes, "yes", "y", false, "skip the confirmation")
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) > 0 {
+			return flags.Subcommand(cmd, args)
+		}
+		if f.from == "" {
+			return exit.Usage(
+				"--from is missing: name the bucket, such as dir:/backup or s3://my-logs/malachi?region=eu-central-1")
+		}
+		if f.as != "" && f.topic == "" {
+			return exit.Usage("--as renames one topic: name it with --topic")
+		}
+		if f.uid != "" && f.topic == "" {
+			return exit.Usage("--uid selects one of the topics of a name: add --topic")
+		}
+		f.from = bucketurl.Absolute(f.from)
+		return runRestore(cmd, f, out.Value, std)
+	}
+	cmd.AddCommand(newRestoreAdopt(std))
+	return cmd
+}
+
+const opensProtectedData = `WARNING: the source cluster enforced access control, and this cluster does not.
+Everyone who can reach it could read and delete the restored topics. To protect them:
+  1. Run "malachi key new admin.key", and export MALACHI_KEY_FILE=admin.key.
+  2. Restart all brokers with the hash that it prints in admin_keys (dev: --admin-keys).
+  3. Run "malachi user import FILE" with a saved "malachi user list -o json",
+     or create the users and keys again.
+  4. Run "malachi access set enforce".`
+
+func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
+	s, err := session.Open(cmd, client.Config{})
+	if err != nil {
+		return err
+	}
+	defer s.Quit()
+	plan, err := planRestore(cmd.Context(), s, f, std)
+	if err != nil {
+		return err
+	}
+	selectTopics(plan, f)
+	switch {
+	case f.topic != "" && len(plan.GetTopics()) == 0:
+		return explainMissingTopic(plan, f)
+	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
+		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
+	}
+	err = terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) })
+	for _, notice := range plan.GetNotices() {
+		terminal.Say(std.Err, "%s", notice)
+	}
+	question := fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())
+	if plan.GetOpensProtectedData() {
+		terminal.Say(std.Err, "%s", opensProtectedData)
+		question = fmt.Sprintf("Restore this from cluster %s WITHOUT access control?", plan.GetCluster())
+	}
+	if err != nil || f.plan {
+		return err
+	}
+	if err := flags.Confirm(cmd.Context(), std, f.yes, question); err != nil {
+		return err
+	}
+	var faults []error
+	if f.topic == "" {
+		resp, err := session.Ask(cmd.Context(), s, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{
+			From: f.from, Cluster: plan.GetCluster(),
+		})
+		if err != nil {
+			return err
+		}
+		if len(resp.GetKept()) > 0 {
+			terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
+		}
+		for _, notice := range resp.GetNotices() {
+			if !slices.Contains(plan.GetNotices(), notice) {
+				terminal.Say(std.Err, "%s", notice)
+			}
+		}
+		for _, p := range resp.GetFailed() {
+			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
+		}
+	}
+	faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...)
+	for _, t := range plan.GetOmitted() {
+		faults = append(faults, fmt.Errorf("topic %s was not restored: %s",
+			cmp.Or(t.GetName(), t.GetUid()), explainOmission(t)))
+	}
+	if plan.GetOpensProtectedData() {
+		terminal.Say(std.Err, "WARNING: the restored topics are open to everyone. See the steps above.")
+	}
+	if len(faults) > 0 {
+		for _, f := range faults {
+			terminal.Say(std.Err, "%s", exit.Message(f))
+		}
+		return fmt.Errorf("%w: %s above", exit.ErrPartly, terminal.Count(len(faults), "problem"))
+	}
+	return nil
+}
+
+func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
+	row("TOPIC", "RECORDS", "BYTES", "SEGMENTS", "HOLES", "KEPT", "NOTE")
+	for _, t := range plan.GetTopics() {
+		row(cmp.Or(t.GetName(), t.GetUid()), t.GetRecords(), t.GetBytes(), t.GetSegments(), len(t.GetHoles()),
+			t.GetKept(), cmp.Or(t.GetNotRestorable(), t.GetNote()))
+		if t.GetAlreadyRestored() {
+			row("", "", "", "", "", "", "already restored")
+		}
+		if t.GetNotice() != "" {
+			row("", "", "", "", "", "", t.GetNotice())
+		}
+		if n := t.GetGroups(); n > 0 {
+			row("", "", "", "", "", "", "with "+terminal.Count(n, "consumer group"))
+		}
+		for _, h := range t.GetHoles() {
+			row("", "", "", "", "", "", fmt.Sprintf("lost: %d to %d of range %s: %s",
+				h.GetFrom(), h.GetTo(), h.GetRange(), h.GetWhy()))
+		}
+	}
+	for _, t := range plan.GetOmitted() {
+		row(cmp.Or(t.GetName(), t.GetUid()), "", "", "", "", "", explainOmission(t))
+	}
+}
+
+func explainOmission(t *v1.OmittedTopic) string {
+	return "it is in another bucket; restore it with `" + t.GetCommand() + "`"
+}
+
+// explainMissingTopic returns the error for a --topic that is not in the plan.
+func explainMissingTopic(plan *v1.PlanRestoreResponse, f restoreFlags) error {
+	why := []string{"topic " + f.topic + " is not in the bucket"}
+	if f.uid != "" {
+		why[0] += " with UID " + f.uid
+	}
+	for _, t := range plan.GetOmitted() {
+		why = append(why, explainOmission(t))
+	}
+	return fmt.Errorf("%s: %w", strings.Join(append(why, plan.GetNotices()...), "; "), storage.ErrTopicNotFound)
+}
+
+// restoreTopics restores the topics of the plan and reports them in its order. It returns an error
+// for each that is missing or incomplete.
+func restoreTopics(
+	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
+) (faults []error) {
+	done, began := 0, time.Now()
+	results, wait := startRestores(ctx, s, f, plan)
+	defer wait()
+	for i, t := range plan.GetTopics() {
+		if t.GetNotRestorable() != "" {
+			if !t.GetDeleted() {
+				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s",
+					cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
+			}
+			continue
+		}
+		stop := terminal.ShowProgress(std.Err, func() string {
+			return fmt.Sprintf("restoring topic %d of %d, %v", i+1, len(results), time.Since(began).Round(time.Second))
+		})
+		<-results[i].done
+		stop()
+		if err := results[i].err; err != nil {
+			faults = append(faults,
+				fmt.Errorf("topic %s was not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
+			continue
+		}
+		done++
+		came := results[i].resp.GetTopic()
+		if n := len(came.GetHoles()); n > 0 {
+			faults = append(faults, fmt.Errorf("topic %s has %s: see the plan", t.GetName(), terminal.Count(n, "hole")))
+		}
+		if note := cmp.Or(came.GetNote(), t.GetNote()); note != "" {
+			faults = append(faults, fmt.Errorf("topic %s: %s", t.GetName(), note))
+		}
+		if came.GetNotice() != t.GetNotice() && came.GetNotice() != "" {
+			terminal.Say(std.Err, "topic %s: %s", t.GetName(), came.GetNotice())
+		}
+		groups, verb := "", "restored"
+		if t.GetAlreadyRestored() {
+			verb = "already restored"
+		}
+		if n := came.GetGroups(); n > 0 {
+			groups = terminal.Count(n, "consumer group") + ", "
+		}
+		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, t.GetName(), terminal.Count(came.GetRecords(),
+			"record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
+	}
+	if f.topic != "" && done == 0 && len(faults) == 0 {
+		faults = append(faults,
+			fmt.Errorf("topic %s cannot be restored because it was deleted; use an older copy of the bucket", f.topic))
+	}
+	terminal.Say(std.Err, "%s restored", terminal.Count(done, "topic"))
+	if done > 0 && f.as == "" {
+		terminal.Say(std.Err, "They are read from %s until `malachi restore adopt` has copied them.", f.from)
+		terminal.Say(std.Err, "If the source cluster still runs, adopt compacted topics before its delete_grace ends: "+
+			"it deletes the objects that it replaces.")
+	}
+	return faults
+}
+
+// explainRestoreError describes why a topic was not restored. The argument as is the value of --as.
+func explainRestoreError(err error, as string) string {
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_EXISTS {
+		if as != "" {
+			return "topic " + as + " already exists; choose another name with --as"
+		}
+		return "it already exists; restore it under another name with --topic and --as"
+	}
+	return exit.Message(err)
+}
+
+func newRestoreAdopt(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:               "adopt [TOPIC]",
+		Short:             "Copy restored topics into this cluster's own bucket",
+		Args:              flags.ArgsBetween(0, 1),
+		ValidArgsFunction: session.CompleteTopic,
+	}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		s, err := session.Open(cmd, client.Config{})
+		if err != nil {
+			return err
+		}
+		defer s.Quit()
+		if len(args) == 0 { // all topics, regardless of their policies
+			all, err := listTopics(cmd.Context(), s)
+			if err != nil {
+				return err
+			}
+			for _, t := range all {
+				args = append(args, t.GetName())
+			}
+		}
+		var faults []error
+		var copied uint64
+		for _, name := range args {
+			resp, err := session.AskFor(cmd.Context(), s, session.LongCall, "adopt topic "+name, api.AdoptTopic,
+				&v1.AdoptTopicRequest{Topic: name})
+			if err == nil && resp.GetSegments() > 0 {
+				terminal.Say(std.Err, "%s: copied %s, %s",
+					name, terminal.Count(resp.GetSegments(), "segment"), terminal.Count(resp.GetBytes(), "byte"))
+			}
+			copied += resp.GetSegments()
+			faults = append(faults, err)
+		}
+		err = errors.Join(faults...)
+		if err == nil && copied == 0 {
+			terminal.Say(std.Err, "nothing to copy: no segment is in another cluster's bucket")
+		}
+		return err
+	}
+	return cmd
+}
