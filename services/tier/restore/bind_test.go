@@ -124,3 +124,15 @@ func TestSegmentLimitsOfANewClusterAreNoModification(t *testing.T) {
 		t.Errorf("%+v, %+v", p, did)
 	}
 }
+
+func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
+	inv.Covers(t, "INV-F2")
+	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{"table": {Compaction: new(true)}}))
+	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+		root.DefaultPolicy: {TombstoneRetention: new(tiering.Max(time.Minute))},
+	})}
+	here, did := here.withPolicies(src, src.all)
+	if p, _ := here.state.NamedPolicy("table"); !p.Compaction || p.TombstoneRetention.On {
+		t.Errorf("%+v, %+v", p, did)
+	}
+}

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -228,12 +229,10 @@ func (e *harmError) Unwrap() error { return storage.ErrConflict }
 // bindings of existing topics, but "default" must not change any of their settings.
 func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadata.Topic) error {
 	if less := c.Reductions(slices.Values(topics)); len(less) > 0 {
-		others := ""
 		if len(less) > 1 {
-			others = fmt.Sprintf(" (one of %d that would keep less)", len(less))
+			return &harmError{fmt.Sprintf("%d existing topics would keep less, such as %s", len(less), less[0].Topic.Name)}
 		}
-		return &harmError{fmt.Sprintf("the existing topic %s%s would keep only %v",
-			less[0].Topic.Name, others, less[0].After)}
+		return &harmError{"the existing topic " + less[0].Topic.Name + " would keep less"}
 	}
 	if u.Create {
 		return nil
@@ -303,18 +302,30 @@ func (src sourcePolicies) updateFor(
 		return u, false, err
 	}
 	u.Settings, err = parseSettings(p, []string{bucketSetting})
-	// If "default" has not taken the source's settings, the policy cannot inherit them.
-	for _, base := range src.named(root.DefaultPolicy) {
-		if p.Name == base.Name {
-			break
-		}
-		if skipped, taken, err := src.updateFor(st, base); err == nil && !taken && skipped.Settings != (root.Settings{}) {
-			if _, err := dryRun(st, skipped); err == nil {
-				u.Settings = skipped.Settings.Change(u.Settings, nil)
+	if err != nil || p.Name == root.DefaultPolicy {
+		return u, false, err
+	}
+	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
+	// No override could correct a shorter retention of tombstones that the policy inherits here.
+	there, _ := src.state.NamedPolicy(p.Name)
+	inherited, source := keep.Rules{Tombstones: st.Policy.TombstoneRetention}, keep.Rules{Tombstones: there.TombstoneRetention}
+	if inherited.LessThan(source) {
+		u.TombstoneRetention = &source.Tombstones
+	}
+	return u, false, nil
+}
+
+// skippedDefault returns the settings of the source's "default" if only existing topics, or the
+// restore of a single topic, have kept them from st. New policies cannot inherit them then.
+func (src sourcePolicies) skippedDefault(st *root.State) root.Settings {
+	for _, p := range src.named(root.DefaultPolicy) {
+		if u, taken, err := src.updateFor(st, p); err == nil && !taken && u.Settings != (root.Settings{}) {
+			if _, err := dryRun(st, u); err == nil {
+				return u.Settings
 			}
 		}
 	}
-	return u, false, err
+	return root.Settings{}
 }
 
 // isModified reports whether "default" has a setting that a new cluster cannot have.
