@@ -18,7 +18,7 @@ import (
 const (
 	// stateVersion is that of a new export. An existing one keeps its version.
 	stateVersion = sequenceVersion
-	// sequenceVersion is the first version whose files have the column sequence.
+	// sequenceVersion is the first version whose files have the columns sequence and partition.
 	sequenceVersion = 2
 
 	commitPrefix = "_malachi/commits/"

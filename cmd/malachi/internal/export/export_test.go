@@ -21,6 +21,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -170,15 +171,20 @@ func TestParquetColumnIndexCoversTheValues(t *testing.T) {
 	}
 }
 
-func TestTombstonesHaveNullValuesInParquet(t *testing.T) {
-	empty, _ := newRow(&client.Record{})
-	deleted, _ := newRow(&client.Record{Tombstone: true})
+func TestNullsAndEmptyValuesDifferInParquet(t *testing.T) {
+	inv.Covers(t, "INV-F7")
+	empty, _ := newRow(&client.Record{Key: []byte{}, Headers: []client.Header{{Key: "h"}}, Partition: new(int32(0))})
+	null, _ := newRow(&client.Record{Tombstone: true, Headers: []client.Header{{Key: "h"}}, NullHeaders: true})
 	var b bytes.Buffer
-	check(t, writeParquet(&b, []row{empty, deleted}))
+	check(t, writeParquet(&b, []row{empty, null}))
 	rows, err := parquet.Read[row](bytes.NewReader(b.Bytes()), int64(b.Len()))
 	check(t, err)
-	if rows[0].Value == nil || rows[1].Value != nil || rows[1].ValueBytes != nil {
-		t.Errorf("read %+v", rows)
+	for i, r := range rows {
+		h, wantNull := r.Headers[0], i == 1
+		isNull := []bool{r.Key == nil, r.Value == nil, h.Value == nil, r.Partition == nil}
+		if slices.Contains(isNull, !wantNull) || r.KeyBytes != nil || r.ValueBytes != nil || h.ValueBytes != nil {
+			t.Errorf("row %d is %+v", i, r)
+		}
 	}
 }
 

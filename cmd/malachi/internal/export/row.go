@@ -16,14 +16,15 @@ import (
 type row struct {
 	content
 	// Sequence is the order in which the exporter has read the records, and so the order of each key.
-	Sequence int64 `json:"sequence" parquet:"sequence"`
+	Sequence  int64  `json:"sequence" parquet:"sequence"`
+	Partition *int32 `json:"partition" parquet:"partition"`
 }
 
 // content is the schema of an export with state version 1. All files of an export have the same
 // schema, because queries would fail otherwise.
 //
 // A key or value is in the text column if it is valid UTF-8, so that queries need no conversion,
-// and otherwise in the bytes column. A tombstone has neither value column.
+// and otherwise in the bytes column. A tombstone or a null header has neither value column.
 type content struct {
 	Key        *string   `json:"key" parquet:"key"`
 	KeyBytes   []byte    `json:"key_bytes" parquet:"key_bytes,optional"`
@@ -52,6 +53,9 @@ func newRow(r *client.Record) (out row, size int) {
 	out.content = content{
 		Headers: make([]header, len(r.Headers)), Time: r.Time.UTC(), AppendTime: r.AppendTime.UTC(), ID: r.ID,
 	}
+	if r.Partition != nil {
+		out.Partition = new(*r.Partition)
+	}
 	if r.Key != nil {
 		out.Key, out.KeyBytes = copyPayload(r.Key)
 	}
@@ -59,8 +63,9 @@ func newRow(r *client.Record) (out row, size int) {
 		out.Value, out.ValueBytes = copyPayload(r.Value)
 	}
 	for i, h := range r.Headers {
-		text, binary := copyPayload(h.Value)
-		out.Headers[i] = header{Key: h.Key, Value: text, ValueBytes: binary}
+		if out.Headers[i].Key = h.Key; !r.IsNull(h) {
+			out.Headers[i].Value, out.Headers[i].ValueBytes = copyPayload(h.Value)
+		}
 		size += headerOverhead + len(h.Key) + len(h.Value)
 	}
 	return out, size + rowOverhead + len(r.Key) + len(r.Value)
