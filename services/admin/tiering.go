@@ -264,7 +264,11 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		out.Policies, out.Notices = summary.Policies, summary.Notices
 		for _, t := range summary.Omitted {
 			out.Omitted = append(out.Omitted, &v1.OmittedTopic{
-				Uid: t.UID.String(), Name: t.Name, CreateTime: rpc.Timestamp(t.CreateTime), Bucket: t.Bucket, Command: t.Command,
+				Uid:        t.UID.String(),
+				Name:       t.Name,
+				CreateTime: rpc.Timestamp(t.CreateTime),
+				Bucket:     t.Bucket,
+				Command:    t.Command,
 			})
 		}
 		return nil

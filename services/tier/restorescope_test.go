@@ -182,7 +182,9 @@ func TestRestoreNamesTheTopicsOfOtherBuckets(t *testing.T) {
 		orders := backUpTwoBuckets(w)
 		n := newTarget(w)
 		defer n.KillAll()
-		setPolicy(n, root.DefaultPolicy, root.Settings{Compaction: new(true), RetentionMaxAge: new(tiering.Max(time.Hour))})
+		setPolicy(n, root.DefaultPolicy, root.Settings{
+			Compaction: new(true), RetentionMaxAge: new(tiering.Max(time.Hour)),
+		})
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
 		summarize := func(url string, want restore.Options) restore.Summary {
@@ -198,7 +200,8 @@ func TestRestoreNamesTheTopicsOfOtherBuckets(t *testing.T) {
 			!strings.Contains(strings.Join(got.Notices, ""), "--from '"+archiveURL) {
 			t.Errorf("with a bucket that is not allowed: %+v", got)
 		}
-		if got := summarize(archiveURL, restore.Options{}); !strings.Contains(strings.Join(got.Notices, ""), "default bucket") {
+		got := summarize(archiveURL, restore.Options{}).Notices
+		if !strings.Contains(fmt.Sprint(got), "default bucket") {
 			t.Errorf("from the second bucket: %+v", got)
 		}
 		r, err := s.Topic(t.Context(), archiveURL, ClusterID, orders, restore.Options{})
@@ -226,7 +229,8 @@ func TestNothingIsWrittenToTheBucketOfASourcePolicy(t *testing.T) {
 		}
 		// An earlier version has restored the policy with its bucket.
 		setPolicy(n, "archive", root.Settings{TieringBucket: new(archiveURL)})
-		if _, err := s.Topic(t.Context(), archiveURL, ClusterID, orders, restore.Options{}); !errors.Is(err, storage.ErrConflict) {
+		_, err := s.Topic(t.Context(), archiveURL, ClusterID, orders, restore.Options{})
+		if !errors.Is(err, storage.ErrConflict) {
 			t.Fatalf("the restore returned %v", err)
 		}
 		// It has restored the topic too.

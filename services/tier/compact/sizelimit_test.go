@@ -32,7 +32,8 @@ func (f *fixture) fillToLimit() (limit uint64) {
 		var records []batch.Record
 		for i := range 300 {
 			f.serial++
-			records = append(records, batch.Record{Key: fmt.Append(nil, "k", i), Value: fmt.Appendf(nil, "<%d>", f.serial)})
+			value := fmt.Appendf(nil, "<%d>", f.serial)
+			records = append(records, batch.Record{Key: fmt.Append(nil, "k", i), Value: value})
 		}
 		f.addToTwin(f.SealBatches(f.topic(), 0, f.BuildBatch(batch.Options{}, records...)).ID)
 	}

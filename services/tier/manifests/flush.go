@@ -29,7 +29,8 @@ func (s *Service) Flush(ctx context.Context) error {
 	current := []string{s.topics.Bucket}
 	var former []string
 	for _, url := range s.otherBuckets(st) {
-		if slices.ContainsFunc(st.Policies, func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket).URL == url }) {
+		names := func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket).URL == url }
+		if slices.ContainsFunc(st.Policies, names) {
 			current = append(current, url)
 		} else {
 			former = append(former, url)
@@ -44,7 +45,8 @@ func (s *Service) Flush(ctx context.Context) error {
 	defer cancel()
 	for _, url := range former {
 		if err := s.flushBucket(hasty, url); err != nil {
-			s.log.WarnContext(ctx, "failed to record deletions in a former bucket; will retry", "bucket", url, "error", err)
+			s.log.WarnContext(ctx, "failed to record deletions in a former bucket; will retry",
+				"bucket", url, "error", err)
 		}
 	}
 	return nil

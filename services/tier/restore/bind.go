@@ -90,8 +90,8 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 		}
 		notices = append(notices, fmt.Sprintf("it gets the overrides %s %s", formatOverrides(t.Overrides), why))
 	}
-	if known && rulesOf(st, &t) != source {
-		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, rulesOf(st, &t)))
+	if here := rulesOf(st, &t); known && here != source {
+		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, here))
 	}
 	return t.Overrides, strings.Join(notices, "; "), nil
 }
@@ -107,7 +107,8 @@ func (src sourcePolicies) rulesOf(t metadata.Topic) (_ keep.Rules, known bool) {
 	if p, known := src.state.PolicyOf(&t); known || t.Overrides.Cleanup == 0 {
 		return keep.Of(p.Tiers()), known
 	}
-	return keep.Of(t.Overrides.Apply(tiering.Policy{Tiering: true}, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
+	keepsAll := tiering.Policy{Tiering: true}
+	return keep.Of(t.Overrides.Apply(keepsAll, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
 }
 
 // overridesFor changes as few of a topic's overrides as it needs to keep what want keeps. Limits
@@ -136,7 +137,8 @@ func overridesFor(st *root.State, t metadata.Topic, want keep.Rules) override.Se
 	}
 	if bytes { // see override.Set.Apply
 		partitions := max(uint64(t.Partitions.Count), uint64(t.Overrides.FormerPartitions), 1)
-		t.Overrides.Bytes = limitAbove(want.Bytes.On, want.Bytes.Value-min(want.Bytes.Value, p.SegmentMaxBytes), partitions)
+		total := want.Bytes.Value - min(want.Bytes.Value, p.SegmentMaxBytes)
+		t.Overrides.Bytes = limitAbove(want.Bytes.On, total, partitions)
 	}
 	return t.Overrides
 }

@@ -37,7 +37,9 @@ func randomTopic(rng *rand.Rand) *manifest.Topic {
 		limit := func(v int64) override.Limit {
 			return pick(rng, override.Limit{}, override.Limit{IsSet: true, Value: pick(rng, -1, v)})
 		}
-		m.Overrides = override.Set{Cleanup: override.Cleanup(rng.IntN(4)), Millis: limit(1 << 24), Bytes: limit(1 << 29)}
+		m.Overrides = override.Set{
+			Cleanup: override.Cleanup(rng.IntN(4)), Millis: limit(1 << 24), Bytes: limit(1 << 29),
+		}
 	}
 	return m
 }

@@ -229,10 +229,11 @@ func (e *harmError) Unwrap() error { return storage.ErrConflict }
 // bindings of existing topics, but "default" must not change any of their settings.
 func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadata.Topic) error {
 	if less := c.Reductions(slices.Values(topics)); len(less) > 0 {
+		first := less[0].Topic.Name
 		if len(less) > 1 {
-			return &harmError{fmt.Sprintf("%d existing topics would keep less, such as %s", len(less), less[0].Topic.Name)}
+			return &harmError{fmt.Sprintf("%d existing topics would keep less, such as %s", len(less), first)}
 		}
-		return &harmError{"the existing topic " + less[0].Topic.Name + " would keep less"}
+		return &harmError{"the existing topic " + first + " would keep less"}
 	}
 	if u.Create {
 		return nil
@@ -259,12 +260,13 @@ func (src sourcePolicies) restore(
 			out.Kept = append(out.Kept, p.Name)
 			continue
 		}
-		if err == nil && (u.Create || u.Settings != root.Settings{}) {
+		changes := u.Create || u.Settings != root.Settings{}
+		if err == nil && changes {
 			st, err = write(u)
 		}
 		switch harm, harmful := errors.AsType[*harmError](err); {
 		case err == nil:
-			if u.Create || u.Settings != (root.Settings{}) {
+			if changes {
 				out.Created = append(out.Created, p.Name)
 			}
 			if url := BucketOf(p); url != "" {
@@ -273,8 +275,12 @@ func (src sourcePolicies) restore(
 			}
 		case harmful && !u.Create:
 			out.Kept = append(out.Kept, p.Name)
-			out.Notices = append(out.Notices, fmt.Sprintf("policy %s does not get the source's settings (%s), because %v",
-				p.Name, formatSettings(u.Settings), harm))
+			out.Notices = append(out.Notices, fmt.Sprintf(
+				"policy %s does not get the source's settings (%s), because %v",
+				p.Name,
+				formatSettings(u.Settings),
+				harm,
+			))
 		case errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrConflict):
 			out.Failed[p.Name] = err
 		default:
@@ -308,9 +314,9 @@ func (src sourcePolicies) updateFor(
 	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
 	there, _ := src.state.NamedPolicy(p.Name)
-	inherited, source := keep.Rules{Tombstones: st.Policy.TombstoneRetention}, keep.Rules{Tombstones: there.TombstoneRetention}
-	if inherited.LessThan(source) {
-		u.TombstoneRetention = &source.Tombstones
+	inherited := keep.Rules{Tombstones: st.Policy.TombstoneRetention}
+	if inherited.LessThan(keep.Rules{Tombstones: there.TombstoneRetention}) {
+		u.TombstoneRetention = &there.TombstoneRetention
 	}
 	return u, false, nil
 }
