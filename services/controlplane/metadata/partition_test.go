@@ -70,7 +70,7 @@ func TestPartitionerNeedsItsLevelAndSurvivesEncoding(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, level, err := decode(b, storage.CurrentLevel, nil)
+		got, level, err := decode(b, storage.CurrentLevel, &state{})
 		if err != nil || level != partition.LevelPartitioner || LevelOf(got) != level {
 			t.Errorf("%+v is decoded as %+v: %v", cmd, got, err)
 		}
