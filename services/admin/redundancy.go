@@ -11,9 +11,10 @@ import (
 func (cv *ClusterView) Redundancy(states map[storage.BrokerID]State) *v1.Redundancy {
 	s := cv.deps.Survey().Without(func(id storage.BrokerID) bool { return states[id].Name == "" })
 	return &v1.Redundancy{
-		Improvable: countsToProto(s.Improvable()),
-		Brokers:    failuresToProto(s.BrokerFailures()),
-		Zones:      failuresToProto(s.ZoneFailures()),
+		Improvable:      countsToProto(s.Improvable()),
+		Brokers:         failuresToProto(s.BrokerFailures()),
+		Zones:           failuresToProto(s.ZoneFailures()),
+		LaggingSegments: int64(cv.deps.Behind()),
 	}
 }
 

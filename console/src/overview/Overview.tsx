@@ -97,6 +97,7 @@ function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterSt
   if (!redundancy) return null; // an older version
   const parts = [describeTolerated("broker", redundancy.brokers, nameBrokers(brokers))];
   if (redundancy.zones.length > 0) parts.push(describeTolerated("zone", redundancy.zones));
+  if (redundancy.laggingSegments > 0n) parts.push("after a failure, writes would pause while followers catch up");
   return <p className="tolerance">Can fail now: {visible(parts.join("; "))}.</p>;
 }
 

@@ -15,6 +15,9 @@ func redundancyTable(r *v1.Redundancy, row func(...any)) {
 	if len(r.GetZones()) > 0 {
 		canFail += "; " + describeTolerated("zone", r.GetZones())
 	}
+	if r.GetLaggingSegments() > 0 {
+		canFail += "; after a failure, writes would pause while followers catch up"
+	}
 	row("Can fail now: " + canFail + ".")
 	header := []any{"REDUNDANCY", "RAFT GROUPS", "RANGES", "SEALED SEGMENTS"}
 	add := func(label string, c *v1.RedundancyCounts) {
