@@ -180,3 +180,176 @@ func TestRecoverWithSeveralSurvivors(t *testing.T) {
 		t.Errorf("read %v: %v", rounds, err)
 	}
 }
+
+// runRecover runs cluster recover on a stopped broker.
+func (c *cluster) runRecover(b *node, flags ...string) (string, error) {
+	args := append([]string{"cluster", "recover", "--config", b.ConfigFile()}, flags...)
+	out, err := exec.Command(c.binary, args...).CombinedOutput()
+	return string(out), err
+}
+
+// readRounds returns the values of a topic.
+func (c *cluster) readRounds(t *testing.T, at *node, topic string) (rounds []int) {
+	t.Helper()
+	cfg := client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true, OnGap: func(client.Gap) {}}
+	if err := consume(
+		t.Context(),
+		c.client(at),
+		topic,
+		cfg,
+		func(e entry) { rounds = append(rounds, e.n) },
+	); err != nil {
+		t.Fatal(err)
+	}
+	return rounds
+}
+
+// TestRecoverDoesNotAbandonRunningBrokers recovers by mistake, first while the others run and then
+// while they are stopped, and follows the advice.
+func TestRecoverDoesNotAbandonRunningBrokers(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-F4")
+	c := newCluster(t, 3)
+	c.Start()
+	c.awaitConvergence(c.nodes...)
+	c.create(1)
+	stale, others := c.nodes[0], c.nodes[1:]
+	stale.Kill()
+	if err := c.client(others...).
+		Produce(t.Context(), topic, client.Record{Key: []byte("0"), Value: []byte("1")}); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := c.runRecover(stale, "--yes"); err == nil || !strings.Contains(out, others[0].ID+" at ") ||
+		strings.Contains(out, "LOST") {
+		t.Fatalf("with running brokers: %v\n%s", err, out)
+	}
+
+	for _, b := range others {
+		b.Kill()
+	}
+	if out, err := c.runRecover(stale, "--yes"); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	begin(others...)
+	refusal, _ := exec.CommandContext(t.Context(), c.binary, "server", "--config", stale.ConfigFile()).CombinedOutput()
+	if !bytes.Contains(refusal, []byte("malachi cluster recover --undo")) {
+		t.Fatalf("the start does not name the undo:\n%s", refusal)
+	}
+	if out, err := c.runRecover(stale, "--undo"); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	begin(stale)
+	if rounds := c.readRounds(t, stale, topic); !slices.Equal(rounds, []int{1}) {
+		t.Errorf("read %v", rounds)
+	}
+}
+
+// TestSurvivorsKeepWhatARecoveryLeavesOut recovers on a stale voter without a comparison, and then
+// runs the commands that the cluster prints.
+func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-F4")
+	c := newCluster(t, 3)
+	joiners := c.addJoiners(2)
+	stale, lost := c.nodes[0], c.nodes[1:3]
+	begin(c.nodes[:3]...)
+	c.awaitConvergence(c.nodes[:3]...)
+	begin(joiners...)
+	c.replicas(stale, 5)
+	c.create(1)
+	run := func(at *node, args ...string) string {
+		t.Helper()
+		out, err := exec.Command(c.binary, append(args, "--server", at.API)...).CombinedOutput()
+		if err != nil {
+			t.Fatalf("%v: %v\n%s", args, err, out)
+		}
+		return string(out)
+	}
+	write := func(topic string, round int) {
+		t.Helper()
+		record := client.Record{Key: []byte("0"), Value: fmt.Append(nil, round)}
+		if err := c.client(joiners...).Produce(t.Context(), topic, record); err != nil {
+			t.Fatal(err)
+		}
+	}
+	roll := func() {
+		testwait.Until(t, "the segment is sealed", func() bool {
+			_, err := c.client(lost...).Admin().RollTopic(t.Context(), &v1.RollTopicRequest{Topic: topic})
+			return err == nil
+		})
+	}
+	write(topic, 1)
+	stale.Kill()
+	roll()
+	write(topic, 2)
+	roll()
+	write(topic, 3)
+	testwait.Until(t, "the policy is created", func() bool {
+		_, err := c.client(lost...).
+			Admin().
+			CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: "missed", Nonce: "n"})
+		return err == nil
+	})
+	testwait.Until(t, "the topic is created", func() bool {
+		_, err := c.client(lost...).Admin().CreateTopic(t.Context(),
+			&v1.CreateTopicRequest{Name: "late", Nonce: "n", Policy: "missed"})
+		return err == nil
+	})
+	write("late", 4)
+	for _, b := range joiners { // linearizable reads, so that they have applied all of it
+		run(b, "topic", "list")
+		run(b, "policy", "list")
+	}
+	for _, b := range c.nodes[1:] {
+		b.Kill()
+	}
+
+	flags := []string{"--lost", lost[0].ID + "," + lost[1].ID, "--yes"}
+	if out, err := c.runRecover(stale, flags...); err == nil || strings.Contains(out, "start it") {
+		t.Fatalf("without consent: %v\n%s", err, out)
+	}
+	if out, err := c.runRecover(stale, append(flags, "--without-comparing")...); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	begin(append([]*node{stale}, joiners...)...)
+	write(topic, 5)
+	var dirs []string
+	testwait.Until(t, "the status names both directories, and the plan has all records", func() bool {
+		dirs = nil
+		status := run(stale, "cluster", "status")
+		for _, m := range regexp.MustCompile("`malachi cluster salvage (\\S+)`").FindAllStringSubmatch(status, -1) {
+			dirs = append(dirs, m[1])
+		}
+		if len(dirs) != 2 {
+			return false
+		}
+		plan := run(stale, append([]string{"cluster", "salvage", "--plan"}, dirs...)...)
+		return strings.Contains(plan, "2 records of topic "+topic) && strings.Contains(plan, "1 record of topic late")
+	})
+	for line := range strings.Lines(run(stale, append([]string{"cluster", "salvage"}, dirs...)...)) {
+		if command, ok := strings.CutPrefix(line, "  malachi "); ok {
+			run(stale, strings.Fields(command)...)
+		}
+	}
+	for name, want := range map[string][]int{topic: {1, 5, 2, 3}, "late": {4}} {
+		if got := c.readRounds(t, stale, name); !slices.Equal(got, want) {
+			t.Errorf("topic %s has %v, want %v", name, got, want)
+		}
+	}
+	late := testcluster.Call(t, c.client(stale).Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "late"})
+	if late.GetTopic().GetPolicy() != "missed" {
+		t.Errorf("the topic has lost its policy: %v", late)
+	}
+	for _, dir := range dirs {
+		if err := os.RemoveAll(dir); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if status := run(stale, "cluster", "status"); strings.Contains(status, "salvage") {
+		t.Errorf("after the deletion:\n%s", status)
+	}
+	stale.Kill()
+	if out, err := c.runRecover(stale, "--undo"); err == nil {
+		t.Errorf("a recovery was undone after a start:\n%s", out)
+	}
+}

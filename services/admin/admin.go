@@ -154,7 +154,13 @@ func nonceOf(s string) (n metadata.Nonce) {
 }
 
 func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
-	out := &v1.Topic{
+	out := topicToProto(t)
+	addKeeping(out, s.deps.ControlPlane.CachedState(), t)
+	return out
+}
+
+func topicToProto(t *metadata.Topic) *v1.Topic {
+	return &v1.Topic{
 		Policy:             cmp.Or(t.Policy, root.DefaultPolicy),
 		Name:               t.Name,
 		Uid:                t.UID.String(),
@@ -169,8 +175,6 @@ func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
 		Repartitioned:      t.IsRepartitioned(),
 		Overrides:          t.Overrides.Texts(),
 	}
-	addKeeping(out, s.deps.ControlPlane.CachedState(), t)
-	return out
 }
 
 // ListTopics lists topics by name.

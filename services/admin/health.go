@@ -80,6 +80,8 @@ type Examiner struct {
 	DiskReserve func() uint64
 	// Lags returns the lag of the consumer groups that this broker coordinates.
 	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
+	// AdviseSalvage is salvage.Dir.Advise.
+	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.
 	CertificateEnds func() time.Time
 }
@@ -101,6 +103,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		MissingObjects:       uint64(tier.Missing),
 		BucketFaults:         map[string]string{},
 		Minutes:              x.Trends.RecentMinutes(),
+		SalvageAdvice:        x.AdviseSalvage(),
 		Compaction:           x.Compactor.Stats().Backlog,
 	}
 	for _, b := range tier.Buckets {

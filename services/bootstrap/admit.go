@@ -71,7 +71,7 @@ func checkNodeID(st *root.State, id storage.BrokerID) error {
 	for _, other := range st.Brokers {
 		if !known && other.ID.NodeID() == id.NodeID() {
 			return fmt.Errorf("the new broker %s has the same Kafka node ID as broker %s: "+
-				"empty its data directory and restart it: %w", id, other.ID, storage.ErrDataDirRefused)
+				"move its data directory away and restart it: %w", id, other.ID, storage.ErrDataDirRefused)
 		}
 	}
 	return nil

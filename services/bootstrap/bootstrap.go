@@ -6,6 +6,7 @@
 //     clone, a rollback or that of a removed broker.
 //   - admit.go is the other side of both requests, and peers.go has the identity checks between
 //     brokers.
+//   - probe.go finds running brokers before a cluster recovery declares them lost.
 //
 // The result is durable in the marker of the data directory. After a crash, the next start repeats
 // the procedure. No goroutine outlives a call.

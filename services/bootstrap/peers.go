@@ -46,7 +46,12 @@ func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersReques
 	if err != nil {
 		return nil, err
 	}
-	return &intrav1.NumbersResponse{Removed: assignment.Removed, Numbers: assignment.Numbers}, nil
+	res := &intrav1.NumbersResponse{Removed: assignment.Removed, Numbers: assignment.Numbers}
+	for _, r := range assignment.Recoveries {
+		res.Recoveries = append(res.Recoveries,
+			&intrav1.GroupRecovery{Group: r.Shard, Term: r.Term, Entry: r.Entry, Replica: r.Replica})
+	}
+	return res, nil
 }
 
 // ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It
@@ -131,6 +136,11 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Assignment
 		defer mu.Unlock()
 		answers++
 		assignment.Removed = assignment.Removed || res.GetRemoved()
+		for _, r := range res.GetRecoveries() {
+			assignment.Recoveries = append(assignment.Recoveries, controlplane.Recovery{
+				Shard: r.GetGroup(), Term: r.GetTerm(), Entry: r.GetEntry(), Replica: r.GetReplica(),
+			})
+		}
 		for group, number := range res.GetNumbers() {
 			assignment.Numbers[group] = max(assignment.Numbers[group], number)
 		}

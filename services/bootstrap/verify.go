@@ -91,8 +91,10 @@ func (n *Node) verifyWithPeer(
 	case who == n.cfg.Self:
 		return verification{}
 	case slices.Contains(givenUp, who.String()):
-		return refused("broker %s is running at %s, but a cluster recovery declared it lost: "+
-			"stop it and empty its data directory, then start this broker", who, at)
+		return refused("broker %s is running at %s, but a cluster recovery declared it lost, and it may hold "+
+			"records that this broker lacks: if this broker has not run since the recovery, reverse that with "+
+			"`malachi cluster recover --undo --config FILE`; to keep the recovery, stop the other broker and move "+
+			"its data directory away; then start this broker", who, at)
 	}
 	return n.registerStart(ctx, c, proof)
 }

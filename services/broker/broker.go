@@ -40,6 +40,7 @@ import (
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/salvage"
 	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/conditional"
@@ -77,6 +78,7 @@ type Broker struct {
 	cp           *controlplane.ControlPlane
 	replicas     *replica.Service
 	copies       *heal.Copies
+	keeper       *salvage.Keeper
 	router       *router.Router
 	zones        zones.Map
 	coord        *coordinator.Coordinator

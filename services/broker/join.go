@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/rpc"
@@ -161,17 +162,18 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		cfg.RaftAdvertise = b.net.advertisedAddress(b.net.raft)
 	}
 	deps := controlplane.Deps{
-		Logger:     b.log,
-		Addresses:  b.members,
-		Dial:       b.net.dialer.Dial,
-		Brokers:    b.history.Brokers,
-		Attributes: root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
-		Alive:      func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
-		Probe:      b.node.ProbeRaftReplica,
-		Ask:        b.node.FetchReplicaNumbers,
-		SaveLevel:  b.saveFeatureLevel,
-		Impaired:   b.health.Impaired,
-		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
+		Logger:      b.log,
+		Addresses:   b.members,
+		Dial:        b.net.dialer.Dial,
+		Brokers:     b.history.Brokers,
+		Attributes:  root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
+		Alive:       func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
+		Probe:       b.node.ProbeRaftReplica,
+		Ask:         b.node.FetchReplicaNumbers,
+		KeepOmitted: b.keepOmitted,
+		SaveLevel:   b.saveFeatureLevel,
+		Impaired:    b.health.Impaired,
+		FenceTopic:  func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
 	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source
@@ -179,6 +181,9 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	b.setStartupStepFunc(b.describeRegistration)
 	generation, err := b.node.VerifyStart(ctx)
 	if err != nil {
+		return err
+	}
+	if err := raft.ForgetUndo(cfg.Dir); err != nil { // from here on, the recovered metadata can change
 		return err
 	}
 	addresses := b.advertisedAddresses()

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,9 +18,12 @@ import (
 
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
@@ -34,7 +38,13 @@ type Recovery struct {
 	recovery.Report
 	// Merged reports what the buckets add. It is nil if this broker recovers nothing.
 	Merged *restore.Merged
+	// Unidentified lists the lost brokers at whose address an unknown process listens.
+	Unidentified []root.Broker
 }
+
+// ErrNotLost means that a broker which a recovery would declare lost is running. It comes with
+// storage.ErrConflict.
+var ErrNotLost = errors.New("nothing was changed, because running brokers cannot be declared lost")
 
 // LosesTopics reports whether a vnode lacks topics that may be in no bucket, or that it cannot be
 // given.
@@ -54,19 +64,43 @@ type RecoverRequest struct {
 // Recover runs recovery.Run on the stopped broker of cfg, and merges the cluster's
 // buckets into its metadata. Nothing changes before req.Decide consents, and no
 // bucket is written to. After a crash the metadata is either unchanged or fully
-// recovered. Errors: those of recovery.Run.
+// recovered. Errors: ErrNotLost, and those of recovery.Run.
 func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverRequest) (out Recovery, err error) {
+	err = withDataDir(cfg, log, func(b *Broker) (err error) {
+		out, err = (&recoverer{b: b}).run(ctx, req)
+		return err
+	})
+	return out, err
+}
+
+// UndoRecover reverses the last recovery of a stopped broker. It returns storage.ErrConflict if there
+// is none, or if the broker has opened the recovered metadata.
+func UndoRecover(cfg Config, log *slog.Logger) error {
+	return withDataDir(cfg, log, func(b *Broker) error {
+		return raft.UndoRecovery(cfg.RaftPath(), func(u raft.Undo) error {
+			_, err := b.dir.Update(func(m *datadir.Marker) { m.GivenUp = u.GivenUp })
+			return err
+		})
+	})
+}
+
+// withDataDir calls f with a broker of which only the data directory is open.
+func withDataDir(cfg Config, log *slog.Logger, f func(*Broker) error) (err error) {
 	fs, err := vfs.NewOS(cfg.Data)
 	if err != nil {
-		return out, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
+		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	defer func() { err = errors.Join(err, fs.Close()) }()
 	dir, err := datadir.Open(fs, rand.Reader)
 	if err != nil {
-		return out, fmt.Errorf("data directory %s: %w", cfg.Data, err)
+		return fmt.Errorf("data directory %s: %w", cfg.Data, err)
 	}
 	defer func() { err = errors.Join(err, dir.Close()) }()
-	m := dir.Marker()
+	return errors.Join(f(&Broker{cfg: cfg, fs: fs, dir: dir, log: log}), restoreOwnership(cfg.Data))
+}
+
+func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, err error) {
+	cfg, m := r.b.cfg, r.b.dir.Marker()
 	id := controlplane.Identity{}
 	if id.Broker, err = storage.ParseBrokerID(m.Broker); err != nil {
 		return out, err
@@ -75,7 +109,6 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverReque
 		return out, fmt.Errorf("data directory %s: its broker never finished joining a cluster: %w",
 			cfg.Data, storage.ErrDataDirRefused)
 	}
-	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error
 	order := recovery.Request{Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
 	order.Decide = func(found recovery.Report) bool {
@@ -83,12 +116,41 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverReque
 		return planErr == nil && req.Decide(out)
 	}
 	plane := controlplane.Config{Dir: cfg.RaftPath(), Vnodes: cfg.Vnodes}
-	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: log}, order)
+	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: r.b.log}, order)
 	if out.Merged == nil {
 		out.Report = done
 	}
-	out.Backup = done.Backup
-	return out, errors.Join(err, planErr, restoreOwnership(cfg.Data))
+	if out.Backup = done.Backup; out.Backup != "" {
+		err = errors.Join(err, raft.SaveUndo(plane.Dir, raft.Undo{Backup: out.Backup, GivenUp: m.GivenUp}))
+	}
+	return out, errors.Join(err, planErr)
+}
+
+// checkLost returns ErrNotLost if a broker that would be declared lost responds (INV-F4).
+func (r *recoverer) checkLost(ctx context.Context, found recovery.Report) (unidentified []root.Broker, err error) {
+	var n network
+	calls := &http.Transport{}
+	if r.b.cfg.TLS.Cert != "" {
+		if n.source, err = transport.Open(r.b.cfg.TLS, r.b.transportDeps()); err != nil {
+			return nil, err
+		}
+	}
+	if n.usesMutualTLS() {
+		calls = n.source.Transport()
+	}
+	peers := rpc.NewPeers(nil, calls)
+	defer peers.Close()
+	running, unidentified := bootstrap.FindRunning(ctx, peers, found.Cluster, found.GivenUp)
+	if len(running) == 0 {
+		return unidentified, nil
+	}
+	var names []string
+	for _, b := range running {
+		names = append(names, fmt.Sprintf("%s at %s", b.ID, b.Addresses["rpc"]))
+	}
+	return nil, fmt.Errorf("%w: %s. If they have a quorum, just start this broker. Otherwise stop them, keep their "+
+		"data directories, and list only the brokers whose disks are lost in --lost: %w",
+		ErrNotLost, strings.Join(names, ", "), storage.ErrConflict)
 }
 
 // recoverer gives a recovery access to the buckets and the disk.
@@ -102,6 +164,10 @@ type recoverer struct {
 // makePlan reads the buckets and previews the merge. It does not read replicas,
 // because that takes a replay of the journal.
 func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recovery, error) {
+	unidentified, err := r.checkLost(ctx, found)
+	if err != nil {
+		return Recovery{}, err
+	}
 	r.survey = r.surveyBuckets(ctx, found.Metadata)
 	if err := ctx.Err(); err != nil {
 		return Recovery{}, err
@@ -130,7 +196,7 @@ func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recove
 	}
 	found.Short = slices.DeleteFunc(slices.Clone(found.Short), inBucket)
 	found.Lost = slices.DeleteFunc(slices.Clone(found.Lost), inBucket)
-	return Recovery{found, merged}, nil
+	return Recovery{found, merged, unidentified}, nil
 }
 
 func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *restore.Survey {

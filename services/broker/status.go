@@ -54,7 +54,8 @@ func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
 func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	return &admin.Examiner{
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
-		DiskReserve: b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
+		AdviseSalvage: b.salvageDir().Advise,
+		DiskReserve:   b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
 		Lags: func() (out []*intrav1.LaggingGroup, measured bool) {
 			all := b.groups.Lags()
 			for _, l := range all {

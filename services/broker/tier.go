@@ -128,6 +128,9 @@ func (c tierDisk) Damaged(id storage.SegmentID) { c.b.repair.Upkeep.Damaged(id) 
 
 // Drop implements tier.Disk.
 func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
+	if err := c.b.keeper.Protect(id); err != nil {
+		return err
+	}
 	return c.b.replicas.Drop(ctx, id)
 }
 

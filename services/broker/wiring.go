@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/salvage"
 	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/conditional"
@@ -60,6 +61,7 @@ func (b *Broker) wireDataPath() {
 			return b.router.Read(ctx, seg, from, maxBytes, alloc)
 		},
 	})
+	b.keeper = &salvage.Keeper{Dir: b.salvageDir(), ControlPlane: b.cp, Store: b.store, Drop: b.replicas.Drop}
 	b.pacer = yield.NewPacer(func() uint64 { return b.store.Stats().Appended })
 	b.copies = heal.New(heal.Deps{
 		Self:     b.self,
@@ -96,6 +98,7 @@ func (b *Broker) wireDataPath() {
 		Unfold:       b.tier.Fold.Unfold,
 		CheckObject:  b.tier.Audit.CheckEvictable,
 		Pacer:        b.pacer,
+		Keeper:       b.keeper,
 		Replicas: func(id storage.BrokerID) repair.Replicas {
 			if id == b.self {
 				return replica.Background{Service: b.replicas}

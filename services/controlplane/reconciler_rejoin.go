@@ -26,6 +26,8 @@ type Assignment struct {
 	Removed bool
 	// Numbers holds its current or next replica number in each group that has a quorum.
 	Numbers map[uint64]uint32
+	// Recoveries are those that ran on the peers.
+	Recoveries []Recovery
 }
 
 // Numbers reads the assignment of another broker. Groups without a quorum are omitted.
@@ -38,7 +40,11 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 		return Assignment{Removed: true}, nil
 	}
 	rec, known := st.Broker(b)
-	out := Assignment{Numbers: map[uint64]uint32{}}
+	recoveries, err := rc.core.host.ReadRecoveries()
+	if err != nil {
+		return Assignment{}, err
+	}
+	out := Assignment{Numbers: map[uint64]uint32{}, Recoveries: recoveries}
 	for shard, ms := range rc.ReadAllMembers(ctx) {
 		if known {
 			out.Numbers[shard] = ms.Number(b, rec.Generation)
@@ -167,9 +173,16 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 			return
 		}
 		for _, shard := range groups {
-			if n := assignment.Numbers[shard]; n > rc.core.host.Numbers.Number(shard) {
-				next[shard] = raft.Numbered{Number: n, Joining: true}
+			n := assignment.Numbers[shard]
+			if n <= rc.core.host.Numbers.Number(shard) {
+				continue
 			}
+			if err := rc.keepOmitted(shard, assignment.Recoveries); err != nil {
+				rc.core.log.WarnContext(ctx, "failed to save metadata that a cluster recovery left out; will retry",
+					"group", raft.GroupName(shard), "err", err)
+				continue
+			}
+			next[shard] = raft.Numbered{Number: n, Joining: true}
 		}
 		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}
 		rc.askedAt = time.Now()

@@ -5,7 +5,8 @@
 //     verified. release.go evicts the lost replicas of old uploaded segments instead of copying
 //     them.
 //   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
-//     it. It uses package heal to rebuild a replica.
+//     it. It uses package heal to rebuild a replica, and package salvage to keep the records that
+//     a cluster recovery left out.
 //   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator
 //     accept the loss.
 //
@@ -99,6 +100,7 @@ type Deps struct {
 	Copies     Copies
 	Local      upkeep.Local
 	Store      upkeep.Store
+	Keeper     upkeep.Keeper // optional
 	Pacer      *yield.Pacer
 	Logger     *slog.Logger
 }
@@ -128,6 +130,7 @@ func New(cfg Config, deps Deps) *Service {
 		Local:        deps.Local,
 		Copies:       deps.Copies,
 		Store:        deps.Store,
+		Keeper:       deps.Keeper,
 		Pacer:        deps.Pacer,
 		RequestSeal:  deps.Coordinator.RequestSeal,
 		Logger:       deps.Logger,

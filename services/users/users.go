@@ -349,6 +349,15 @@ func parseUser(m *v1.User) (*access.User, error) {
 	return u, u.Validate()
 }
 
+// ListUsersOf lists all users of a state, which need not be the current one.
+func ListUsersOf(st *access.State) *v1.ListUsersResponse {
+	out := &v1.ListUsersResponse{}
+	for _, u := range st.Users("") {
+		out.Users = append(out.Users, userToProto(u))
+	}
+	return out
+}
+
 func userToProto(u *access.User) *v1.User {
 	m := &v1.User{
 		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,

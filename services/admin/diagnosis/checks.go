@@ -98,7 +98,7 @@ func (a *assessment) checkReplication() {
 	}
 }
 
-// checkHosts checks the disk space, clock and certificate of each broker.
+// checkHosts checks the disk space, salvaged data, clock and certificate of each broker.
 func (a *assessment) checkHosts() {
 	for _, b := range a.Status.GetBrokers() {
 		r := cmp.Or(a.Reports[b.GetId()], &intrav1.ExamineResponse{})
@@ -109,6 +109,9 @@ func (a *assessment) checkHosts() {
 		case 100*free < minFreePercent*total:
 			text := fmt.Sprintf("has only %s of %s free", values.RoughSize(free), values.RoughSize(total))
 			a.addBroker(b, "MalachiDiskFillsSoon", text, "")
+		}
+		if advice := r.GetSalvageAdvice(); advice != "" {
+			a.addBroker(b, "", "holds data that a cluster recovery left out", advice)
 		}
 		// A broker that has lost all its peers distrusts its clock for lack of a comparison.
 		if r.GetClockFault() != "" && (len(a.live) > 1 || len(a.Status.GetBrokers()) == 1) {

@@ -71,6 +71,18 @@ func (c *Catalog) owns(i int, name string) bool {
 	})
 }
 
+// FindTopic returns the topic with a UID, or nil if it is unknown or was deleted.
+func (c *Catalog) FindTopic(uid storage.TopicUID) (found *Topic, deleted bool) {
+	for _, v := range c.views { // after a split, the last view that has the topic is the current one
+		t := v.st.topic(uid)
+		if v.st.hasTombstone(uid) || t != nil && t.State == TopicDeleting {
+			return nil, true
+		}
+		found = cmp.Or(t, found)
+	}
+	return found, false
+}
+
 // Topics yields the topics that are active or being imported.
 func (c *Catalog) Topics() iter.Seq[*Topic] {
 	return func(yield func(*Topic) bool) {

@@ -32,9 +32,11 @@ const (
 	// "; present if the replicas joined existing groups
 	numbersFile = "REPLICAS" // "group G number N
 	// " for each replica newer than the generation, or of a group that a split added
-	lockFile   = "LOCK.malachi"  // held while the directory is open
-	statusFile = "dragonboat.ds" // dragonboat's record of its settings
-	hostIDFile = "NODEHOST.ID"   // dragonboat's copy of the broker ID
+	recoveriesFile = "RECOVERIES"    // see Recovery
+	undoFile       = "UNDO"          // see Undo
+	lockFile       = "LOCK.malachi"  // held while the directory is open
+	statusFile     = "dragonboat.ds" // dragonboat's record of its settings
+	hostIDFile     = "NODEHOST.ID"   // dragonboat's copy of the broker ID
 )
 
 // sumBytes is the length of the checksum at the start of statusFile and hostIDFile.

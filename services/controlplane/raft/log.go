@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 
 	"github.com/lni/dragonboat/v4/raftpb"
 
@@ -18,6 +19,8 @@ type Committed struct {
 	Command uint64 // index of the last command; 0: they are all in a snapshot
 	// Term and Entry identify the last entry that the replica knows to be committed.
 	Term, Entry uint64
+	// InSnapshot has the IDs of the current and former replicas that the last snapshot lists.
+	InSnapshot map[uint64]bool
 }
 
 // Committed reads the local replica's log without contacting peers.
@@ -30,6 +33,11 @@ func (h *Host) Committed(shard uint64) (out Committed, err error) {
 	nodes, version := maps.Clone(m.Addresses), m.ConfigChangeId
 	if nodes == nil {
 		nodes = map[uint64]string{}
+	}
+	out.InSnapshot = map[uint64]bool{}
+	maps.Copy(out.InSnapshot, m.Removed)
+	for id := range nodes {
+		out.InSnapshot[id] = true
 	}
 	next, last := log.GetRange()
 	last = min(last, state.Commit)
@@ -65,6 +73,13 @@ func (h *Host) Committed(shard uint64) (out Committed, err error) {
 	out.Entry = max(last, log.Snapshot().Index)
 	out.Term, err = log.Term(out.Entry)
 	return out, err
+}
+
+// HasApplied reports whether the local replica of a group has applied all entries of log.
+func (h *Host) HasApplied(shard uint64, log Committed, replicas []LocalReplica) bool {
+	i := slices.IndexFunc(replicas, func(r LocalReplica) bool { return r.Shard == shard })
+	change, known := h.MembershipVersion(shard)
+	return known && i >= 0 && change >= log.Version && replicas[i].Applied >= log.Command
 }
 
 // LogEnd returns the index and term of a replica's last log entry.

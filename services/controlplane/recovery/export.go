@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -71,9 +70,7 @@ func (s *survivor) awaitApplied(ctx context.Context, shard uint64) error {
 }
 
 func (s *survivor) hasApplied(shard uint64, log raft.Committed) bool {
-	i := slices.IndexFunc(s.node.Replicas(), func(r raft.LocalReplica) bool { return r.Shard == shard })
-	change, known := s.node.Host().MembershipVersion(shard)
-	return known && i >= 0 && change >= log.Version && s.node.Replicas()[i].Applied >= log.Command
+	return s.node.Host().HasApplied(shard, log, s.node.Replicas())
 }
 
 // importGroups makes this broker the only member of exported groups. Its host is closed.
@@ -94,4 +91,17 @@ func (s *survivor) importGroups(shards []uint64) error {
 		return err
 	}
 	return os.RemoveAll(filepath.Join(s.cfg.Dir, "exported"))
+}
+
+// recordRecoveries stores where the log of each recovered group was cut, so that a survivor with a
+// longer log can keep its state.
+func (s *survivor) recordRecoveries() error {
+	h := s.node.Host()
+	var all []raft.Recovery
+	for _, shard := range s.out.Recovered {
+		kept, _ := s.out.Position.findGroup(shard)
+		all = append(all,
+			raft.Recovery{Shard: shard, Term: kept.Term, Entry: kept.Entry, Replica: h.Numbers.Replica(shard).ID()})
+	}
+	return h.AddRecoveries(all)
 }

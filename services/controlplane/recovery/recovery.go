@@ -207,7 +207,10 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.rebuildState(order); err != nil {
 		return s.out, err
 	}
-	return s.out, s.restartFromExports(ctx, out.Recovered)
+	if err := s.restartFromExports(ctx, out.Recovered); err != nil {
+		return s.out, err
+	}
+	return s.out, s.recordRecoveries()
 }
 
 // planGroups compares the survivors, and decides which groups this broker recovers.

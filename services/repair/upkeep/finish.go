@@ -126,6 +126,9 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (succe
 // sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the
 // replica and fetches missing data from another one.
 func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
+	if err := u.deps.Keeper.Protect(seg.ID); err != nil {
+		return err
+	}
 	end, _, digest := seg.Remaining()
 	if !seg.HasData() { // all of it was declared lost
 		return u.deps.Own.Drop(ctx, seg.ID)

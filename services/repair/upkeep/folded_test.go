@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/page"
@@ -50,6 +51,29 @@ func TestReplicaOfFoldedSegmentIsDroppedAfterAFreshRead(t *testing.T) {
 		}).Heal(t.Context())
 		if s.dropped != want {
 			t.Errorf("dropped: %t, want %t", s.dropped, want)
+		}
+	}
+}
+
+// fullDisk cannot save a replica.
+type fullDisk struct{ keepNothing }
+
+func (fullDisk) Protect(storage.SegmentID) error { return storage.ErrDiskFull }
+
+func TestReplicaIsNotDroppedUntilItIsSaved(t *testing.T) {
+	inv.Covers(t, "INV-F4")
+	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
+	lost := &metadata.Range{ID: id.Range, State: metadata.RangeSealed}
+	lost.AppendLostTail(metadata.Segment{ID: id}, metadata.Held{}, 1)
+	topic := metadata.Topic{UID: id.Range.Topic}.WithRecoveredRanges([]*metadata.Range{lost}, 1)
+	for keeper, want := range map[Keeper]bool{keepNothing{}: true, fullDisk{}: false} {
+		s := &strayReplica{id: id, cached: topic}
+		u := New(Deps{ControlPlane: s, Own: s, Keeper: keeper, Logger: slog.New(slog.DiscardHandler)})
+		u.finishReplica(t.Context(), id)
+		finished := s.dropped
+		s.dropped = false
+		if u.dropReassigned(t.Context(), id); finished != want || s.dropped != want {
+			t.Errorf("%T: dropped as lost: %t, as reassigned: %t", keeper, finished, s.dropped)
 		}
 	}
 }

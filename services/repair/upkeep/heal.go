@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -135,7 +136,7 @@ func (u *Upkeep) Heal(ctx context.Context) (busy bool) {
 	for _, id := range u.deps.Store.Live() {
 		held[id] = true // Finish handles it, unless it is damaged
 	}
-	found := false
+	found := !u.collectOmitted(ctx, held)
 	var repairs []repair
 	for t, seg := range Sealed(u.deps.Topics) {
 		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
@@ -155,6 +156,16 @@ func (u *Upkeep) Heal(ctx context.Context) (busy bool) {
 	found = u.dropFolded(ctx, held) || found
 	u.healed = !found && ctx.Err() == nil
 	return u.runRepairs(ctx, repairs, u.listUrgent)
+}
+
+// collectOmitted saves the records that a cluster recovery left out, and reports success.
+func (u *Upkeep) collectOmitted(ctx context.Context, held map[storage.SegmentID]bool) bool {
+	err := u.deps.Keeper.Collect(ctx, slices.Collect(maps.Keys(held)))
+	if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrUnavailable) {
+		u.deps.Logger.WarnContext(ctx, "failed to save records that a cluster recovery left out; will retry",
+			"error", err)
+	}
+	return err == nil
 }
 
 // isUrgent reports whether producers' retries wait for the repair of a segment.
@@ -187,7 +198,11 @@ func (u *Upkeep) dropFolded(ctx context.Context, held map[storage.SegmentID]bool
 }
 
 func (u *Upkeep) dropReassigned(ctx context.Context, id storage.SegmentID) {
-	if err := u.deps.Own.Drop(ctx, id); err != nil && ctx.Err() == nil {
+	err := u.deps.Keeper.Protect(id)
+	if err == nil {
+		err = u.deps.Own.Drop(ctx, id)
+	}
+	if err != nil && ctx.Err() == nil {
 		u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica", "segment", id.String(), "error", err)
 	}
 }
@@ -277,7 +292,11 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout+time.Duration(SizeOf(seg)/minHealRate)*time.Second)
 	defer cancel()
-	if err := u.deps.Copies.Heal(work, seg); err != nil {
+	err := u.deps.Keeper.Protect(seg.ID)
+	if err == nil {
+		err = u.deps.Copies.Heal(work, seg)
+	}
+	if err != nil {
 		if ctx.Err() == nil {
 			u.deps.Logger.WarnContext(ctx, "failed to repair the replica; will retry",
 				"topic", t.Name, "segment", seg.ID.String(), "error", err)
@@ -288,7 +307,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 	if !comes {
 		return true
 	}
-	_, err := u.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
+	_, err = u.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
 		TopicName:     t.Name,
 		Topic:         t.UID,
 		Segment:       seg.ID,

@@ -5,7 +5,8 @@
 //   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
 //
 // Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a
-// crash. A replica that the metadata does not mention is never deleted.
+// crash. A replica that the metadata does not mention is never deleted: the Keeper moves it to the
+// salvage directory.
 package upkeep
 
 import (
@@ -69,6 +70,18 @@ type Store interface {
 	List() ([]storage.SegmentID, error)
 }
 
+// Keeper saves records that a cluster recovery left out. See salvage.Keeper for the contracts.
+type Keeper interface {
+	Protect(storage.SegmentID) error
+	Collect(context.Context, []storage.SegmentID) error
+}
+
+// keepNothing is the default Keeper.
+type keepNothing struct{}
+
+func (keepNothing) Protect(storage.SegmentID) error                    { return nil }
+func (keepNothing) Collect(context.Context, []storage.SegmentID) error { return nil }
+
 // Deps are the collaborators of an Upkeep.
 type Deps struct {
 	Self         storage.BrokerID
@@ -79,6 +92,7 @@ type Deps struct {
 	Local        Local
 	Copies       Copies
 	Store        Store
+	Keeper       Keeper // optional
 	RequestSeal  func(storage.SegmentID, replication.Reason)
 	Pacer        *yield.Pacer
 	Logger       *slog.Logger
@@ -94,6 +108,9 @@ type Upkeep struct {
 
 // New returns the upkeep of a broker. It does no I/O.
 func New(deps Deps) *Upkeep {
+	if deps.Keeper == nil {
+		deps.Keeper = keepNothing{}
+	}
 	return &Upkeep{deps: deps, suspects: suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)}}
 }
 

@@ -343,6 +343,22 @@ func TestErasureWaitsForEveryCopy(t *testing.T) {
 	})
 }
 
+func TestFailureEndsWhenTheOfflineBrokerReturns(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.StartAll()
+		f.write("a", "b")
+		f.Brokers[BrokerC].Kill()
+		f.erase("a")
+		Pass(30 * time.Minute) // the backoff reaches its limit
+		f.expectActivity(fmt.Sprint("broker ", BrokerC, " is offline"))
+		f.Brokers[BrokerC].Start()
+		Pass(10 * time.Second)
+		if b := f.service().Stats().Backlog; b.GetFailingTopics() != 0 || b.GetErasureTopic() != "" {
+			t.Errorf("after the broker's return: %v", b)
+		}
+	})
+}
+
 func TestErasureWaitsForTheWritesOfAFormerCoordinator(t *testing.T) {
 	inv.Covers(t, "INV-K4")
 	bubble(t, func(t *testing.T, f *fixture) {

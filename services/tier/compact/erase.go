@@ -152,7 +152,8 @@ func (s *Service) completeErasures(ctx context.Context, t *metadata.Topic) error
 
 func (s *Service) purgeBroker(ctx context.Context, id storage.BrokerID, t *metadata.Topic) error {
 	if id != s.topics.Self && s.topics.IsDown(id) {
-		return fmt.Errorf("broker %s is offline: start it, or decommission it and wipe its disk", id)
+		return fmt.Errorf("broker %s is offline: start it, or decommission it and wipe its disk once that has finished",
+			id)
 	}
 	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
 	defer cancel()

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/offline"
+	"github.com/malachilog/malachi/cmd/malachi/internal/salvage"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -33,7 +34,8 @@ const initTimeout = time.Minute
 
 func newCluster(std terminal.Streams) *cobra.Command {
 	return flags.Group("cluster", "Bootstrap, inspect, upgrade and recover a cluster",
-		newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
+		newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std),
+		salvage.New(std))
 }
 
 func newClusterInit(std terminal.Streams) *cobra.Command {
@@ -104,7 +106,8 @@ of its runbook in docs/alerts.md. The exit code does not depend on the health.
 
 "Can fail now" names the brokers and zones of which any one can fail without
 stopping a topic. The REDUNDANCY table counts what the others would stop, and
-what the cluster has yet to restore or to spread over more zones.
+what the cluster has yet to restore or to spread over more zones. While a
+follower is behind, the line adds that writes would pause after a failure.
 
 UNDER-REPLICATED counts sealed segments with fewer live replicas than their
 policy requires, and MISSING is the size of the missing replicas in bytes.

@@ -21,9 +21,10 @@ import (
 
 // recoverFlags holds the flags of cluster recover.
 type recoverFlags struct {
-	config, data       string
-	lost, positions    []string
-	plan, yes, partial bool
+	config, data        string
+	lost, positions     []string
+	plan, yes, undo     bool
+	partial, uncompared bool // the risks that the operator accepts
 }
 
 // NewClusterRecover returns the cluster recover command.
@@ -33,7 +34,8 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		Use: "recover", Short: "Recover from the permanent loss of a quorum",
 		Long: `Make a stopped broker the only voter of the Raft groups that have permanently
 lost their quorum. This can lose records. If the other brokers' disks are
-intact, restart them instead.
+intact, restart them instead. The command refuses to declare a broker lost while
+that broker responds.
 
 Run the command on the surviving broker's machine, with its bucket credentials.
 It adds the segments, ranges, topics, consumer groups and policies that only the
@@ -41,12 +43,13 @@ buckets have, shows a plan, and asks for confirmation.
 
 If several brokers survive, stop them all, and run --plan with --lost on each to
 print its position. Then run the command on each, with all positions. Each Raft
-group is recovered by the survivor that has its most current replica. Without
---positions, it is recovered by a surviving voter, which may lack records that
-another survivor has.
+group is recovered by the survivor that has its most current replica. With
+--without-comparing, it is recovered by a surviving voter, which may lack
+records that another survivor has: see malachi cluster salvage.
 
-Keep the data directories of all survivors. Start a lost broker only with an
-empty data directory.`,
+Keep the data directories of all survivors. If a lost broker still has its data
+directory, move that away before you start it. Until the recovered broker is
+started, --undo reverses the recovery.`,
 		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n" +
 			"  malachi cluster recover --data /var/lib/malachi\n" +
 			"  malachi cluster recover -c server.yaml --lost ID,ID --positions POS,POS",
@@ -64,10 +67,16 @@ empty data directory.`,
 	fl.BoolVar(&f.partial, "without-unreachable", false,
 		"recover without topics that no bucket has, and without buckets that cannot be read or merged; "+
 			"the cluster stops writing to those")
+	fl.BoolVar(&f.uncompared, "without-comparing", false,
+		"recover without --positions although several brokers survive, and another may have newer records")
+	fl.BoolVar(&f.undo, "undo", false, "reverse the last recovery of this broker, unless it was started since")
 	return cmd
 }
 
 func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
+	if f.undo {
+		return f.undoRecovery(std)
+	}
 	if !f.plan {
 		if err := flags.MustConfirm(std, f.yes); err != nil {
 			return err
@@ -84,17 +93,16 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 	var refused error
 	printed := false
 	req.Decide = func(r broker.Recovery) bool {
-		printRecoveryPlan(std.Out, r)
+		printRecoveryPlan(std.Out, r, f.uncompared)
 		printed = true
 		if refused = f.checkLosses(r); refused == nil && !f.plan {
 			refused = flags.Confirm(ctx, std, f.yes, "Declare these brokers lost and recover this one?")
 		}
 		return refused == nil && !f.plan
 	}
-	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: slog.LevelError}))
-	done, err := broker.Recover(ctx, cfg, log, req)
-	if !printed && done.Broker != 0 {
-		printRecoveryPlan(std.Out, done)
+	done, err := broker.Recover(ctx, cfg, newErrorLog(std), req)
+	if !printed && done.Broker != 0 && !errors.Is(err, broker.ErrNotLost) {
+		printRecoveryPlan(std.Out, done, f.uncompared)
 	}
 	switch {
 	case f.plan && done.Uncompared && errors.Is(err, recovery.ErrNotCompared):
@@ -107,15 +115,33 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 	}
 	terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.",
 		done.Backup)
-	if done.Uncompared {
-		terminal.Say(std.Err, "WARNING: the survivors were not compared, and another one may have newer metadata.\n"+
-			"To compare them, start no broker, put the previous Raft directory back on each recovered one, and "+
-			"use --positions.")
-	}
 	printSteps(std.Err, done.Report, true)
 	terminal.Say(std.Err, "Writes resume when there are enough brokers; malachi range list --blocked shows "+
 		"what they wait for.\nTo write sooner, run malachi policy update default --replication-factor 1")
+	if done.Uncompared {
+		terminal.Say(std.Err, "WARNING: the survivors were not compared. Each one saves what the recovered cluster "+
+			"lacks, and\nmalachi cluster status then names the commands that restore it. To compare them instead, "+
+			"start no\nbroker, run malachi cluster recover --undo on each recovered one, and use --positions.")
+	}
 	return nil
+}
+
+func newErrorLog(std terminal.Streams) *slog.Logger {
+	return slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: slog.LevelError}))
+}
+
+func (f *recoverFlags) undoRecovery(std terminal.Streams) error {
+	if f.plan {
+		return exit.Usage("--undo and --plan are mutually exclusive")
+	}
+	cfg, err := recoverConfig(f.config, f.data)
+	if err == nil {
+		err = broker.UndoRecover(cfg, newErrorLog(std))
+	}
+	if err == nil {
+		terminal.Say(std.Err, "undone: this broker has its metadata from before the recovery.")
+	}
+	return err
 }
 
 func (f *recoverFlags) parseRequest() (req broker.RecoverRequest, err error) {
@@ -145,6 +171,9 @@ func (f *recoverFlags) parseRequest() (req broker.RecoverRequest, err error) {
 // checkLosses refuses a plan with losses that the operator must accept explicitly.
 func (f *recoverFlags) checkLosses(r broker.Recovery) error {
 	switch {
+	case r.Uncompared && !f.uncompared && !f.plan:
+		return fmt.Errorf("nothing was changed, because %w; pass their --positions, or accept the risk with "+
+			"--without-comparing: %w", recovery.ErrNotCompared, storage.ErrConflict)
 	case f.partial:
 	case len(r.Merged.Skipped) > 0:
 		return fmt.Errorf("nothing was changed, because a bucket that may hold newer records could not be merged; "+

@@ -10,6 +10,29 @@ import (
 	"github.com/malachilog/malachi/services/tier/restore"
 )
 
+func TestUncomparedRecoveryNeedsItsOwnFlag(t *testing.T) {
+	inv.Covers(t, "INV-F4")
+	plan := broker.Recovery{
+		Report: recovery.Report{
+			Uncompared: true,
+		},
+		Merged: &restore.Merged{Metadata: recovery.Metadata{Root: &root.State{}}},
+	}
+	for name, c := range map[string]struct {
+		flags   recoverFlags
+		refused bool
+	}{
+		"--yes":                 {recoverFlags{yes: true}, true},
+		"--without-unreachable": {recoverFlags{partial: true}, true},
+		"--without-comparing":   {recoverFlags{uncompared: true}, false},
+		"--plan":                {recoverFlags{plan: true}, false},
+	} {
+		if err := c.flags.checkLosses(plan); (err != nil) != c.refused {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
 func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 	inv.Covers(t, "INV-Z5")
 	refilled, bucket := recovery.Report{Refilled: []uint32{1}}, []string{"dir:/bucket"}

@@ -18,8 +18,9 @@ import (
 const maxListedSegments = 20
 
 // printRecoveryPlan prints as much of a plan as is known: the position, then the comparison of the
-// survivors, then the changes on this broker.
-func printRecoveryPlan(out io.Writer, r broker.Recovery) {
+// survivors, then the changes on this broker. Unless the operator has chosen not to compare the
+// survivors, that is the next step.
+func printRecoveryPlan(out io.Writer, r broker.Recovery, withoutComparing bool) {
 	terminal.Say(out, "cluster %s, according to broker %s", r.Cluster, r.Broker)
 	brokers := func(what string, list []root.Broker) {
 		for _, b := range list {
@@ -38,14 +39,18 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	if r.Merged != nil {
 		printChanges(out, r)
 	}
-	if len(r.Groups) > 0 {
+	if len(r.Groups) > 0 && (!r.Uncompared || withoutComparing) {
 		printSteps(out, r.Report, false)
+	}
+	for _, b := range r.Unidentified {
+		terminal.Say(out, "WARNING: a process listens at %s, the address of broker %s, but did not identify itself.\n"+
+			"If it is that broker, do not declare it lost. With mutual TLS, pass --config so that it can be asked.",
+			b.Addresses["rpc"], b.ID)
 	}
 	if r.Uncompared {
 		terminal.Say(out, "WARNING: several brokers survive, and they were not compared. Another one may have newer "+
-			"metadata,\nwhose records a recovery without --positions can lose. To compare them, keep them stopped, "+
-			"and KEEP their\ndata directories. Run --plan on each, and then this command on each with "+
-			"--positions POSITION,POSITION")
+			"metadata\nand records. To compare them, stop them all, and KEEP their data directories. Run this command "+
+			"with\n--plan on each, and then on each with --positions POSITION,POSITION")
 	}
 }
 
@@ -58,7 +63,7 @@ func describeAssignment(r recovery.Report, shard uint64) string {
 	case a.Quorum:
 		return ": it still has a quorum"
 	case a.Broker != r.Broker && r.Uncompared:
-		return fmt.Sprintf(": without --positions, broker %s recovers it", a.Broker)
+		return fmt.Sprintf(": with --without-comparing, broker %s recovers it", a.Broker)
 	case a.Broker != r.Broker:
 		return fmt.Sprintf(": broker %s recovers it, at term %d, entry %d", a.Broker, a.Term, a.Entry)
 	case slices.Contains(r.Followed, shard):
@@ -113,7 +118,7 @@ func printSteps(out io.Writer, r recovery.Report, done bool) {
 		}
 		terminal.Say(out, "  broker %s %s: KEEP its data directory, and %s", b.ID, b.Addresses["api"], step)
 	}
-	step := "LOST; start it only with an empty data directory. If its old one exists, move that away first"
+	step := "LOST; start it only with a new data directory. If its old one exists, move that away and keep it"
 	if r.Groups[0].Quorum { // only a recovery of the root group removes brokers
 		step += ". Then decommission this ID"
 	}

@@ -1,0 +1,215 @@
+package salvage
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/bits"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/repair/salvage"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/segment"
+)
+
+// content is what some salvage directories hold.
+type content struct {
+	policies  map[string]*v1.Policy
+	topics    map[string]*v1.Topic
+	userFiles []string
+	segments  map[string][]segmentFile // by topic name
+}
+
+// segmentFile is a saved replica. The cluster lacks its records from an offset on.
+type segmentFile struct {
+	path   string
+	header segment.Header
+	from   storage.Offset
+}
+
+// findPartition returns the file's partition, if its range is one of count partitions.
+func (s segmentFile) findPartition(count int32) (number int32, ok bool) {
+	number = int32(bits.Reverse64(uint64(s.header.Slice.First())))
+	return number, number >= 0 && number < count && s.header.Slice == partition.SliceOf(number, int(count))
+}
+
+// readDirs reads the metadata and the segment headers. It ignores unknown files.
+func readDirs(dirs []string) (*content, error) {
+	c := &content{
+		policies: map[string]*v1.Policy{}, topics: map[string]*v1.Topic{}, segments: map[string][]segmentFile{},
+	}
+	for _, dir := range dirs {
+		entries, err := os.ReadDir(dir)
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil, fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
+		} else if err != nil {
+			return nil, fmt.Errorf("read the salvage directory: %w", err)
+		}
+		for _, e := range entries {
+			path := filepath.Join(dir, e.Name())
+			if err := c.addFile(path); err != nil {
+				return nil, fmt.Errorf("%s: %w", path, err)
+			}
+		}
+	}
+	if len(c.policies)+len(c.topics)+len(c.userFiles)+len(c.segments) == 0 {
+		return nil, fmt.Errorf("%s has nothing to restore: name the directory that malachi cluster status shows: %w",
+			strings.Join(dirs, ", "), exit.ErrNothingHere)
+	}
+	return c, nil
+}
+
+func (c *content) addFile(path string) error {
+	name := filepath.Base(path)
+	if from, ok := salvage.ParseSegmentFile(name); ok {
+		return c.addSegment(path, from)
+	}
+	if filepath.Ext(name) != ".json" {
+		return nil
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return errors.Unwrap(err) // the caller names the file
+	}
+	var policies v1.ListPoliciesResponse
+	var topics v1.ListTopicsResponse
+	var users v1.ListUsersResponse
+	switch {
+	case strings.HasPrefix(name, salvage.PoliciesFile):
+		err = protojson.Unmarshal(text, &policies)
+	case strings.HasPrefix(name, salvage.TopicsFile):
+		err = protojson.Unmarshal(text, &topics)
+	case strings.HasPrefix(name, salvage.UsersFile):
+		err = protojson.Unmarshal(text, &users)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", exit.ErrCheck, err)
+	}
+	for _, p := range policies.GetPolicies() {
+		if p.GetVersion() >= c.policies[p.GetName()].GetVersion() {
+			c.policies[p.GetName()] = p
+		}
+	}
+	for _, t := range topics.GetTopics() {
+		old := c.topics[t.GetName()]
+		if cmp.Or(t.GetCreateTime().AsTime().Compare(old.GetCreateTime().AsTime()),
+			cmp.Compare(t.GetMetaVersion(), old.GetMetaVersion())) >= 0 {
+			c.topics[t.GetName()] = t
+		}
+	}
+	if len(users.GetUsers()) > 0 {
+		c.userFiles = append(c.userFiles, path)
+	}
+	return nil
+}
+
+func (c *content) addSegment(path string, from storage.Offset) error {
+	f, err := os.Open(path)
+	if err != nil {
+		return errors.Unwrap(err) // the caller names the file
+	}
+	defer func() { _ = f.Close() }() // it is only read
+	h, _, err := segment.ReadHeader(f)
+	if err != nil {
+		return fmt.Errorf("%w: %w", exit.ErrCheck, err)
+	}
+	c.segments[h.Topic] = append(c.segments[h.Topic], segmentFile{path, h, from})
+	return nil
+}
+
+// readRecords yields each record of one topic's files once, although several brokers may have saved
+// it. Older ranges come first, which keeps the order of each key. It continues after a damaged file,
+// and returns the damage separately.
+func readRecords(files []segmentFile, yield func(segmentFile, client.Record) error) (damage, err error) {
+	created := map[storage.RangeID]storage.Time{}
+	for _, f := range files {
+		if at, seen := created[f.header.ID.Range]; !seen || f.header.CreateTime < at {
+			created[f.header.ID.Range] = f.header.CreateTime
+		}
+	}
+	slices.SortFunc(files, func(a, b segmentFile) int {
+		return cmp.Or(cmp.Compare(created[a.header.ID.Range], created[b.header.ID.Range]), cmp.Compare(a.from, b.from))
+	})
+	next := map[storage.RangeID]storage.Offset{}
+	for _, f := range files {
+		id := f.header.ID.Range
+		readErr := f.scan(func(at storage.Offset, r *batch.Record) error {
+			if at >= max(f.from, next[id]) {
+				next[id] = at + 1
+				err = yield(f, copyRecord(r))
+			}
+			return err
+		})
+		if err != nil {
+			return damage, err
+		}
+		if readErr != nil {
+			damage = errors.Join(damage, fmt.Errorf("%s: %w", f.path, readErr))
+		}
+	}
+	return damage, nil
+}
+
+func (s segmentFile) scan(yield func(storage.Offset, *batch.Record) error) error {
+	f, err := os.Open(s.path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }() // it is only read
+	info, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	h, raw, err := segment.ReadHeader(f)
+	if err != nil {
+		return err
+	}
+	var decoder batch.Decoder
+	tally := segment.NewTally(h, len(raw))
+	return segment.Scan(f, &tally, info.Size(), func(b *batch.Header, data []byte) error {
+		if b.Kind == batch.KindControl || b.Kind == batch.KindLost {
+			return nil
+		}
+		if _, err := decoder.Open(data); err != nil {
+			return err
+		}
+		for r := (batch.Record{}); decoder.Next(&r); {
+			if err := yield(decoder.Offset(), &r); err != nil {
+				return err
+			}
+		}
+		return decoder.Err()
+	})
+}
+
+// copyRecord copies a record out of the decoder's buffers.
+func copyRecord(r *batch.Record) client.Record {
+	out := client.Record{
+		Key: slices.Clone(
+			r.Key,
+		),
+		Value:     slices.Clone(r.Value),
+		Time:      time.Unix(0, int64(r.Time)),
+		Tombstone: r.Tombstone,
+	}
+	for _, h := range r.Headers {
+		header := client.Header{Key: string(h.Key), Value: append([]byte{}, h.Value...)}
+		if h.Null {
+			header.Value, out.NullHeaders = nil, true
+		}
+		out.Headers = append(out.Headers, header)
+	}
+	return out
+}

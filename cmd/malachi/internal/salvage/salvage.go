@@ -1,0 +1,260 @@
+// Package salvage implements `malachi cluster salvage`, which returns to a cluster the metadata and
+// the records that its recovery left out. It only reads the salvage directories.
+package salvage
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+type api = malachiv1connect.AdminServiceClient
+
+// New returns the cluster salvage command.
+func New(std terminal.Streams) *cobra.Command {
+	j := job{std: std}
+	cmd := &cobra.Command{
+		Use: "salvage DIR...", Short: "Restore data that a cluster recovery left out",
+		Long: `Restore what a surviving broker saved because the recovered cluster lacks it.
+malachi cluster status names the directory. If several brokers have one, copy
+them to one machine and name them all, so that each record is written once.
+
+The command creates the missing policies and topics, and lists those whose
+settings differ. It writes the records of each topic to a new topic, because
+they are older than those written since the recovery. It then prints the
+commands that append them to the original topics. It changes nothing that
+exists, and deletes nothing.
+
+Exit code 8 means that a file is damaged. Its intact records are restored.`,
+		Example: "  malachi cluster salvage /var/lib/malachi/salvage",
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return exit.Usage("name a salvage directory from malachi cluster status")
+			}
+			return nil
+		},
+	}
+	cmd.Flags().BoolVar(&j.plan, "plan", false, "show what would be restored and stop")
+	cmd.Flags().StringVar(&j.suffix, "suffix", "-salvaged", "`TEXT` to append to the names of the new topics")
+	cmd.RunE = func(cmd *cobra.Command, dirs []string) (err error) {
+		if j.suffix == "" {
+			return exit.Usage("--suffix is empty: the records need topics of their own")
+		}
+		if j.content, err = readDirs(dirs); err != nil {
+			return err
+		}
+		if j.session, err = session.Open(cmd, client.Config{KeylessInOrder: true, Lanes: 1}); err != nil {
+			return err
+		}
+		defer j.session.Quit()
+		return j.run(cmd.Context())
+	}
+	return cmd
+}
+
+type job struct {
+	*content
+	std     terminal.Streams
+	session *session.Session
+	plan    bool
+	suffix  string
+	next    []string // commands for the operator
+}
+
+func (j *job) run(ctx context.Context) (incomplete error) {
+	for _, name := range slices.Sorted(maps.Keys(j.policies)) {
+		if err := j.restorePolicy(ctx, j.policies[name]); err != nil {
+			return err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(j.topics)) {
+		if err := j.restoreTopic(ctx, j.topics[name]); err != nil {
+			return err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(j.segments)) { // one failure does not stop the others
+		if err := j.restoreRecords(ctx, name); err != nil {
+			incomplete = errors.Join(incomplete, fmt.Errorf("topic %s: %w", name, err))
+		}
+	}
+	for _, path := range j.userFiles {
+		j.next = append(j.next, "malachi user import --replace "+terminal.Quote(path))
+	}
+	if !j.plan && len(j.next) > 0 {
+		terminal.Say(j.std.Out, "Review and run these commands. A copied record becomes the last value of its key, "+
+			"and\nan import reverts later changes to those users:")
+		for _, line := range j.next {
+			terminal.Say(j.std.Out, "  %s", line)
+		}
+	}
+	return incomplete
+}
+
+// report prints a step that was done, or that a plan would do.
+func (j *job) report(done, planned, format string, args ...any) {
+	if j.plan {
+		done = "would " + planned
+	}
+	terminal.Say(j.std.Out, "%s %s", done, fmt.Sprintf(format, args...))
+}
+
+func (j *job) restorePolicy(ctx context.Context, saved *v1.Policy) error {
+	now, err := session.Ask(ctx, j.session, "describe policy", api.DescribePolicy,
+		&v1.DescribePolicyRequest{Name: saved.GetName()})
+	if exit.Code(err) != exit.NotFound {
+		if err == nil && !proto.Equal(now.GetPolicy().GetSettings(), saved.GetSettings()) {
+			terminal.Say(j.std.Out, "policy %s had other settings before the recovery: see policies-*.json", saved.Name)
+		}
+		return err
+	}
+	if !j.plan {
+		req := &v1.CreatePolicyRequest{Name: saved.GetName(), Settings: saved.GetSettings(), Nonce: rand.Text()}
+		if _, err := session.Ask(ctx, j.session, "create policy", api.CreatePolicy, req); err != nil {
+			return err
+		}
+	}
+	j.report("created", "create", "policy %s", saved.GetName())
+	return nil
+}
+
+// findTopic returns nil if the cluster has no topic of that name.
+func (j *job) findTopic(ctx context.Context, name string) (*v1.Topic, error) {
+	res, err := session.Ask(ctx, j.session, "describe topic", api.DescribeTopic, &v1.DescribeTopicRequest{Name: name})
+	if exit.Code(err) == exit.NotFound {
+		return nil, nil
+	}
+	return res.GetTopic(), err
+}
+
+func (j *job) restoreTopic(ctx context.Context, saved *v1.Topic) error {
+	now, err := j.findTopic(ctx, saved.GetName())
+	if err != nil {
+		return err
+	}
+	if now != nil {
+		if !proto.Equal(requestLike(now), requestLike(saved)) {
+			terminal.Say(j.std.Out, "topic %s had other settings before the recovery: see topics-*.json", saved.Name)
+		}
+		return nil
+	}
+	if err := j.createTopic(ctx, requestLike(saved)); err != nil {
+		return err
+	}
+	j.report("created", "create", "topic %s", saved.GetName())
+	return nil
+}
+
+// requestLike returns a request for a topic with the settings of t.
+func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
+	req := &v1.CreateTopicRequest{
+		Name: t.GetName(), Labels: t.GetLabels(), DeletionProtection: t.GetDeletionProtection(),
+		Policy: t.GetPolicy(), KafkaPartitions: t.GetKafkaPartitions(), Overrides: t.GetOverrides(),
+	}
+	if req.KafkaPartitions == 0 {
+		req.InitialRanges = t.GetInitialRanges()
+	} else {
+		req.Partitioner = t.GetPartitioner()
+	}
+	return req
+}
+
+func (j *job) createTopic(ctx context.Context, req *v1.CreateTopicRequest) (err error) {
+	if req.Nonce = rand.Text(); !j.plan {
+		_, err = session.Ask(ctx, j.session, "create topic", api.CreateTopic, req)
+	}
+	return err
+}
+
+// mayKeepPartitions reports whether the saved records of a topic, which may be nil, are from the
+// partitions that it has now, and the cluster lets a record name its partition.
+func (j *job) mayKeepPartitions(ctx context.Context, t *v1.Topic) (bool, error) {
+	for _, f := range j.segments[t.GetName()] {
+		if _, ok := f.findPartition(t.GetKafkaPartitions()); !ok {
+			return false, nil
+		}
+	}
+	if t.GetKafkaPartitions() < 2 || j.plan {
+		return false, nil
+	}
+	routes, err := j.session.Routes(ctx, t.GetName())
+	if err != nil {
+		return false, exit.Explain(j.session.Server, err)
+	}
+	return routes.GetLevel() >= uint32(partition.LevelPartitioner), nil
+}
+
+// restoreRecords writes the saved records of a topic to a new one that keeps them as long.
+func (j *job) restoreRecords(ctx context.Context, name string) error {
+	original, err := j.findTopic(ctx, name)
+	if err != nil {
+		return err
+	}
+	if original == nil && j.plan { // the plan has not created it
+		original = j.topics[name]
+	}
+	req := requestLike(original)
+	req.Name, req.DeletionProtection = name+j.suffix, false
+	if taken, err := j.findTopic(ctx, req.Name); err != nil {
+		return err
+	} else if taken != nil {
+		return fmt.Errorf("topic %s exists: delete it to repeat this step, or pass another --suffix: %w",
+			req.Name, storage.ErrConflict)
+	}
+	keepsPartitions, err := j.mayKeepPartitions(ctx, original)
+	if err != nil {
+		return err
+	}
+	count := 0
+	var failed atomic.Pointer[error]
+	damage, err := readRecords(j.segments[name], func(from segmentFile, r client.Record) error {
+		if count++; j.plan {
+			return nil
+		}
+		if count == 1 {
+			if err := j.createTopic(ctx, req); err != nil {
+				return err
+			}
+		}
+		if number, _ := from.findPartition(req.KafkaPartitions); keepsPartitions {
+			r.ToPartition = &number
+		}
+		return j.session.ProduceAsync(ctx, req.Name, r, func(res client.Result) {
+			if res.Err != nil {
+				failed.CompareAndSwap(nil, &res.Err)
+			}
+		})
+	})
+	if err = errors.Join(err, j.session.Flush(ctx)); err == nil && failed.Load() != nil {
+		err = *failed.Load()
+	}
+	if err != nil {
+		return exit.Explain(j.session.Server, err)
+	}
+	if count > 0 {
+		j.report("wrote", "write", "%s of topic %s to topic %s", terminal.Count(count, "record"), name, req.Name)
+		if original == nil {
+			j.next = append(j.next, "malachi topic create "+name)
+		}
+		j.next = append(j.next, "malachi copy "+req.Name+" "+name)
+	}
+	if damage != nil {
+		return fmt.Errorf("%w: %w", exit.ErrCheck, damage)
+	}
+	return nil
+}

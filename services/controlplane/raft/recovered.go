@@ -1,0 +1,115 @@
+package raft
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// Recovery says where a cluster recovery cut the log of a group. The recovering broker stores it,
+// and tells the other survivors when they rejoin.
+type Recovery struct {
+	Shard uint64
+	// Term and Entry identify the last entry that was kept.
+	Term, Entry uint64
+	// Replica is the ID of the replica that the recovery created.
+	Replica uint64
+}
+
+const recoveryLine = "group %d term %d entry %d replica %d\n"
+
+// ReadRecoveries returns the recoveries that ran on this broker.
+func (h *Host) ReadRecoveries() (all []Recovery, err error) {
+	text, err := os.ReadFile(filepath.Join(h.cfg.Dir, recoveriesFile))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("read the recoveries: %w", err)
+	}
+	for line := range strings.Lines(string(text)) {
+		var r Recovery
+		if _, err := fmt.Sscanf(line, recoveryLine, &r.Shard, &r.Term, &r.Entry, &r.Replica); err != nil {
+			return nil, fmt.Errorf("%s holds %.60q: %w", recoveriesFile, line, storage.ErrCorrupt)
+		}
+		all = append(all, r)
+	}
+	return all, nil
+}
+
+// AddRecoveries durably stores recoveries. The host may be closed.
+func (h *Host) AddRecoveries(added []Recovery) error {
+	all, err := h.ReadRecoveries()
+	if err != nil {
+		return err
+	}
+	var text []byte
+	for _, r := range append(all, added...) {
+		text = fmt.Appendf(text, recoveryLine, r.Shard, r.Term, r.Entry, r.Replica)
+	}
+	return replaceFile(filepath.Join(h.cfg.Dir, recoveriesFile), text)
+}
+
+// Omits reports whether a log has committed entries that the recovery did not keep. A log that knows
+// the recovered replica continues the recovered history, so it has none.
+func (r Recovery) Omits(log Committed) bool {
+	return !log.InSnapshot[r.Replica] && cmp.Or(cmp.Compare(log.Term, r.Term), cmp.Compare(log.Entry, r.Entry)) > 0
+}
+
+// Undo is what reverses a recovery. It is stored in the recovered directory until a broker opens it.
+type Undo struct {
+	// Backup is the path of the original directory.
+	Backup string
+	// GivenUp is the value that the data directory's marker had before.
+	GivenUp string
+}
+
+// SaveUndo durably stores u in a recovered directory.
+func SaveUndo(dir string, u Undo) error {
+	return replaceFile(filepath.Join(dir, undoFile), []byte(filepath.Base(u.Backup)+"\n"+u.GivenUp))
+}
+
+// ForgetUndo makes a recovery final. Call it before the directory's replicas start.
+func ForgetUndo(dir string) error {
+	err := os.Remove(filepath.Join(dir, undoFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return errors.Join(err, syncDir(dir))
+}
+
+// UndoRecovery calls prepare, and then atomically replaces a recovered directory with its backup.
+// After a crash it can be repeated. It returns storage.ErrConflict if there is nothing to undo.
+func UndoRecovery(dir string, prepare func(Undo) error) (err error) {
+	lock, err := LockDir(dir)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, lock.Close()) }()
+	text, err := os.ReadFile(filepath.Join(dir, undoFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("there is no recovery to undo: this broker was not recovered by this version, "+
+			"or was started afterwards: %w", storage.ErrConflict)
+	} else if err != nil {
+		return err
+	}
+	name, givenUp, _ := strings.Cut(string(text), "\n")
+	u := Undo{filepath.Join(filepath.Dir(filepath.Clean(dir)), filepath.Base(name)), givenUp}
+	if _, err := os.Stat(filepath.Join(u.Backup, IdentityFile)); err != nil {
+		return fmt.Errorf("the backup of the Raft directory is not at %s: put it back there: %w",
+			u.Backup, storage.ErrConflict)
+	}
+	if err := prepare(u); err != nil {
+		return err
+	}
+	if err := exchange(u.Backup, dir); err != nil {
+		return fmt.Errorf("replace %s with its backup: %w", dir, err)
+	}
+	if err := syncDir(filepath.Dir(u.Backup)); err != nil {
+		return err
+	}
+	return os.RemoveAll(u.Backup) // the recovered state, which no broker has used
+}

@@ -1,0 +1,47 @@
+package controlplane
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Recovery says where a cluster recovery cut the log of a group.
+type Recovery = raft.Recovery
+
+// Omitted is the state of a local replica that is newer than the one that a recovery has kept.
+type Omitted struct {
+	// Name is unique to the group and the end of its log, and can be part of a file name.
+	Name string
+	// Exactly one of these is set.
+	Root  *root.State
+	Vnode *metadata.View
+}
+
+// keepOmitted saves the state of a local replica if a recovery has left out some of its entries. The
+// replica may be replaced only if it returns nil (INV-F4).
+func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) error {
+	c := rc.core
+	recoveries = slices.DeleteFunc(slices.Clone(recoveries), func(r raft.Recovery) bool { return r.Shard != shard })
+	if len(recoveries) == 0 || c.deps.KeepOmitted == nil || !c.host.Running(shard) {
+		return nil
+	}
+	log, err := c.host.Committed(shard)
+	if err != nil || !slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }) {
+		return err
+	}
+	if !c.host.HasApplied(shard, log, c.listReplicas()) {
+		return fmt.Errorf("its log is not applied yet: %w", storage.ErrUnavailable)
+	}
+	state := Omitted{Name: fmt.Sprintf("%d-%d-%d", shard, log.Term, log.Entry)}
+	if shard == raft.RootShard {
+		state.Root = c.CachedState()
+	} else {
+		state.Vnode = c.cachedVnode(uint32(shard - raft.VnodeShard))
+	}
+	return c.deps.KeepOmitted(state)
+}
