@@ -19,6 +19,7 @@ var sizeExceptions = map[string]string{
 	"client":                         "the public SDK, whose single import path is part of the released API",
 	"services/controlplane":          "routing, reconciliation and shard splits all work on the same local Raft replicas",
 	"services/controlplane/metadata": "one state machine, whose commands, codec and snapshots share private state",
+	"services/tier/restore":          "a restore and a cluster recovery plan from the same manifests and objects",
 }
 
 // countCodeLines returns the number of lines that hold at least one token.

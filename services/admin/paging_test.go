@@ -64,6 +64,10 @@ func (*listed) Plans(
 	return out, nil
 }
 
+func (*listed) Summarize(context.Context, string, storage.ClusterID, restore.Options, bool) (restore.Summary, error) {
+	return restore.Summary{}, nil
+}
+
 func TestPlanRestoreIsPaginated(t *testing.T) {
 	s := New(Deps{Restore: &listed{plans: plans{open: map[string]int{}}}})
 	for _, size := range []int32{0, 2, 5} {

@@ -38,7 +38,7 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 			if !ok || !c.isCoordinatorOf(uid) {
 				return
 			}
-			// An offline broker must not delay the record of the deletion, nor a bucket outage the drops.
+			// An offline broker must not block the record, nor a bucket outage the drops.
 			var recording errgroup.Group
 			if !recorded {
 				recording.Go(func() error { return c.deps.BeforeTopicRemoval(ctx, t) })

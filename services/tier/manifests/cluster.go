@@ -72,7 +72,7 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	return nil
 }
 
-// otherBuckets returns the URLs of the buckets that the cluster has claimed, except the default one.
+// otherBuckets returns the URLs of the buckets that the cluster has claimed, except the default.
 func (s *Service) otherBuckets(st *root.State) (out []string) {
 	for _, b := range st.Buckets {
 		if b.Claim.Epoch > 0 && b.MovedTo == "" && st.Place(b.URL) != st.Place(s.topics.Bucket) {

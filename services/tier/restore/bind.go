@@ -71,7 +71,7 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 	source, known := src.rulesOf(t)
 	intended := st
 	if st.Level >= partition.Level {
-		// A default that the restore has skipped only because of other topics is not the operator's.
+		// A default that was skipped only because of other topics is not the operator's.
 		unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
 		intended = unused.state
 	}

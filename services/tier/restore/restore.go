@@ -434,7 +434,7 @@ func (s *Service) Topic(
 	return r, err
 }
 
-// findInterruptedImport returns the UID that an unfinished restore has given to the copy of a source
+// findInterruptedImport returns the UID that an unfinished restore gave to the copy of a source
 // topic. Importing under it replaces that restore, which would otherwise stay in the metadata.
 func (s *Service) findInterruptedImport(
 	ctx context.Context, planned *manifest.Topic, source storage.TopicUID,

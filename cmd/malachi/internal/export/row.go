@@ -15,7 +15,7 @@ import (
 // row is the schema of both formats.
 type row struct {
 	content
-	// Sequence is the order in which the exporter has read the records, and so the order of each key.
+	// Sequence is the order in which the records were read, and so the order of each key.
 	Sequence  int64  `json:"sequence" parquet:"sequence"`
 	Partition *int32 `json:"partition" parquet:"partition"`
 }
