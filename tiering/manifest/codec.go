@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 )
@@ -26,7 +27,8 @@ const (
 	foldedVersion      = 2 // of a topic with folded entries
 	compactedVersion   = 3 // of a topic with compaction state
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
-	partitionerVersion = 5 // of a topic with a Kafka partitioner, or with a replaced size
+	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
+	heldVersion        = 2 // of a cluster with held changes
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -59,7 +61,7 @@ func (c *Cluster) Encode() ([]byte, error) {
 	if err := c.Check(); err != nil {
 		return nil, fmt.Errorf("manifest of cluster %s: %w", c.Cluster, err)
 	}
-	return encodeFile(formatVersion, kindCluster, clusterToProto(c))
+	return encodeFile(c.formatVersion(), kindCluster, clusterToProto(c))
 }
 
 // DecodeTopic reads what Topic.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
@@ -95,6 +97,9 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 	if err := c.Check(); err != nil {
 		return nil, fmt.Errorf("manifest: %w: %w", storage.ErrCorrupt, err)
 	}
+	if v := binary.LittleEndian.Uint16(b[8:]); v != c.formatVersion() {
+		return nil, corrupt("version %d does not match the content", v)
+	}
 	return c, nil
 }
 
@@ -126,13 +131,8 @@ func finishFile(b []byte, version, kind uint16) []byte {
 // is reported as corruption and not as a newer format.
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
-	n, newest := len(b), uint16(formatVersion)
-	if kind == kindTopic {
-		newest = partitionerVersion
-	}
-	if kind == kindGroups {
-		newest = offsetsVersion
-	}
+	n := len(b)
+	newest := [...]uint16{kindTopic: partitionerVersion, kindCluster: heldVersion, kindGroups: offsetsVersion}[kind]
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")
@@ -221,7 +221,7 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime),
 		DeletionProtection: t.DeletionProtection,
 		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy, Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto()}
+		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto(), Hold: t.Hold.ToProto()}
 	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
 		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
 	}
@@ -344,6 +344,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		Compaction:         compaction.TopicFromProto(p.Compaction),
 		Partitions:         partition.TopicFromProto(p.Partitions),
 		Overrides:          override.FromProto(p.Overrides),
+		Hold:               keep.HoldFromProto(p.Hold),
 	}
 	for i, l := range p.Labels {
 		if t.Labels == nil {
@@ -481,7 +482,11 @@ func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group 
 func clusterToProto(c *Cluster) *intrav1.ClusterManifest {
 	p := &intrav1.ClusterManifest{ClusterId: c.Cluster[:], Version: c.Version, Level: uint32(c.Level)}
 	for i := range c.Policies {
-		pp := &intrav1.ManifestPolicy{Name: c.Policies[i].Name, Version: c.Policies[i].Version}
+		pp := &intrav1.ManifestPolicy{
+			Name:    c.Policies[i].Name,
+			Version: c.Policies[i].Version,
+			Held:    c.Policies[i].Held,
+		}
 		for _, s := range c.Policies[i].Settings {
 			sp := &intrav1.ManifestSetting{Key: s.Key, Value: &intrav1.ManifestSetting_Text{Text: s.Text}}
 			if s.Off {
@@ -498,7 +503,7 @@ func clusterFromProto(p *intrav1.ClusterManifest) (*Cluster, error) {
 	d := &decoder{}
 	c := &Cluster{Cluster: d.id(p.ClusterId), Version: p.Version, Level: storage.Level(p.Level)}
 	for _, pp := range p.Policies {
-		pol := Policy{Name: pp.Name, Version: pp.Version}
+		pol := Policy{Name: pp.Name, Version: pp.Version, Held: pp.Held}
 		for _, sp := range pp.Settings {
 			s := Setting{Key: sp.Key, Text: sp.GetText(), Off: sp.GetOff()}
 			_, off := sp.Value.(*intrav1.ManifestSetting_Off)

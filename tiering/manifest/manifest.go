@@ -11,11 +11,13 @@ import (
 	"fmt"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 )
@@ -64,6 +66,7 @@ type Topic struct {
 	Compaction         compaction.Topic
 	Partitions         partition.Topic
 	Overrides          override.Set
+	Hold               keep.Hold
 }
 
 // RangeState is a range's lifecycle state.
@@ -244,7 +247,7 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	if t.Partitions.Partitioner != partition.XXHash || t.HasReplacedBytes() {
+	if t.Partitions.Partitioner != partition.XXHash || t.HasReplacedBytes() || !t.Hold.IsZero() {
 		return partitionerVersion
 	}
 	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {
@@ -290,7 +293,15 @@ type Cluster struct {
 type Policy struct {
 	Name     string
 	Version  uint64
-	Settings []Setting // by key
+	Settings []Setting             // by key
+	Held     []*intrav1.HeldChange // see root.NamedPolicy.Held
+}
+
+func (c *Cluster) formatVersion() uint16 {
+	if slices.ContainsFunc(c.Policies, func(p Policy) bool { return len(p.Held) > 0 }) {
+		return heldVersion
+	}
+	return formatVersion
 }
 
 // Setting is a field of a policy that is set: off, or a value as the command line writes it. Zero

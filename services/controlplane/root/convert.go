@@ -1,6 +1,7 @@
 package root
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -215,8 +216,8 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 		}
 		all = append(all, NamedPolicy{
 			Name: r.Name, Settings: d.policyUpdate(r.Settings).Change, Policy: Policy{Version: r.Version},
-			held: d.decodeHeld(r.Held),
 		})
+		all[i].SetHeld(r.Held)
 	}
 	next := st.withPolicies(all, p.PolicyVersion)
 	for _, n := range p.PolicyNonces {
@@ -235,8 +236,9 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	return next
 }
 
-func heldToProto(held []heldChange) (out []*intrav1.HeldChange) {
-	for _, h := range held {
+// Held returns the policy's unconfirmed changes in their stored form.
+func (p NamedPolicy) Held() (out []*intrav1.HeldChange) {
+	for _, h := range p.held {
 		out = append(out, &intrav1.HeldChange{
 			Version: h.version, EndTime: int64(h.end), KeepsAll: h.keepsAll,
 			Undo: policyUpdateToProto(&UpdatePolicy{Change: h.former, Unset: h.unset}),
@@ -245,16 +247,16 @@ func heldToProto(held []heldChange) (out []*intrav1.HeldChange) {
 	return out
 }
 
-func (d *decoder) decodeHeld(records []*intrav1.HeldChange) (out []heldChange) {
+// SetHeld reverses Held, in a policy that is not published. A malformed change keeps all records.
+func (p *NamedPolicy) SetHeld(records []*intrav1.HeldChange) {
+	p.held = nil
 	for _, r := range records {
-		if r.Undo == nil || r.Version == 0 {
-			d.bad = true
-			return nil
-		}
-		undo := d.policyUpdate(r.Undo)
-		out = append(out, heldChange{r.Version, storage.Time(r.EndTime), undo.Change, undo.Unset, r.KeepsAll})
+		var d decoder
+		undo := d.policyUpdate(cmp.Or(r.Undo, &intrav1.UpdatePolicy{}))
+		p.held = append(p.held, heldChange{
+			max(r.Version, 1), storage.Time(r.EndTime), undo.Change, undo.Unset, r.KeepsAll || d.bad || r.Undo == nil,
+		})
 	}
-	return out
 }
 
 // enumFromProto returns nil for 0, which means unset.

@@ -68,7 +68,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.PolicyVersion = s.st.PolicyVersion
 		for _, pol := range s.st.Policies {
 			p.Policies = append(p.Policies, &intrav1.PolicyRecord{Name: pol.Name, Version: pol.Version,
-				Settings: policyUpdateToProto(&UpdatePolicy{Change: pol.Settings}), Held: heldToProto(pol.held)})
+				Settings: policyUpdateToProto(&UpdatePolicy{Change: pol.Settings}), Held: pol.Held()})
 		}
 		for _, n := range s.st.policyNonces {
 			p.PolicyNonces = append(p.PolicyNonces, n[:])

@@ -150,7 +150,7 @@ func (s *Service) putNote(ctx context.Context, b *buckets.Bucket, key, format st
 func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluster {
 	m := &manifest.Cluster{Cluster: cluster, Version: st.PolicyVersion, Level: st.Level}
 	for _, p := range st.Policies {
-		out := manifest.Policy{Name: p.Name, Version: p.Version}
+		out := manifest.Policy{Name: p.Name, Version: p.Version, Held: p.Held()}
 		for _, t := range p.Settings.Texts() {
 			out.Settings = append(out.Settings, manifest.Setting{Key: t.Name, Text: t.Text, Off: t.Off})
 		}

@@ -22,6 +22,7 @@ func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 		Compaction:         t.Compaction,
 		Partitions:         t.Partitions,
 		Overrides:          t.Overrides,
+		Hold:               t.Hold,
 	}
 	if t.State == metadata.TopicDeleting {
 		m.State = manifest.TopicDeleting

@@ -31,12 +31,35 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 			func(source string) bool { return bucketurl.SameLocation(source, p.TieringBucket) }) {
 		return fmt.Errorf("%s: %w", explainSourceBucket(p.Name, p.TieringBucket), storage.ErrConflict)
 	}
+	if m.Hold, err = src.continueHold(st, m, s.topics.Now()); err != nil {
+		return err
+	}
 	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m); err != nil {
 		return err
 	}
 	t := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
 	r.Kept = describeKept(st, t, r.Plan.Bytes)
+	if m.Hold.End != 0 {
+		r.Kept += ", with deletion held until " + time.Unix(0, int64(m.Hold.End)).UTC().Format(time.RFC3339)
+	}
 	return nil
+}
+
+// continueHold returns the hold with which a restored topic keeps what is still held in the source.
+// It returns a *controlplane.LevelError if the cluster cannot store it.
+func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now storage.Time) (keep.Hold, error) {
+	k := src.state.KeepingOf(&metadata.Topic{
+		Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions, Hold: m.Hold,
+		DeletionProtection: m.DeletionProtection,
+	}, now)
+	switch {
+	case k.HoldEnd == 0:
+		return keep.Hold{}, nil
+	case st.Level < keep.Level:
+		return m.Hold, fmt.Errorf("its deletion is held in the source: %w",
+			&controlplane.LevelError{Needs: keep.Level, Cluster: st.Level})
+	}
+	return keep.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
 }
 
 // bucketsOf returns the URLs of the buckets that hold a topic's objects.

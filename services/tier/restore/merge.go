@@ -125,26 +125,34 @@ func (m *merger) nextVersion(v uint64) uint64 {
 	return v + versionLeap
 }
 
+// policyVersion returns the version of the newest policies that survive.
+func (m *merger) policyVersion() uint64 {
+	if m.newerPolicies() != nil {
+		return m.cluster.Version
+	}
+	return m.survivor.Root.PolicyVersion
+}
+
 func (m *merger) mergeRoot() (*root.State, error) {
 	old := m.survivor.Root
 	st := *old
 	st.Level = m.level
 	if newer := m.newerPolicies(); newer != nil {
 		st.Policies = nil
-		st.PolicyVersion = m.cluster.Version
 		for _, p := range newer {
 			settings, err := parseSettings(p, nil)
 			if err != nil {
 				return nil, fmt.Errorf("policy %s in the bucket: %w", p.Name, err)
 			}
 			named := root.NamedPolicy{Name: p.Name, Settings: settings, Policy: root.Policy{Version: p.Version}}
+			named.SetHeld(p.Held)
 			st.Policies = append(st.Policies, named)
 			if was, _ := old.NamedPolicy(p.Name); was.Version != p.Version {
 				m.out.Policies = append(m.out.Policies, p.Name)
 			}
 		}
 	}
-	st.PolicyVersion = m.nextVersion(st.PolicyVersion)
+	st.PolicyVersion = m.nextVersion(m.policyVersion())
 	st.Buckets = slices.Clone(old.Buckets)
 	for i, b := range m.buckets {
 		c := b.claim.Confirmed()

@@ -49,9 +49,12 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		t.Labels = state.Labels
 		t.Policy = state.Policy
 		t.Overrides = state.Overrides
+		t.Hold = state.Hold
 		t.DeletionProtection = state.DeletionProtection
 	}
 	t.MetaVersion = m.nextVersion(state.MetaVersion)
+	// Later changes of the policies can reuse lost versions, and must still hold the topic.
+	t.Hold.PolicyVersion = min(t.Hold.PolicyVersion, m.policyVersion())
 	// The successors are added again once the ends of their parents are known.
 	ranges = slices.DeleteFunc(ranges, func(r *metadata.Range) bool { return r.ID.Timeline == m.Timeline })
 	for i, r := range ranges {

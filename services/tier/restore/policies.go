@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -71,7 +72,15 @@ func newSourcePolicies(m *manifest.Cluster) sourcePolicies {
 			break
 		}
 	}
-	return sourcePolicies{all, (&root.State{Level: m.Level}).WithUpdates(updates)}
+	state := (&root.State{Level: m.Level}).WithUpdates(updates)
+	held := map[string][]*intrav1.HeldChange{}
+	for _, p := range all {
+		held[p.Name] = p.Held
+	}
+	for i, p := range state.Policies {
+		state.Policies[i].SetHeld(held[p.Name])
+	}
+	return sourcePolicies{all, state}
 }
 
 // named returns the policy of this name, or nothing.

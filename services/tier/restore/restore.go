@@ -489,6 +489,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 		Compaction:         m.Compaction,
 		Partitions:         m.Partitions,
 		Overrides:          m.Overrides,
+		Hold:               m.Hold,
 	}
 	if c := &t.Compaction; c.Attempt > 0 {
 		c.Attempt += min(passLeap, math.MaxUint32-c.Attempt)

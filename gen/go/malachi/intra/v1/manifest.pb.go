@@ -209,8 +209,10 @@ type TopicManifest struct {
 	// From format version 3.
 	Compaction *TopicCompaction `protobuf:"bytes,15,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// From format version 4.
-	Partitions    *TopicPartitions `protobuf:"bytes,16,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Overrides     *TopicOverrides  `protobuf:"bytes,17,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	Partitions *TopicPartitions `protobuf:"bytes,16,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Overrides  *TopicOverrides  `protobuf:"bytes,17,opt,name=overrides,proto3" json:"overrides,omitempty"`
+	// From format version 5.
+	Hold          *TopicHold `protobuf:"bytes,18,opt,name=hold,proto3" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -360,6 +362,13 @@ func (x *TopicManifest) GetPartitions() *TopicPartitions {
 func (x *TopicManifest) GetOverrides() *TopicOverrides {
 	if x != nil {
 		return x.Overrides
+	}
+	return nil
+}
+
+func (x *TopicManifest) GetHold() *TopicHold {
+	if x != nil {
+		return x.Hold
 	}
 	return nil
 }
@@ -1380,7 +1389,9 @@ type ManifestPolicy struct {
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Version uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	// Sorted by key. Omitted settings are unset.
-	Settings      []*ManifestSetting `protobuf:"bytes,3,rep,name=settings,proto3" json:"settings,omitempty"`
+	Settings []*ManifestSetting `protobuf:"bytes,3,rep,name=settings,proto3" json:"settings,omitempty"`
+	// From format version 2.
+	Held          []*HeldChange `protobuf:"bytes,4,rep,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1432,6 +1443,13 @@ func (x *ManifestPolicy) GetVersion() uint64 {
 func (x *ManifestPolicy) GetSettings() []*ManifestSetting {
 	if x != nil {
 		return x.Settings
+	}
+	return nil
+}
+
+func (x *ManifestPolicy) GetHeld() []*HeldChange {
+	if x != nil {
+		return x.Held
 	}
 	return nil
 }
@@ -1532,7 +1550,7 @@ var File_malachi_internal_v1_manifest_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\"\x9d\x06\n" +
+	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\x1a\x1emalachi/internal/v1/root.proto\"\xd1\x06\n" +
 	"\rTopicManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x10\n" +
@@ -1557,7 +1575,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x10 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
 	"partitions\x12A\n" +
-	"\toverrides\x18\x11 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\"L\n" +
+	"\toverrides\x18\x11 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
+	"\x04hold\x18\x12 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"L\n" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
@@ -1652,11 +1671,12 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05level\x18\x03 \x01(\rR\x05level\x12?\n" +
-	"\bpolicies\x18\x04 \x03(\v2#.malachi.internal.v1.ManifestPolicyR\bpolicies\"\x80\x01\n" +
+	"\bpolicies\x18\x04 \x03(\v2#.malachi.internal.v1.ManifestPolicyR\bpolicies\"\xb5\x01\n" +
 	"\x0eManifestPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12@\n" +
-	"\bsettings\x18\x03 \x03(\v2$.malachi.internal.v1.ManifestSettingR\bsettings\"V\n" +
+	"\bsettings\x18\x03 \x03(\v2$.malachi.internal.v1.ManifestSettingR\bsettings\x123\n" +
+	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"V\n" +
 	"\x0fManifestSetting\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x12\n" +
@@ -1717,12 +1737,14 @@ var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(*TopicCompaction)(nil),   // 20: malachi.internal.v1.TopicCompaction
 	(*TopicPartitions)(nil),   // 21: malachi.internal.v1.TopicPartitions
 	(*TopicOverrides)(nil),    // 22: malachi.internal.v1.TopicOverrides
-	(*RangeCompaction)(nil),   // 23: malachi.internal.v1.RangeCompaction
-	(*RangePartition)(nil),    // 24: malachi.internal.v1.RangePartition
-	(*CompactedSegment)(nil),  // 25: malachi.internal.v1.CompactedSegment
-	(*PageSpan)(nil),          // 26: malachi.internal.v1.PageSpan
-	(*Cursor)(nil),            // 27: malachi.internal.v1.Cursor
-	(*KafkaOffset)(nil),       // 28: malachi.internal.v1.KafkaOffset
+	(*TopicHold)(nil),         // 23: malachi.internal.v1.TopicHold
+	(*RangeCompaction)(nil),   // 24: malachi.internal.v1.RangeCompaction
+	(*RangePartition)(nil),    // 25: malachi.internal.v1.RangePartition
+	(*CompactedSegment)(nil),  // 26: malachi.internal.v1.CompactedSegment
+	(*PageSpan)(nil),          // 27: malachi.internal.v1.PageSpan
+	(*Cursor)(nil),            // 28: malachi.internal.v1.Cursor
+	(*KafkaOffset)(nil),       // 29: malachi.internal.v1.KafkaOffset
+	(*HeldChange)(nil),        // 30: malachi.internal.v1.HeldChange
 }
 var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.TopicManifest.state:type_name -> malachi.internal.v1.ManifestTopicState
@@ -1733,29 +1755,31 @@ var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	20, // 5: malachi.internal.v1.TopicManifest.compaction:type_name -> malachi.internal.v1.TopicCompaction
 	21, // 6: malachi.internal.v1.TopicManifest.partitions:type_name -> malachi.internal.v1.TopicPartitions
 	22, // 7: malachi.internal.v1.TopicManifest.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	1,  // 8: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
-	6,  // 9: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
-	7,  // 10: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
-	23, // 11: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	24, // 12: malachi.internal.v1.ManifestRange.partition:type_name -> malachi.internal.v1.RangePartition
-	2,  // 13: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
-	9,  // 14: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
-	10, // 15: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
-	8,  // 16: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
-	25, // 17: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	26, // 18: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
-	13, // 19: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
-	27, // 20: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
-	15, // 21: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
-	27, // 22: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
-	28, // 23: malachi.internal.v1.GroupPlace.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	17, // 24: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
-	18, // 25: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	23, // 8: malachi.internal.v1.TopicManifest.hold:type_name -> malachi.internal.v1.TopicHold
+	1,  // 9: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
+	6,  // 10: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
+	7,  // 11: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
+	24, // 12: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	25, // 13: malachi.internal.v1.ManifestRange.partition:type_name -> malachi.internal.v1.RangePartition
+	2,  // 14: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
+	9,  // 15: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
+	10, // 16: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
+	8,  // 17: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
+	26, // 18: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	27, // 19: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
+	13, // 20: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
+	28, // 21: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
+	15, // 22: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
+	28, // 23: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
+	29, // 24: malachi.internal.v1.GroupPlace.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	17, // 25: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
+	18, // 26: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
+	30, // 27: malachi.internal.v1.ManifestPolicy.held:type_name -> malachi.internal.v1.HeldChange
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_manifest_proto_init() }
@@ -1767,6 +1791,7 @@ func file_malachi_internal_v1_manifest_proto_init() {
 	file_malachi_internal_v1_cursor_proto_init()
 	file_malachi_internal_v1_kafkagroup_proto_init()
 	file_malachi_internal_v1_metadata_proto_init()
+	file_malachi_internal_v1_root_proto_init()
 	file_malachi_internal_v1_manifest_proto_msgTypes[15].OneofWrappers = []any{
 		(*ManifestSetting_Text)(nil),
 		(*ManifestSetting_Off)(nil),
