@@ -7,6 +7,7 @@ import {
   type Credential,
   FetchService,
   GroupService,
+  type Logger,
   MalachiError,
 } from "@malachilog/client";
 import { isRefusal, refreshSession } from "./oidc";
@@ -14,9 +15,13 @@ import { loadSession, saveSession } from "./session";
 
 export const serverUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
-export function createClient(credential: Credential | undefined, retryTimeoutMs = 3000): Client {
+export function createClient(
+  credential: Credential | undefined,
+  retryTimeoutMs = 3000,
+  logger: Logger = console,
+): Client {
   // The sign-in page warns about plain HTTP.
-  return new Client({ servers: [serverUrl], credential, allowInsecureCredential: true, retryTimeoutMs });
+  return new Client({ servers: [serverUrl], credential, allowInsecureCredential: true, retryTimeoutMs, logger });
 }
 
 let renewal: Promise<void> | undefined;
@@ -55,6 +60,11 @@ async function renew(): Promise<void> {
 export const client = createClient(sessionCredential());
 /** Retries until it is aborted, for the live tail. */
 export const patientClient = createClient(sessionCredential(), Infinity);
+
+/** Like patientClient, but passes on the warnings of its own calls. */
+export function createReportingClient(warn: Logger["warn"]): Client {
+  return createClient(sessionCredential(), Infinity, { warn });
+}
 
 export const access = client.service(AccessService);
 export const admin = client.service(AdminService);

@@ -1,6 +1,6 @@
 import { type ConsumerRecord, Producer, type ProducerRecord } from "@malachilog/client";
 import { type ReactNode, useState } from "react";
-import { patientClient } from "../api/client";
+import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm } from "../ui/Dialog";
 import { Field, Notice, TextField } from "../ui/elements";
@@ -10,11 +10,20 @@ export const producedEvent = "malachi-produced";
 
 /** Stores a record, and returns the confirmation. */
 async function produce(topic: string, record: ProducerRecord): Promise<ReactNode> {
-  const producer = new Producer(patientClient, topic);
+  let warning: string | undefined;
+  const producer = new Producer(
+    createReportingClient((text) => (warning = text)),
+    topic,
+  );
   await producer.enqueue(record);
   await producer.close({ signal: AbortSignal.timeout(20_000) });
   dispatchEvent(new Event(producedEvent));
-  return <Notice tone="good">The record was stored in {topic}.</Notice>;
+  return (
+    <>
+      <Notice tone="good">The record was stored in {topic}.</Notice>
+      {warning && <Notice tone="warn">Warning: {warning}</Notice>}
+    </>
+  );
 }
 
 export function ProduceAgain({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
