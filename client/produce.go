@@ -24,8 +24,8 @@ type Record struct {
 	// Headers keep their order and may repeat a key.
 	Headers []Header
 	// NullHeaders means that each header with a nil Value is null, which Kafka distinguishes from
-	// empty. Otherwise, and below feature level 16, nil is written as an empty value. A consumer sets
-	// it if the record has a null header.
+	// empty. Otherwise, and below feature level 16, nil is written as an empty value. A consumer
+	// sets it if the record has a null header.
 	NullHeaders bool
 	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64
 	// of Unix nanoseconds.

@@ -52,7 +52,8 @@ func (c *cluster) put(number int32, key, value string) {
 	c.send(&kgo.Record{Topic: "t", Partition: number, Key: []byte(key), Value: []byte(value)})
 }
 
-// wantPlaces checks the records of a key, as "PARTITION:VALUE", where the value of a tombstone is -.
+// wantPlaces checks the records of a key, as "PARTITION:VALUE", where the value of a tombstone is
+// -.
 func (c *cluster) wantPlaces(key string, want ...string) {
 	c.t.Helper()
 	var got []string

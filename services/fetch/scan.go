@@ -63,8 +63,8 @@ func (s *Service) ScanRange(
 	return err
 }
 
-// narrowAll moves each query that is not ahead of a span to the first offset in it that can have its
-// key. It returns false if the topic has no key index.
+// narrowAll moves each query that is not ahead of a span to the first offset in it that can have
+// its key. It returns false if the topic has no key index.
 func (s *Service) narrowAll(ctx context.Context, id storage.RangeID, queries []keyindex.Query, in keyindex.Span) bool {
 	for i := range queries {
 		if q := &queries[i]; q.From <= in.From {

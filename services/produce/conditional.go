@@ -152,7 +152,8 @@ func (cond *conditional) checkRange(t *metadata.Topic, r *metadata.Range) error 
 }
 
 // confirmPlace checks that the keys of a topic have not moved before an append was committed. A
-// broker that knew their new places could otherwise have missed it, and accepted the same condition.
+// broker that knew their new places could otherwise have missed it, and accepted the same
+// condition.
 func (s *Service) confirmPlace(ctx context.Context, t *metadata.Topic) error {
 	if !t.IsPinned() {
 		return nil

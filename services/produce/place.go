@@ -44,8 +44,8 @@ func numberOf(h *batch.Header) int32 {
 	return int32(min(bits.Reverse64(uint64(h.Lowest)), math.MaxInt32))
 }
 
-// checkNamed refuses a request that names a partition which does not exist. It returns t, or a newer
-// version that has the partitions.
+// checkNamed refuses a request that names a partition which does not exist. It returns t, or a
+// newer version that has the partitions.
 func (s *Service) checkNamed(ctx context.Context, t *metadata.Topic, req *Request) (*metadata.Topic, error) {
 	highest := int32(-1)
 	for i, r := range req.named {
@@ -214,7 +214,8 @@ func divideWrite(w *write, purpose string, place func(i int32, r *batch.Record) 
 
 // derivePinnedID gives a producer an ID for each partition, as Kafka producers have. Otherwise the
 // records of one key in two partitions would share their IDs, and a new partition would inherit the
-// sequence of its parent. Brokers of all versions must agree on it, or a retry would be stored twice.
+// sequence of its parent. Brokers of all versions must agree on it, or a retry would be stored
+// twice.
 func derivePinnedID(id storage.ProducerID, purpose string, number int32) storage.ProducerID {
 	if id.IsZero() {
 		return id

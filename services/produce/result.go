@@ -30,7 +30,8 @@ type Result struct {
 	NextSequence uint64
 	// Parts has the outcome per range, if they were split.
 	Parts []Result
-	// Ranges is the number of slices that the records spanned, or 0 if narrower batches would not help.
+	// Ranges is the number of slices that the records spanned, or 0 if narrower batches would not
+	// help.
 	Ranges int
 	// Warning, in a request's first result, says that a key's records may be read out of order.
 	Warning string

@@ -15,11 +15,12 @@ type Trace struct {
 }
 
 // Holders is what a search has found out about a key. Partitions have no mutual order, so a value
-// stays in consumers' tables unless its own partition gets a tombstone, and a tombstone in any other
-// partition can remove a value that is written later (INV-F5).
+// stays in consumers' tables unless its own partition gets a tombstone, and a tombstone in any
+// other partition can remove a value that is written later (INV-F5).
 type Holders struct {
 	Others map[int32]Trace
-	// NotAtHome means that the key has a trace that is not inherited, and certainly no record at home.
+	// NotAtHome means that the key has a trace that is not inherited, and certainly no record at
+	// home.
 	NotAtHome bool
 }
 

@@ -27,16 +27,16 @@ const (
 	Jump = 1 << 44
 )
 
-// Topic is the partitioning of a topic. Apart from its partitioner, it is zero unless the topic, or a
-// deleted one with its name, has ever been partitioned.
+// Topic is the partitioning of a topic. Apart from its partitioner, it is zero unless the topic, or
+// a deleted one with its name, has ever been partitioned.
 type Topic struct {
 	// Count is the number of partitions, or 0 if the topic is elastic.
 	Count int
 	// Epoch counts how often the topic has become partitioned. Each time, all its records get new
 	// and higher offsets.
 	Epoch uint32
-	// Floor is the first offset of a new partition. It is above the offsets that a restore has lost,
-	// and those of deleted topics with the same name.
+	// Floor is the first offset of a new partition. It is above the offsets that a restore has
+	// lost, and those of deleted topics with the same name.
 	Floor int64
 	// Partitioner places the keys of native writers. It stays while the topic is elastic.
 	Partitioner Partitioner

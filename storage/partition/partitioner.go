@@ -28,7 +28,8 @@ const (
 // PartitionerNames returns the names of the partitioners, in the order of their values.
 func PartitionerNames() []string { return []string{"xxhash", "murmur2", "crc32"} }
 
-// ParsePartitioner is the inverse of String. An empty name means XXHash. Errors: storage.ErrInvalid.
+// ParsePartitioner is the inverse of String. An empty name means XXHash. Errors:
+// storage.ErrInvalid.
 func ParsePartitioner(name string) (Partitioner, error) {
 	i := slices.Index(PartitionerNames(), name)
 	if i < 0 && name != "" {

@@ -91,7 +91,8 @@ func (t *Topic) Partition(number int32) (p Partition) {
 }
 
 // Predates reports whether an offset belongs to an earlier numbering: that of a deleted topic with
-// the same name, or that from before a conversion. A consumer with such an offset continues at Start.
+// the same name, or that from before a conversion. A consumer with such an offset continues at
+// Start.
 func (p Partition) Predates(offset int64) bool { return offset >= 0 && offset < p[0].Partition.Base }
 
 // Head returns the range that takes the partition's writes.

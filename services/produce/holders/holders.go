@@ -26,11 +26,11 @@ import (
 )
 
 const (
-	// maxScans limits the ranges that a broker reads at a time, and maxScansPerSearch leaves some to
-	// other callers.
+	// maxScans limits the ranges that a broker reads at a time, and maxScansPerSearch leaves some
+	// to other callers.
 	maxScans, maxScansPerSearch = 16, 4
-	// A search that times out counts as too large after minWorkBytes. Looking for one key in one range
-	// counts as lookupBytes.
+	// A search that times out counts as too large after minWorkBytes. Looking for one key in one
+	// range counts as lookupBytes.
 	minWorkBytes, lookupBytes = 8 << 20, 1 << 10
 	// maxCached bounds each cache. A full one is emptied, which also drops deleted topics.
 	maxCached = 1 << 16
@@ -132,7 +132,8 @@ func parentOf(t *metadata.Topic, r *metadata.Range) *metadata.Range {
 	return t.Range(r.Parents[0].Range) // the ranges of a partitioned topic never merge
 }
 
-// eachPartition calls do for all ranges: concurrently for the partitions, and oldest first within one.
+// eachPartition calls do for all ranges: concurrently for the partitions, and oldest first within
+// one.
 func (s *search) eachPartition(ctx context.Context, do func(context.Context, *metadata.Range) error) error {
 	scans, ctx := errgroup.WithContext(ctx)
 	scans.SetLimit(maxScansPerSearch)
@@ -154,9 +155,9 @@ func (s *search) precedes(r *metadata.Range, number int32) bool {
 	return !s.current[r.ID] || r.Slice.Holds(partition.PositionOf(number))
 }
 
-// isAway reports whether a record of a key in r is outside the key's home. With XXHash, a key follows
-// its slice through splits and conversions, so the records that its home has inherited are at home: a
-// tombstone beside them would cost native consumers the order that they have.
+// isAway reports whether a record of a key in r is outside the key's home. With XXHash, a key
+// follows its slice through splits and conversions, so the records that its home has inherited are
+// at home: a tombstone beside them would cost native consumers the order that they have.
 func (s *search) isAway(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
 	return r.Partition.Number != home && (s.topic.Partitions.Partitioner != partition.XXHash || !s.precedes(r, home))
@@ -197,7 +198,8 @@ func (s *search) noteTrace(key string, number int32, t partition.Trace) {
 	s.found[key].Others[number] = t
 }
 
-// checkHomes sets NotAtHome. A record at home does not count if one of the other holders follows it.
+// checkHomes sets NotAtHome. A record at home does not count if one of the other holders follows
+// it.
 func (s *search) checkHomes(ctx context.Context) error {
 	var atHome sync.Map
 	err := s.eachPartition(ctx, func(ctx context.Context, r *metadata.Range) error {
@@ -223,8 +225,8 @@ func (s *search) checkHomes(ctx context.Context) error {
 	return err
 }
 
-// scanRecords visits at least the records of r that have a wanted key, and none without a key. After
-// each batch, it stops unless next returns true.
+// scanRecords visits at least the records of r that have a wanted key, and none without a key.
+// After each batch, it stops unless next returns true.
 func (s *search) scanRecords(
 	ctx context.Context, r *metadata.Range, from storage.Offset, wanted map[string]bool,
 	visit func(*batch.Record), next func(end storage.End, skipped bool) bool,

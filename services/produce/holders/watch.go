@@ -70,8 +70,9 @@ func (f *Finder) checkBatch(t *metadata.Topic, number int32, data []byte) (scatt
 	return false
 }
 
-// WatchKafkaWrite looks at some of the batches of Kafka producers. It returns true if it finds a key
-// outside its home, and if that matters: the topic names a Kafka partitioner, or has native writers.
+// WatchKafkaWrite looks at some of the batches of Kafka producers. It returns true if it finds a
+// key outside its home, and if that matters: the topic names a Kafka partitioner, or has native
+// writers.
 func (f *Finder) WatchKafkaWrite(t *metadata.Topic, number int32, data []byte) (disagrees bool) {
 	return f.update(t, func(w *watched) bool { return renew(&w.checked, checkInterval) }) &&
 		f.checkBatch(t, number, data) && f.update(t, func(w *watched) bool {

@@ -77,9 +77,9 @@ func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id 
 
 // appendMarkers ends a key's history in each range that can hold it, and returns those ends.
 //
-// Partitions have no mutual order, so a tombstone in one that does not hold the key could remove the
-// key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers do not
-// see. Those batches precede the search, so that no record is erased without a tombstone.
+// Partitions have no mutual order, so a tombstone in one that does not hold the key could remove
+// the key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers
+// do not see. Those batches precede the search, so that no record is erased without a tombstone.
 func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key []byte) ([]compaction.Erasure, error) {
 	ranges := listCandidates(t, key)
 	erasures := make([]compaction.Erasure, len(ranges))
