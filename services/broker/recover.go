@@ -73,8 +73,8 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverReque
 	return out, err
 }
 
-// UndoRecover reverses the last recovery of a stopped broker. It returns storage.ErrConflict if there
-// is none, or if the broker has opened the recovered metadata.
+// UndoRecover reverses the last recovery of a stopped broker. It returns storage.ErrConflict if
+// there is none, or if the broker has opened the recovered metadata.
 func UndoRecover(cfg Config, log *slog.Logger) error {
 	return withDataDir(cfg, log, func(b *Broker) error {
 		return raft.UndoRecovery(cfg.RaftPath(), func(u raft.Undo) error {

@@ -176,8 +176,8 @@ type Deps struct {
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask calls Reconciler.Numbers for this broker on all known peers. It is optional.
 	Ask func(ctx context.Context) (Assignment, error)
-	// KeepOmitted durably saves the state of a replica before it is replaced by a recovered one that
-	// lacks some of it. It is optional.
+	// KeepOmitted durably saves the state of a replica before it is replaced by a recovered one
+	// that lacks some of it. It is optional.
 	KeepOmitted func(Omitted) error
 	// Brokers returns the registered brokers with their health, which decides when a vote moves.
 	// Only Run calls it, and it must not block. Default: no vote moves for the sake of health or

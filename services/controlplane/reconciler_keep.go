@@ -22,8 +22,8 @@ type Omitted struct {
 	Vnode *metadata.View
 }
 
-// keepOmitted saves the state of a local replica if a recovery has left out some of its entries. The
-// replica may be replaced only if it returns nil (INV-F4).
+// keepOmitted saves the state of a local replica if a recovery has left out some of its entries.
+// The replica may be replaced only if it returns nil (INV-F4).
 func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) error {
 	c := rc.core
 	recoveries = slices.DeleteFunc(slices.Clone(recoveries), func(r raft.Recovery) bool { return r.Shard != shard })

@@ -54,8 +54,8 @@ func (t *Topic) measureExtent() (e partition.Extent) {
 	return e
 }
 
-// startAtFloor raises the offsets of an unpublished topic, which is taking its name, to the floor of
-// that name. The offsets of its restored Kafka groups move with the records.
+// startAtFloor raises the offsets of an unpublished topic, which is taking its name, to the floor
+// of that name. The offsets of its restored Kafka groups move with the records.
 func (s *state) startAtFloor(t *Topic) {
 	floor := s.floorOf(t.Name)
 	if floor == 0 {

@@ -53,13 +53,14 @@ func (h *Host) AddRecoveries(added []Recovery) error {
 	return replaceFile(filepath.Join(h.cfg.Dir, recoveriesFile), text)
 }
 
-// Omits reports whether a log has committed entries that the recovery did not keep. A log that knows
-// the recovered replica continues the recovered history, so it has none.
+// Omits reports whether a log has committed entries that the recovery did not keep. A log that
+// knows the recovered replica continues the recovered history, so it has none.
 func (r Recovery) Omits(log Committed) bool {
 	return !log.InSnapshot[r.Replica] && cmp.Or(cmp.Compare(log.Term, r.Term), cmp.Compare(log.Entry, r.Entry)) > 0
 }
 
-// Undo is what reverses a recovery. It is stored in the recovered directory until a broker opens it.
+// Undo is what reverses a recovery. It is stored in the recovered directory until a broker opens
+// it.
 type Undo struct {
 	// Backup is the path of the original directory.
 	Backup string

@@ -43,7 +43,8 @@ func nameSegmentFile(id storage.SegmentID, from storage.Offset) string {
 	return fmt.Sprintf("%s-from-%d.seg", strings.ReplaceAll(id.String(), "/", "-"), from)
 }
 
-// ParseSegmentFile returns the first offset that the cluster lacks, if name is that of a segment file.
+// ParseSegmentFile returns the first offset that the cluster lacks, if name is that of a segment
+// file.
 func ParseSegmentFile(name string) (from storage.Offset, ok bool) {
 	_, rest, _ := strings.Cut(name, "-from-")
 	digits, ok := strings.CutSuffix(rest, ".seg")
@@ -145,8 +146,8 @@ type Keeper struct {
 	copies singleflight.Group
 }
 
-// Protect saves a replica if it has records that a recovery declared lost. Call it after deciding to
-// truncate, replace or delete the replica, and do so only if it returns nil.
+// Protect saves a replica if it has records that a recovery declared lost. Call it after deciding
+// to truncate, replace or delete the replica, and do so only if it returns nil.
 func (k *Keeper) Protect(id storage.SegmentID) error {
 	t, ok := k.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok || t.Range(id.Range) == nil || isDescribed(t, id) {

@@ -17,8 +17,8 @@ import (
 
 var known = storage.RangeID{Topic: storage.TopicUID{1}}
 
-// survivor holds one replica. The cluster has its range up to offset 10 in segment 0, and a loss from
-// offset 15 in segment 1.
+// survivor holds one replica. The cluster has its range up to offset 10 in segment 0, and a loss
+// from offset 15 in segment 1.
 type survivor struct {
 	current, cached *metadata.View
 	held            rangelog.Info

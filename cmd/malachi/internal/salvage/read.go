@@ -130,8 +130,8 @@ func (c *content) addSegment(path string, from storage.Offset) error {
 }
 
 // readRecords yields each record of one topic's files once, although several brokers may have saved
-// it. Older ranges come first, which keeps the order of each key. It continues after a damaged file,
-// and returns the damage separately.
+// it. Older ranges come first, which keeps the order of each key. It continues after a damaged
+// file, and returns the damage separately.
 func readRecords(files []segmentFile, yield func(segmentFile, client.Record) error) (damage, err error) {
 	created := map[storage.RangeID]storage.Time{}
 	for _, f := range files {
