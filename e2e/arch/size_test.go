@@ -17,6 +17,8 @@ const maxPackageLines = 2500
 // sizeExceptions are the packages that may exceed the limit, each with its reason.
 var sizeExceptions = map[string]string{
 	"client":                         "the public SDK, whose single import path is part of the released API",
+	"cmd/malachi/internal/records":   "the commands that read and write records share their formats and flags",
+	"services/fetch":                 "forward, backward and range reads share the handling of segments, gaps and the key index",
 	"services/controlplane":          "routing, reconciliation and shard splits all work on the same local Raft replicas",
 	"services/controlplane/metadata": "one state machine, whose commands, codec and snapshots share private state",
 	"services/tier/restore":          "a restore and a cluster recovery plan from the same manifests and objects",
