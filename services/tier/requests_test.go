@@ -114,7 +114,8 @@ func TestRestorePlanRequests(t *testing.T) {
 		if err == nil {
 			_, err = s.Topic(t.Context(), "mem:/old", ClusterID, after, restore.Options{})
 		}
-		if got := requests(w.Store) - before; err != nil || got != 1+1+16+perTopic { // cluster, versions, probes
+		const want = 1 + 1 + 16 + 1 + perTopic // cluster, versions, probes, policies
+		if got := requests(w.Store) - before; err != nil || got != want {
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
 		ref := newest(t, w.Store, after).Ref()

@@ -138,3 +138,10 @@ func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 		t.Errorf("%+v, %+v", p, did)
 	}
 }
+
+func TestPlanShowsCompaction(t *testing.T) {
+	st := stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {Compaction: new(true)}})
+	if got := describeKept(st, &metadata.Topic{}, 0); got != "forever, compacted to the last record of each key" {
+		t.Error(got)
+	}
+}
