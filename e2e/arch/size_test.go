@@ -21,6 +21,9 @@ var sizeExceptions = map[string]string{
 	"services/fetch":                 "forward, backward and range reads share the handling of segments, gaps and the key index",
 	"services/controlplane":          "routing, reconciliation and shard splits all work on the same local Raft replicas",
 	"services/controlplane/metadata": "one state machine, whose commands, codec and snapshots share private state",
+	"services/controlplane/root":     "one state machine, like that of a metadata shard",
+	"services/admin":                 "one RPC service, whose handlers share paging and the conversion of messages",
+	"cmd/malachi/internal/admin":     "the commands of that service, which share their tables and prompts",
 	"services/tier/restore":          "a restore and a cluster recovery plan from the same manifests and objects",
 }
 
