@@ -50,8 +50,9 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	for {
 		b, err := l.runOnce(ctx, log)
 		if b != nil && errors.Is(err, broker.ErrRemoved) { // exit with 0, so that a service manager does not restart it
-			terminal.Say(std.Err, "broker %s was decommissioned or declared lost, and has stopped. To rejoin, "+
-				"move its data directory %s away first. Keep it if the cluster may lack any of its records.", b.ID(), files.Absolute(l.cfg.Data))
+			terminal.Say(std.Err, "broker %s was decommissioned and has stopped. To rejoin, "+
+				"move its data directory %s away first. If a cluster recovery declared the broker lost, "+
+				"keep that directory: it may hold the last copy of some records.", b.ID(), files.Absolute(l.cfg.Data))
 			return nil
 		}
 		if !errors.Is(err, broker.ErrRestart) || ctx.Err() != nil {
