@@ -1,5 +1,5 @@
 // The open single broker of `malachi dev`, which is what most people see first.
-import { AdminService, Client } from "@malachilog/client";
+import { AdminService, Client, Consumer, Producer } from "@malachilog/client";
 import { expect, test } from "@playwright/test";
 import { execFileSync, spawn, spawnSync } from "node:child_process";
 import { randomInt } from "node:crypto";
@@ -103,4 +103,22 @@ devTest("a Kafka client's records and the lag of its group are shown", async ({ 
   await page.goto(`${url}/#/groups/orders/billing`);
   await expect(page.locator('dt:text-is("Lag in records") + dd')).toHaveText(/^3(?!\d)/);
   await expect(page.getByRole("columnheader", { name: "Partition", exact: true })).toBeVisible();
+});
+
+devTest("Produce again keeps the partition and the nulls of a record", async ({ page, url }) => {
+  const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
+  const create = { name: "parts", kafkaPartitions: 6, ifNotExists: true };
+  await expect(() => client.service(AdminService).createTopic(create)).toPass();
+  const headers = [{ key: "trace", value: new Uint8Array(), null: true }];
+  await new Producer(client, "parts").send({ value: "", tombstone: true, headers, toPartition: 5 });
+  await page.goto(`${url}/#/topics/parts`);
+  await page.getByRole("list", { name: "Records" }).getByRole("button").click();
+  const dialog = page.getByRole("dialog");
+  await dialog.getByRole("button", { name: "Produce again" }).click();
+  await expect(dialog.getByLabel("Kafka partition")).toHaveValue("5");
+  await dialog.getByRole("button", { name: "Produce", exact: true }).click();
+  await expect(dialog).toContainText("The record was stored in parts");
+  const stored = [];
+  for await (const record of new Consumer(client, "parts", { exitAtEnd: true })) stored.push(record);
+  expect(stored).toMatchObject(Array(2).fill({ key: undefined, tombstone: true, headers, partition: 5 }));
 });

@@ -228,7 +228,7 @@ function toRow(record: ConsumerRecord, serial: number, copy: boolean): Row {
     value.length + (key?.length ?? 0),
   );
   if (!copy) return { ...record, serial, bytes };
-  const copied = headers.map((h) => ({ key: h.key, value: h.value.slice() }));
+  const copied = headers.map((h) => ({ ...h, value: h.value.slice() }));
   return { ...record, key: key?.slice(), value: value.slice(), headers: copied, serial, bytes };
 }
 

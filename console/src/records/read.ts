@@ -68,9 +68,14 @@ export function decodeRecord(r: FetchedRecord): ConsumerRecord {
   return {
     id: r.id,
     tombstone: r.tombstone,
+    ...(r.partition !== undefined && { partition: r.partition }),
     key: bytes(r.key),
     value: bytes(r.value) ?? new Uint8Array(),
-    headers: r.headers.map((h) => ({ key: h.key, value: bytes(h.value) ?? new Uint8Array() })),
+    headers: r.headers.map((h) => ({
+      key: h.key,
+      value: bytes(h.value) ?? new Uint8Array(),
+      ...(h.null && { null: true }),
+    })),
     time: r.time ? timestampDate(r.time) : new Date(0),
     appendTime: r.appendTime ? timestampDate(r.appendTime) : new Date(0),
   };
