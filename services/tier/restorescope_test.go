@@ -251,6 +251,32 @@ func TestNothingIsWrittenToTheBucketOfASourcePolicy(t *testing.T) {
 	})
 }
 
+func TestFlushUpdatesTheFormerBucketOfATopic(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	Bubble(t, func(t *testing.T, w *World) {
+		backUpTwoBuckets(w)
+		w.Buckets["clicks"] = archiveURL
+		w.StartAll()
+		Pass(30 * time.Second) // the next periodic manifest is not due before the flush ends
+		clicks, err := w.ReadTopic(t.Context(), "clicks")
+		must(t, err)
+		w.Seal(clicks, 0, 2, BrokerA)
+		s := w.Brokers[BrokerA].Service
+		must(t, s.Flush(t.Context(), "clicks", nil))
+		must(t, s.FlushMetadata(t.Context()))
+		w.KillAll()
+		n := newTarget(w)
+		defer n.KillAll()
+		n.StartAll()
+		r, err := n.Brokers[BrokerA].Service.Restore.Topic(t.Context(), "mem:/old", ClusterID, clicks.UID,
+			restore.Options{})
+		must(t, err)
+		if r.Plan.Segments != 3 {
+			t.Errorf("%d of 3 segments were restored", r.Plan.Segments)
+		}
+	})
+}
+
 // One topic is still in the metadata, as while a broker is offline. The removal of the other one
 // has given up on the bucket.
 func TestFlushRecordsDeletions(t *testing.T) {

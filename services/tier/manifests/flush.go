@@ -16,8 +16,9 @@ import (
 )
 
 // Flush writes the policies, and the tombstones of all topics that were deleted before the call, to
-// the default bucket and to those that policies name. It also tries the former buckets, which may
-// no longer exist. Errors: storage.ErrUnavailable, or those of manifest.Write.
+// the default bucket and to those that policies name. It updates their manifests of topics that now
+// use another bucket. It also tries the former buckets, which may no longer exist. Errors:
+// storage.ErrUnavailable, or those of manifest.Write.
 func (s *Service) Flush(ctx context.Context) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err == nil {
@@ -76,10 +77,31 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 				}
 				return nil // no restore can read the topic either
 			})
+		} else if ok && s.isLeftBehind(t, url, ref) {
+			writes.Go(func() error { return s.updateManifest(ctx, b, t) })
 		}
 	}
 	if err := writes.Wait(); err != nil {
 		return err
 	}
 	return s.WriteCluster(ctx, url)
+}
+
+// isLeftBehind reports whether ref is an outdated manifest in a bucket that the topic has left. A
+// restore from there would lack the topic's newer segments, and could not know it (INV-F3).
+func (s *Service) isLeftBehind(t *metadata.Topic, url string, ref manifest.Ref) bool {
+	return ref.Version < t.MetaVersion && !s.topics.Paused() &&
+		s.topics.Place(s.topics.Policy(t).Bucket) != s.topics.Place(url)
+}
+
+// updateManifest writes a topic's current manifest to b, unless the topic is no longer active.
+func (s *Service) updateManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
+	t, err := s.readTopic(ctx, t.Name, t.UID)
+	if errors.Is(err, storage.ErrTopicNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	return s.writeManifest(ctx, b, t)
 }
