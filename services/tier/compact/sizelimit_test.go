@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage/batch"
@@ -79,6 +80,22 @@ func TestErasureExpiresNothingUnderASizeLimit(t *testing.T) {
 		f.Await("expired", func() bool {
 			return f.topic().Ranges()[0].Start+f.topic().Ranges()[1].Start > 0
 		})
+	})
+}
+
+func TestSegmentThatAnErasureSealsCountsLater(t *testing.T) {
+	inv.Covers(t, "INV-F6")
+	bubble(t, func(t *testing.T, f *fixture) {
+		limit := f.fillToLimit()
+		f.Do(func() { f.Ahead = 0 })
+		f.erase("k1")
+		f.serial++
+		open := batch.Record{Key: []byte("large"), Value: fmt.Appendf(make([]byte, limit/2), "<%d>", f.serial)}
+		f.addToTwin(f.SealBatches(f.topic(), 0, f.BuildBatch(batch.Options{}, open)).ID)
+		f.awaitRequests()
+		f.expectNothingExpired()
+		Pass(root.DefaultSegmentMaxAge)
+		f.Await("expired", func() bool { return f.topic().Ranges()[0].Start > 0 })
 	})
 }
 

@@ -1,8 +1,12 @@
 package topics
 
 import (
+	"math"
+	"slices"
+
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -20,7 +24,33 @@ func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
 	if v.CachedState().Level >= metadata.LevelFold {
 		in.KeepSmall = v.KeepSmall
 	}
+	if limit := &in.Policy.RetentionBytes; limit.On && len(t.Compaction.Erasures) > 0 {
+		limit.Value += min(v.countSealedForErasures(t, in.Now), math.MaxUint64-limit.Value)
+	}
 	return in
+}
+
+// countSealedForErasures returns the bytes that could still be in open segments if no erasure had
+// sealed them. A size limit ignores open segments, so it must ignore these too (INV-F6).
+func (v *View) countSealedForErasures(t *metadata.Topic, now storage.Time) (total uint64) {
+	policy, _ := v.CachedState().PolicyOf(t)
+	const skew = storage.Time(tiering.MaxSkew) // the request and the seal are dated by different brokers
+	for _, r := range t.Ranges() {
+		var early uint64
+		for _, seg := range slices.Backward(r.Closed) {
+			if now-seg.SealTime >= storage.Time(policy.SegmentMaxAge) || early >= policy.SegmentMaxBytes {
+				break
+			}
+			if seg.DeleteTime() == 0 && slices.ContainsFunc(t.Compaction.Erasures, func(e compaction.Erasure) bool {
+				return e.RequestTime <= seg.SealTime+skew &&
+					(e.CompleteTime == 0 || seg.SealTime <= e.CompleteTime+skew)
+			}) {
+				early += Segment(t, seg, 0).Bytes
+			}
+		}
+		total += min(early, policy.SegmentMaxBytes)
+	}
+	return total
 }
 
 // Ranges converts a topic's ranges to planner input. local returns a sealed segment's replica
