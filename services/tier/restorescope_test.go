@@ -312,3 +312,27 @@ func TestFlushRecordsDeletions(t *testing.T) {
 		}
 	})
 }
+
+func TestTopicOfADeletedPolicyIsFoundFromTheDefaultBucket(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	Bubble(t, func(t *testing.T, w *World) {
+		orders := backUpTwoBuckets(w)
+		w.Buckets, w.Policy = nil, tiering.Policy{}
+		w.StartAll()
+		Pass(2 * time.Minute)
+		w.KillAll()
+		n := newTarget(w)
+		defer n.KillAll()
+		n.StartAll()
+		r, err := n.Brokers[BrokerA].Service.Restore.Topic(
+			t.Context(),
+			"mem:/old",
+			ClusterID,
+			orders,
+			restore.Options{},
+		)
+		if must(t, err); r.Plan == nil || r.Plan.Segments != 2 {
+			t.Errorf("restored %+v", r)
+		}
+	})
+}

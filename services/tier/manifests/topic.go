@@ -32,7 +32,8 @@ type manifestState struct {
 func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) error {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
 	first := ""
-	if p := s.topics.Policy(t); p.Tiering {
+	// Once its policy is deleted, nothing else in the default bucket leads a restore to the topic.
+	if p := s.topics.Policy(t); p.Tiering || !p.Resolved && len(s.currentBuckets(t, "")) > 0 {
 		first = p.Bucket
 	}
 	all := s.currentBuckets(t, first)
