@@ -126,7 +126,6 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 		if c.Confirmed { // for the settings that the update names, and no others
 			h.former = h.former.Change(Settings{}, named)
 			h.unset = slices.DeleteFunc(slices.Clone(h.unset), func(s string) bool { return slices.Contains(named, s) })
-			h.keepsAll = false
 		}
 		// An ended change stays behind an earlier one that has not ended, which a wrong clock can
 		// cause, because the earlier settings follow from undoing both.

@@ -303,3 +303,18 @@ func TestOnlyDeletingSettingsChangeWhatIsKept(t *testing.T) {
 		t.Errorf("the other settings lead to %+v", keeps(others))
 	}
 }
+
+func TestConfirmedUpdateDoesNotEndTheHoldOfANewPolicy(t *testing.T) {
+	inv.Covers(t, "INV-F1")
+	m := New(storage.CurrentLevel)
+	for _, c := range goldenHoldCommands()[:2] {
+		want(t, m, c, OutcomeOK)
+	}
+	want(t, m, &UpdatePolicy{
+		Name: "p", Nonce: nonce(2), ExpectVersion: 2, Change: Settings{Tiering: new(true)}, Time: 2, Confirmed: true,
+	}, OutcomeOK)
+	if k := m.State().
+		KeepingOf(&metadata.Topic{Policy: "p", DeletionProtection: true}, 3); k.Enforced != (keep.Rules{}) {
+		t.Errorf("a topic that had no policy keeps %v", k.Enforced)
+	}
+}

@@ -210,7 +210,11 @@ key. Both always need confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		reportChange(std, resp.GetReductions(), resp.GetPolicy().GetWarnings(), "repeat the command with --yes")
+		repeat := "repeat the command with --yes"
+		if confirmed { // an earlier change holds the topics
+			repeat = "run `malachi topic bind TOPIC POLICY --yes` with each topic's policy"
+		}
+		reportChange(std, resp.GetReductions(), resp.GetPolicy().GetWarnings(), repeat)
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
