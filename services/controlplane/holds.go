@@ -63,7 +63,7 @@ func (c Policies) ReadOrCachedTopics(ctx context.Context) (_ iter.Seq[*metadata.
 	if all, err := c.core.ReadAll(ctx); err == nil {
 		return all.Topics(), true
 	}
-	return TopicCache{c.core}.AllCachedTopics(), false
+	return TopicCache(c).AllCachedTopics(), false
 }
 
 // AllCachedTopics iterates over the active topics of all shards.

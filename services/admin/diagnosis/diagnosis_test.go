@@ -71,6 +71,8 @@ func noLeader(e *Evidence)   { e.Status.Groups[1].Leader = "" }
 func paused(e *Evidence)     { e.TieringPaused = true }
 func oldBroker(e *Evidence)  { delete(e.Reports, "b") }
 
+func held(e *Evidence) { e.Holds = &v1.Reductions{Count: 2, Topics: []*v1.Reduction{{Topic: "t"}}} }
+
 func improvable(e *Evidence) {
 	e.Status.Redundancy = &v1.Redundancy{Improvable: &v1.RedundancyCounts{Ranges: 1}}
 }
@@ -115,6 +117,7 @@ var cases = []struct {
 	{"DEGRADED BrokerDown ClockWrong", "", []fault{offline, clock}},
 	{"DEGRADED DiskFillsSoon BucketBehind GroupBehind", "2h behind", []fault{nearlyFull, backlog, lags(7200, 0)}},
 
+	{"DEGRADED DeletionHeld", "2 protected topics, starting with t", []fault{held}},
 	{"DEGRADED StorageFailed", "Writes work.", []fault{inState("storage_failed", 0)}},
 	{"DEGRADED BrokerNotReady", "", []fault{notReady}},
 	{"DEGRADED NoLeader", "Writes work. Brokers, policies", []fault{noRoot}},

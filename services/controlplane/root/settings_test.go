@@ -14,7 +14,7 @@ import (
 func TestTableHasEveryPolicyFieldOfTheProtos(t *testing.T) {
 	for message, others := range map[proto.Message][]string{
 		&v1.PolicySettings{}:    nil,
-		&intrav1.UpdatePolicy{}: {"nonce", "expect_version", "name", "create", "unset"},
+		&intrav1.UpdatePolicy{}: {"nonce", "expect_version", "name", "create", "time", "confirmed", "unset"},
 	} {
 		want := slices.Sorted(slices.Values(append(SettingNames(), others...)))
 		var got []string
