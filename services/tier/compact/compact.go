@@ -129,7 +129,7 @@ type Service struct {
 	running  atomic.Pointer[pass]
 	mu       sync.Mutex
 	failures map[task]*pause.Breaker
-	offline  map[task][]storage.BrokerID // at the time of each failure
+	outages  map[task][]outage // those that may have caused each failure
 }
 
 // task is a kind of work on a topic. Each backs off separately.
@@ -151,7 +151,7 @@ func New(cfg Config, deps Deps) *Service {
 	cfg.MaxKeys, cfg.SegmentBytes = cmp.Or(cfg.MaxKeys, 6_000_000), cmp.Or(cfg.SegmentBytes, 64<<20)
 	return &Service{
 		cfg: cfg, deps: deps, topics: deps.Topics,
-		failures: map[task]*pause.Breaker{}, offline: map[task][]storage.BrokerID{},
+		failures: map[task]*pause.Breaker{}, outages: map[task][]outage{},
 	}
 }
 
@@ -179,7 +179,7 @@ func (s *Service) attempt(
 		s.findObstacle(t) != "" || s.findFailure(id).IsOpen(time.Now()) {
 		return
 	}
-	began, offline := time.Now(), s.listOffline()
+	began, outages := time.Now(), s.listOutages()
 	err := do(ctx, t)
 	failed := err != nil && !errors.Is(err, errStopped) && !errors.Is(err, context.Canceled) &&
 		!errors.Is(err, storage.ErrTopicNotFound)
@@ -192,10 +192,10 @@ func (s *Service) attempt(
 	defer s.mu.Unlock()
 	if !failed {
 		delete(s.failures, id)
-		delete(s.offline, id)
+		delete(s.outages, id)
 		return
 	}
-	s.offline[id] = offline
+	s.outages[id] = outages
 	s.failures[id] = cmp.Or(s.failures[id], &pause.Breaker{First: firstRetry, Last: lastRetry})
 	s.failures[id].Trip(time.Now().Add(time.Since(began)), err) // a retry repeats the work that failed
 }
@@ -206,18 +206,20 @@ func (s *Service) findFailure(id task) *pause.Breaker {
 	return s.failures[id]
 }
 
-// reviewFailures forgets the failures of topics that need no work here, and those that an offline
-// broker may have caused, once it is back or removed. It then retries the purges that are due.
+// reviewFailures forgets the failures of topics that need no work here, and those that an outage
+// may have caused, once it has ended. It then retries the purges that are due.
 func (s *Service) reviewFailures(ctx context.Context) {
 	var purges []*metadata.Topic
-	offline := s.listOffline()
+	outages := s.listOutages()
 	s.mu.Lock()
 	for id := range s.failures {
 		t := s.topics.Active(id.topic)
 		if t == nil || !s.topics.Leads(id.topic) || t.Compaction.Attempt == 0 && !s.topics.Policy(t).Compaction ||
-			slices.ContainsFunc(s.offline[id], func(b storage.BrokerID) bool { return !slices.Contains(offline, b) }) {
+			slices.ContainsFunc(s.outages[id], func(o outage) bool { return !slices.Contains(outages, o) }) {
 			delete(s.failures, id)
-			delete(s.offline, id)
+			delete(s.outages, id)
+		} else {
+			s.outages[id] = outages // an outage can be noticed after the failure
 		}
 		if t != nil && id.kind == taskPurge {
 			purges = append(purges, t)
@@ -229,13 +231,24 @@ func (s *Service) reviewFailures(ctx context.Context) {
 	}
 }
 
-func (s *Service) listOffline() (ids []storage.BrokerID) {
+// outage is an offline broker or a failing bucket.
+type outage struct {
+	broker storage.BrokerID
+	bucket string
+}
+
+func (s *Service) listOutages() (all []outage) {
 	for _, b := range s.topics.CachedState().Brokers {
 		if b.ID != s.topics.Self && s.topics.IsDown(b.ID) {
-			ids = append(ids, b.ID)
+			all = append(all, outage{broker: b.ID})
 		}
 	}
-	return ids
+	for _, b := range s.deps.Buckets.Status() {
+		if b.Failing != "" || b.Fault != "" {
+			all = append(all, outage{bucket: b.URL})
+		}
+	}
+	return all
 }
 
 // findObstacle returns why nothing can run on a topic, or "".

@@ -359,6 +359,25 @@ func TestFailureEndsWhenTheOfflineBrokerReturns(t *testing.T) {
 	})
 }
 
+func TestFailureEndsWithTheOutageOfTheBucket(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.write("a", "a")
+		f.StartAll()
+		f.Await("uploaded", f.Tiered)
+		f.Store.Inject(memstore.Fault{Kind: memstore.Denied403})
+		f.must(f.service().RequestPass(t.Context(), name))
+		Pass(30 * time.Minute) // the backoff reaches its limit
+		for failures := f.service().Counters.Failures.Load(); f.service().Counters.Failures.Load() == failures; {
+			Pass(time.Second)
+		}
+		f.Store.Heal()
+		Pass(2 * time.Minute)
+		if b := f.service().Stats().Backlog; b.GetFailingTopics() != 0 {
+			t.Errorf("after the outage: %v", b)
+		}
+	})
+}
+
 func TestErasureWaitsForTheWritesOfAFormerCoordinator(t *testing.T) {
 	inv.Covers(t, "INV-K4")
 	bubble(t, func(t *testing.T, f *fixture) {
