@@ -2,9 +2,11 @@ package salvage
 
 import (
 	"cmp"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"math/bits"
 	"os"
 	"path/filepath"
@@ -132,7 +134,7 @@ func (c *content) addSegment(path string, from storage.Offset) error {
 // readRecords yields each record of one topic's files once, although several brokers may have saved
 // it. Older ranges come first, which keeps the order of each key. It continues after a damaged
 // file, and returns the damage separately.
-func readRecords(files []segmentFile, yield func(segmentFile, client.Record) error) (damage, err error) {
+func readRecords(files []segmentFile, yield func(segmentFile, *batch.Record) error) (damage, err error) {
 	created := map[storage.RangeID]storage.Time{}
 	for _, f := range files {
 		if at, seen := created[f.header.ID.Range]; !seen || f.header.CreateTime < at {
@@ -148,7 +150,7 @@ func readRecords(files []segmentFile, yield func(segmentFile, client.Record) err
 		readErr := f.scan(func(at storage.Offset, r *batch.Record) error {
 			if at >= max(f.from, next[id]) {
 				next[id] = at + 1
-				err = yield(f, copyRecord(r))
+				err = yield(f, r)
 			}
 			return err
 		})
@@ -192,6 +194,30 @@ func (s segmentFile) scan(yield func(storage.Offset, *batch.Record) error) error
 		}
 		return decoder.Err()
 	})
+}
+
+// erasures has the keys that the saved records erase. The value is true if the key was written again.
+type erasures map[string]bool
+
+func (e erasures) observe(r *batch.Record) {
+	if _, erased := e[string(r.Key)]; r.Erase || erased && r.Key != nil {
+		e[string(r.Key)] = !r.Tombstone
+	}
+}
+
+// advise returns the commands that repeat the erasures after a copy to topic. It only warns of a key
+// that was written again, because its new records would be erased too.
+func (e erasures) advise(topic string) (commands, warnings []string) {
+	for _, key := range slices.Sorted(maps.Keys(e)) {
+		flag := "--key-base64=" + base64.StdEncoding.EncodeToString([]byte(key))
+		if e[key] {
+			warnings = append(warnings, fmt.Sprintf("topic %s: a key was erased and written again before the "+
+				"recovery, and its erased records may be back (%s)", topic, flag))
+		} else {
+			commands = append(commands, "malachi topic erase "+topic+" "+flag)
+		}
+	}
+	return commands, warnings
 }
 
 // copyRecord copies a record out of the decoder's buffers.

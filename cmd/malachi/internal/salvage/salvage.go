@@ -21,6 +21,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -220,9 +221,10 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	count := 0
+	count, erased := 0, erasures{}
 	var failed atomic.Pointer[error]
-	damage, err := readRecords(j.segments[name], func(from segmentFile, r client.Record) error {
+	damage, err := readRecords(j.segments[name], func(from segmentFile, saved *batch.Record) error {
+		erased.observe(saved)
 		if count++; j.plan {
 			return nil
 		}
@@ -231,6 +233,7 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 				return err
 			}
 		}
+		r := copyRecord(saved)
 		if number, _ := from.findPartition(req.KafkaPartitions); keepsPartitions {
 			r.ToPartition = &number
 		}
@@ -252,6 +255,14 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 			j.next = append(j.next, "malachi topic create "+name)
 		}
 		j.next = append(j.next, "malachi copy "+req.Name+" "+name)
+		commands, warnings := erased.advise(name)
+		j.next = append(j.next, commands...)
+		for _, w := range warnings {
+			terminal.Say(j.std.Out, "%s", w)
+		}
+		if len(erased) > 0 {
+			terminal.Say(j.std.Out, "topic %s can hold erased records: delete it after the copy", req.Name)
+		}
 	}
 	if damage != nil {
 		return fmt.Errorf("%w: %w", exit.ErrCheck, damage)

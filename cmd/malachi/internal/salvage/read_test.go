@@ -1,0 +1,28 @@
+package salvage
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+func TestOnlyKeysThatStayDeletedAreErasedAgain(t *testing.T) {
+	e := erasures{}
+	for _, r := range []batch.Record{
+		{Key: []byte("a")},
+		{Key: []byte("a"), Tombstone: true, Erase: true},
+		{Key: []byte("b"), Tombstone: true, Erase: true},
+		{Key: []byte("b")},
+		{Key: []byte("c"), Tombstone: true},
+		{},
+	} {
+		e.observe(&r)
+	}
+	commands, warnings := e.advise("t")
+	if !slices.Equal(commands, []string{"malachi topic erase t --key-base64=YQ=="}) ||
+		len(warnings) != 1 || !strings.Contains(warnings[0], "Yg==") {
+		t.Errorf("commands %q, warnings %q", commands, warnings)
+	}
+}
