@@ -353,3 +353,44 @@ func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
 		t.Errorf("a recovery was undone after a start:\n%s", out)
 	}
 }
+
+// TestSurvivorThatTheRecoveryNeverKnewJoinsAgain recovers on a voter that has missed the admission
+// of the other survivor. That one starts first, so no peer can verify its start.
+func TestSurvivorThatTheRecoveryNeverKnewJoinsAgain(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-F4")
+	c := newCluster(t, 3)
+	late := c.addJoiners(1)[0]
+	stale, lost := c.nodes[0], c.nodes[1:3]
+	begin(c.nodes[:3]...)
+	c.awaitConvergence(c.nodes[:3]...)
+	stale.Kill()
+	begin(late)
+	c.replicas(late, 4) // a write then needs all three running brokers
+	testwait.Until(t, "the topic is created", func() bool {
+		_, err := c.client(late).Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: topic, Nonce: "n"})
+		return err == nil
+	})
+	if err := c.client(late).
+		Produce(t.Context(), topic, client.Record{Key: []byte("0"), Value: []byte("1")}); err != nil {
+		t.Fatal(err)
+	}
+	for _, b := range c.nodes[1:] {
+		b.Kill()
+	}
+	out, err := c.runRecover(stale, "--lost", lost[0].ID+","+lost[1].ID, "--yes")
+	if err != nil || !strings.Contains(out, "position: ") {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	begin(late, stale)
+	testwait.Until(t, "the record is saved", func() bool {
+		status, _ := exec.Command(c.binary, "cluster", "status", "--server", stale.API).Output()
+		dir := regexp.MustCompile("`malachi cluster salvage (\\S+)`").FindSubmatch(status)
+		if dir == nil {
+			return false
+		}
+		plan, _ := exec.Command(c.binary, "cluster", "salvage", "--plan", string(dir[1]), "--server", stale.API).
+			Output()
+		return bytes.Contains(plan, []byte("1 record of topic "+topic))
+	})
+}

@@ -2,6 +2,7 @@ package bootstrap
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -13,9 +14,14 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// ErrUnknownMember means that a cluster recovery has continued from metadata that is older than
+// this broker's admission. Peers recognize its text. It comes with storage.ErrDataDirRefused.
+var ErrUnknownMember = errors.New("unknown_member")
+
 // Registry is the list of brokers in the metadata.
 type Registry interface {
 	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
 	Admit(context.Context, controlplane.AdmitRequest) (controlplane.Admission, error)
 }
 
@@ -34,6 +40,9 @@ type admitter struct {
 // Admit implements discovery.Admitter.
 func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.Admission, error) {
 	if err := a.rejectClone(ctx, n); err != nil {
+		return discovery.Admission{}, err
+	}
+	if err := a.rejectUnknown(ctx, n); err != nil {
 		return discovery.Admission{}, err
 	}
 	if err := checkNodeID(a.registry.CachedState(), n.Broker); err != nil {
@@ -63,6 +72,24 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 		})
 	}
 	return out, nil
+}
+
+// rejectUnknown rejects the start of a member that the cluster does not know. Its Raft logs belong
+// to a history that a recovery has cut, so they must not join the groups.
+func (a admitter) rejectUnknown(ctx context.Context, n discovery.Applicant) error {
+	isKnown := func(st *root.State) bool {
+		_, known := st.Broker(n.Broker)
+		return known || st.WasRemoved(n.Broker)
+	}
+	if n.Start.Boot == 0 || isKnown(a.registry.CachedState()) {
+		return nil
+	}
+	st, err := a.registry.ReadState(ctx)
+	if err != nil || isKnown(st) {
+		return err
+	}
+	return fmt.Errorf("%w: a cluster recovery has left out broker %s: keep its data directory, and start it with "+
+		"version 0.5.0 or later, which joins again: %w", ErrUnknownMember, n.Broker, storage.ErrDataDirRefused)
 }
 
 // checkNodeID rejects a new broker that Kafka clients could not tell from an existing one.

@@ -101,24 +101,15 @@ func (n *Node) verifyWithPeer(
 
 // registerStart asks one member to verify and register this start.
 func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint64) verification {
-	addresses := n.deps.Addresses()
-	res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, &intrav1.JoinRequest{
-		Broker:        uint64(n.cfg.Self),
-		RpcAddress:    addresses["rpc"],
-		RaftAddress:   addresses["raft"],
-		ApiAddress:    addresses["api"],
-		GossipAddress: addresses["gossip"],
-		KafkaAddress:  addresses["kafka"],
-		OpsAddress:    addresses["ops"],
-		Level:         uint32(storage.CurrentLevel),
-		Attributes:    n.cfg.Attributes,
-		Boot:          uint64(n.cfg.Boot),
-		JournalGroup:  proof,
-		Start:         n.cfg.Start[:],
-	})
+	req := n.newJoinRequest()
+	req.Boot, req.JournalGroup, req.Start = uint64(n.cfg.Boot), proof, n.cfg.Start[:]
+	res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, req)
+	reason, unknown := strings.CutPrefix(res.GetRefused(), ErrUnknownMember.Error())
 	switch {
 	case err != nil:
 		return verification{timedOut: ctx.Err() != nil}
+	case unknown:
+		return verification{err: fmt.Errorf("%w: %w%.300s", storage.ErrDataDirRefused, ErrUnknownMember, reason)}
 	case res.GetRefused() != "":
 		return verification{err: fmt.Errorf("%w: %.300s", storage.ErrDataDirRefused, res.GetRefused())}
 	case !res.GetRegistered() && (uint64(n.cfg.Boot) <= res.GetRegisteredBoot() || proof < res.GetRegisteredGroup()):
@@ -130,6 +121,44 @@ func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint6
 		}
 	}
 	return verification{accepted: true, registered: res.GetRegistered(), generation: res.GetGeneration()}
+}
+
+// newJoinRequest returns a request for admission, which registers no start.
+func (n *Node) newJoinRequest() *intrav1.JoinRequest {
+	addresses := n.deps.Addresses()
+	return &intrav1.JoinRequest{
+		Broker:        uint64(n.cfg.Self),
+		RpcAddress:    addresses["rpc"],
+		RaftAddress:   addresses["raft"],
+		ApiAddress:    addresses["api"],
+		GossipAddress: addresses["gossip"],
+		KafkaAddress:  addresses["kafka"],
+		OpsAddress:    addresses["ops"],
+		Level:         uint32(storage.CurrentLevel),
+		Attributes:    n.cfg.Attributes,
+	}
+}
+
+// JoinAgain asks the peers to admit this broker after ErrUnknownMember. The broker must have no
+// Raft replicas. Errors: storage.ErrUnavailable, with the last refusal.
+func (n *Node) JoinAgain(ctx context.Context) error {
+	var mu sync.Mutex // guards the next two variables
+	admitted, refusal := false, ""
+	n.callAllPeers(ctx, maxVerifyTimeout, func(ctx context.Context, _ string, c *connect.Client) {
+		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
+			return
+		}
+		res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, n.newJoinRequest())
+		mu.Lock()
+		defer mu.Unlock()
+		admitted = admitted || err == nil && res.GetRefused() == ""
+		refusal = cmp.Or(res.GetRefused(), refusal)
+	})
+	if !admitted {
+		return fmt.Errorf("join the recovered cluster: %.300s: %w",
+			cmp.Or(refusal, "no broker responded"), storage.ErrUnavailable)
+	}
+	return nil
 }
 
 // CheckNotReplaced returns an error if a clone has registered under this broker's id, as can happen

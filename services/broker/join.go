@@ -179,6 +179,34 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		deps.TLS = b.net.source
 	}
 	b.setStartupStepFunc(b.describeRegistration)
+	err = b.openGroups(ctx, cluster, cfg, deps)
+	if errors.Is(err, bootstrap.ErrUnknownMember) {
+		if err = b.joinAgain(ctx); err == nil {
+			err = b.openGroups(ctx, cluster, cfg, deps)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	b.background.Go(func() error { return b.presence.Run(b.backgroundCtx) })
+	b.background.Go(b.gossipStorageState)
+	b.node.StartAdmitting(b.cp)
+	if err := b.cp.Register(ctx, b.boot, m.Proof, b.advertisedAddresses()); err != nil {
+		return err
+	}
+	if m.Founding {
+		if err := b.applyInitialPolicy(ctx); err != nil {
+			return err
+		}
+	}
+	_, err = b.dir.Update(func(m *datadir.Marker) { m.Founding, m.Joining, m.Registered = false, false, true })
+	return err
+}
+
+// openGroups verifies this start, and waits for the root group.
+func (b *Broker) openGroups(
+	ctx context.Context, cluster storage.ClusterID, cfg controlplane.Config, deps controlplane.Deps,
+) error {
 	generation, err := b.node.VerifyStart(ctx)
 	if err != nil {
 		return err
@@ -193,30 +221,21 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	if err := b.members.Update(b.meta); err != nil {
 		return err
 	}
-	b.cp, err = controlplane.Open(ctx, cfg, controlplane.Identity{
-		Cluster:       cluster,
-		Broker:        b.self,
-		Bootstrapping: m.Founding,
-		Joining:       m.Joining,
-		Generation:    generation,
-		Start:         b.start,
-	}, deps)
-	if err != nil {
-		return portError("raft", b.net.raft, err)
-	}
-	b.background.Go(func() error { return b.presence.Run(b.backgroundCtx) })
-	b.background.Go(b.gossipStorageState)
-	b.node.StartAdmitting(b.cp)
-	if err := b.cp.Register(ctx, b.boot, m.Proof, addresses); err != nil {
-		return err
-	}
-	if m.Founding {
-		if err := b.applyInitialPolicy(ctx); err != nil {
-			return err
+	m := b.dir.Marker()
+	return b.whileMember(ctx, func(ctx context.Context) (err error) {
+		b.cp, err = controlplane.Open(ctx, cfg, controlplane.Identity{
+			Cluster:       cluster,
+			Broker:        b.self,
+			Bootstrapping: m.Founding,
+			Joining:       m.Joining,
+			Generation:    generation,
+			Start:         b.start,
+		}, deps)
+		if err != nil {
+			return portError("raft", b.net.raft, err)
 		}
-	}
-	_, err = b.dir.Update(func(m *datadir.Marker) { m.Founding, m.Joining, m.Registered = false, false, true })
-	return err
+		return nil
+	})
 }
 
 // describeRegistration says what the registration of this start waits for.

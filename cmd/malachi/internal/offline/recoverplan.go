@@ -33,8 +33,11 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery, withoutComparing bool) 
 		terminal.Say(out, "Raft group %s ends here at term %d, entry %d%s",
 			raft.GroupName(g.Shard), g.Term, g.Entry, describeAssignment(r.Report, g.Shard))
 	}
-	if len(r.Left) != 1 {
-		terminal.Say(out, "position: %s", r.Position)
+	// Even a sole survivor prints it, because it may have missed the admission of another one.
+	terminal.Say(out, "position: %s", r.Position)
+	if len(r.Left) == 1 {
+		terminal.Say(out, "if a broker survives that is not listed here, compare the survivors with --lost and "+
+			"--positions")
 	}
 	if r.Merged != nil {
 		printChanges(out, r)

@@ -196,7 +196,7 @@ func (s segmentFile) scan(yield func(storage.Offset, *batch.Record) error) error
 	})
 }
 
-// erasures has the keys that the saved records erase. The value is true if the key was written again.
+// erasures has the keys that the saved records erase. True means that it was written again.
 type erasures map[string]bool
 
 func (e erasures) observe(r *batch.Record) {
@@ -205,8 +205,8 @@ func (e erasures) observe(r *batch.Record) {
 	}
 }
 
-// advise returns the commands that repeat the erasures after a copy to topic. It only warns of a key
-// that was written again, because its new records would be erased too.
+// advise returns the commands that repeat the erasures after a copy to topic. It only warns of a
+// key that was written again, because its new records would be erased too.
 func (e erasures) advise(topic string) (commands, warnings []string) {
 	for _, key := range slices.Sorted(maps.Keys(e)) {
 		flag := "--key-base64=" + base64.StdEncoding.EncodeToString([]byte(key))

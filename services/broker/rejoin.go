@@ -1,0 +1,77 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/bootstrap"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/storage/datadir"
+	"github.com/malachilog/malachi/storage/vfs"
+)
+
+// memberCheckInterval is how often a start that waits for the metadata asks its peers again.
+const memberCheckInterval = 3 * time.Second
+
+// whileMember runs f, and cancels it with bootstrap.ErrUnknownMember if the cluster turns out not
+// to know this broker. The peers may start later, and no Raft group would ever contact this broker.
+func (b *Broker) whileMember(ctx context.Context, f func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	var checks sync.WaitGroup
+	defer checks.Wait()
+	defer cancel(nil)
+	checks.Go(func() {
+		for pause.For(ctx, memberCheckInterval) == nil {
+			if err := b.node.CheckNotReplaced(ctx); errors.Is(err, bootstrap.ErrUnknownMember) {
+				cancel(err)
+			}
+		}
+	})
+	err := f(ctx)
+	if cause := context.Cause(ctx); err != nil && errors.Is(cause, bootstrap.ErrUnknownMember) {
+		return cause
+	}
+	return err
+}
+
+// joinAgain makes this broker a new member of a recovered cluster that does not know it. It keeps
+// its ID and its segments, so that upkeep saves the records that the cluster lacks (INV-F4). The
+// admission comes last, so the next start repeats these steps after a crash.
+func (b *Broker) joinAgain(ctx context.Context) error {
+	if _, err := b.dir.Update(func(m *datadir.Marker) { m.Joining = true }); err != nil {
+		return err
+	}
+	dir := filepath.Clean(b.cfg.RaftPath())
+	owner, err := controlplane.ReadDirOwner(dir)
+	if err != nil {
+		return err
+	}
+	if owner != "" {
+		backup := dir + ".before-rejoin-" + time.Now().UTC().Format("20060102T150405")
+		if err := renameDir(dir, backup); err != nil {
+			return fmt.Errorf("a cluster recovery has left out this broker, so it needs a new Raft directory: "+
+				"move the content of %s away, keep it, and start the broker again: %w", dir, err)
+		}
+		b.log.WarnContext(ctx, "a cluster recovery has left out this broker; joining again",
+			"previous_metadata", backup)
+	}
+	return b.node.JoinAgain(ctx)
+}
+
+// renameDir durably renames a directory within its parent.
+func renameDir(from, to string) (err error) {
+	parent, err := vfs.NewOS(filepath.Dir(from))
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, parent.Close()) }()
+	if err := parent.Rename(filepath.Base(from), filepath.Base(to)); err != nil {
+		return err
+	}
+	return parent.SyncDir(".")
+}
