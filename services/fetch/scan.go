@@ -19,6 +19,10 @@ import (
 // offsetsPerLookup is about how many records can be scanned in the time of one index lookup.
 const offsetsPerLookup = 256
 
+// scanEndTimeout limits the wait for a range's primary, so that the caller of ScanRange can tell an
+// unreadable range from a scan that takes long. It is the time that a primary gives its followers.
+const scanEndTimeout = 2 * time.Second
+
 // ScanRange passes the batches of a range that have records to visit, from an offset to the end of
 // all that were acknowledged before the call, or until visit returns false. It can leave out those
 // that have none of the keys, and tells visit once it has. A batch is valid only during its visit.
@@ -27,7 +31,7 @@ func (s *Service) ScanRange(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset, keys []storage.Position,
 	visit func(data []byte, end storage.End, skipped bool) bool,
 ) error {
-	end, err := s.readEnd(ctx, r)
+	end, err := s.readScanEnd(ctx, r)
 	sink, at := &scanSink{visit: visit}, max(from, r.Start)
 	queries := make([]keyindex.Query, len(keys))
 	for i, p := range keys {
@@ -61,6 +65,18 @@ func (s *Service) ScanRange(
 		}
 	}
 	return err
+}
+
+// readScanEnd is readEnd within scanEndTimeout. It outlasts ctx, because an interrupted contact with
+// the followers counts as their failure, and would seal a healthy segment.
+func (s *Service) readScanEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
+	limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), scanEndTimeout)
+	defer cancel()
+	end, err := s.readEnd(limited, r)
+	if err != nil && limited.Err() != nil {
+		err = s.asBlockedError(r, storage.ErrUnavailable)
+	}
+	return end, err
 }
 
 // narrowAll moves each query that is not ahead of a span to the first offset in it that can have

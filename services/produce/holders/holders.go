@@ -29,9 +29,10 @@ const (
 	// maxScans limits the ranges that a broker reads at a time, and maxScansPerSearch leaves some
 	// to other callers.
 	maxScans, maxScansPerSearch = 16, 4
-	// A search that times out counts as too large after minWorkBytes. Looking for one key in one
-	// range counts as lookupBytes.
+	// A search that times out counts as too large after minWorkBytes, or if it never paused for
+	// maxPause. Looking for one key in one range counts as lookupBytes.
 	minWorkBytes, lookupBytes = 8 << 20, 1 << 10
+	maxPause                  = time.Second
 	// maxCached bounds each cache. A full one is emptied, which also drops deleted topics.
 	maxCached = 1 << 16
 )
@@ -84,14 +85,19 @@ type search struct {
 	current          map[storage.RangeID]bool // the ranges since the topic became partitioned
 	scanned, lookups atomic.Int64
 
-	mu    sync.Mutex
-	found map[string]partition.Holders
+	mu       sync.Mutex
+	found    map[string]partition.Holders
+	advanced time.Time // when a batch or a range was last finished
+	paused   bool
 }
 
 // Find searches the records that were acknowledged before t was read. It stops after limit, and
 // fails with storage.ErrUnavailable while a range cannot be read.
 func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, limit time.Duration) (Found, error) {
-	s := &search{Finder: f, topic: t, current: map[storage.RangeID]bool{}, found: map[string]partition.Holders{}}
+	s := &search{
+		Finder: f, topic: t, current: map[storage.RangeID]bool{}, found: map[string]partition.Holders{},
+		advanced: time.Now(),
+	}
 	for _, r := range t.Owners() {
 		for ; r != nil && r.Partition.Pinned && !s.current[r.ID]; r = parentOf(t, r) {
 			s.current[r.ID] = true
@@ -111,8 +117,8 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, lim
 	case err == nil:
 		return out, nil
 	case ctx.Err() != nil:
-	case limited.Err() != nil: // without much work, a partition does not respond, and a retry can succeed
-		if out.Scanned+int(s.lookups.Load())*lookupBytes >= minWorkBytes {
+	case limited.Err() != nil: // a retry helps only if the search had to wait
+		if paused := s.noteProgress(); !paused || out.Scanned+int(s.lookups.Load())*lookupBytes >= minWorkBytes {
 			return out, nil
 		}
 	case !rpc.Retryable(err): // damaged records must not block all tombstones
@@ -123,6 +129,15 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, lim
 		storage.Text(err),
 		storage.ErrUnavailable,
 	)
+}
+
+// noteProgress reports whether the search has ever been without progress for maxPause.
+func (s *search) noteProgress() (paused bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.paused = s.paused || time.Since(s.advanced) >= maxPause
+	s.advanced = time.Now()
+	return s.paused
 }
 
 func parentOf(t *metadata.Topic, r *metadata.Range) *metadata.Range {
@@ -140,9 +155,13 @@ func (s *search) eachPartition(ctx context.Context, do func(context.Context, *me
 	for n := range int32(s.topic.Partitions.Count) {
 		scans.Go(func() error {
 			for _, r := range s.topic.Partition(n) {
+				if err := ctx.Err(); err != nil { // do hashes every key before it looks at ctx
+					return err
+				}
 				if err := do(ctx, r); err != nil {
 					return err
 				}
+				s.noteProgress()
 			}
 			return nil
 		})
@@ -249,6 +268,7 @@ func (s *search) scanRecords(
 	err := s.scan(ctx, s.topic, r, from, positions, func(data []byte, end storage.End, skipped bool) bool {
 		h, _ := d.Open(data) // Err reports a failure
 		s.scanned.Add(int64(h.PlainBytes))
+		s.noteProgress()
 		for rec := new(batch.Record); d.Next(rec); {
 			if rec.Key != nil {
 				visit(rec)

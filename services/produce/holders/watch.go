@@ -14,6 +14,7 @@ import (
 const (
 	// A broker looks at one Kafka batch of a topic in each checkInterval. Those that other brokers
 	// took are found by reading sampledPartitions in each sampleInterval, for up to sampleTimeout.
+	// A primary that does not respond delays that until Scan gives up on it.
 	checkInterval     = time.Second
 	sampleInterval    = time.Minute
 	sampledPartitions = 4
