@@ -114,12 +114,15 @@ func copyTopic(
 	}
 	w := &copier{session: target, topic: to, deadLetters: f.deadLetters}
 	defer target.Quit()
-	original, err := checkCopyTarget(ctx, source, from, target, to)
+	original, destination, err := checkCopyTarget(ctx, source, from, target, to)
 	if err == nil && !f.byKey && !f.deadLetters && original.GetKafkaPartitions() > 0 {
 		w.keepsPartitions, err = mayKeepPartitions(ctx, std, original, target, to)
 	}
 	if err != nil {
 		return err
+	}
+	if w.keepsPartitions {
+		warnOfPartitioner(std, original, destination)
 	}
 	closing, end := withStopGrace(ctx) // the cursor is past every record read, so finish writing them
 	defer end()
@@ -177,11 +180,11 @@ func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 	return session.OpenDestination(cmd, f.to, cfg)
 }
 
-// checkCopyTarget fails if the destination does not exist or is the source itself. It returns the
-// source, or nil if that cannot be described.
+// checkCopyTarget fails if the destination does not exist or is the source itself. It returns both
+// topics, each nil if it cannot be described.
 func checkCopyTarget(
 	ctx context.Context, source *session.Session, from string, target *session.Session, to string,
-) (*v1.Topic, error) {
+) (original, destination *v1.Topic, _ error) {
 	var topics [2]*v1.Topic
 	for i, t := range []struct {
 		s    *session.Session
@@ -191,19 +194,19 @@ func checkCopyTarget(
 			malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
 		topics[i] = r.GetTopic()
 		if i == 0 && errors.Is(err, client.ErrUnauthenticated) {
-			return nil, fmt.Errorf(
+			return nil, nil, fmt.Errorf(
 				"the destination needs a valid key in --to-key-file: %w",
 				client.AsError("copy", err),
 			)
 		}
 		if err != nil && i == 0 && exit.Code(err) != exit.Denied {
-			return nil, err
+			return nil, nil, err
 		}
 	}
 	if uid := topics[0].GetUid(); uid != "" && uid == topics[1].GetUid() {
-		return nil, exit.Usage("%s and %s are the same topic", from, to)
+		return nil, nil, exit.Usage("%s and %s are the same topic", from, to)
 	}
-	return topics[1], nil
+	return topics[1], topics[0], nil
 }
 
 // mayKeepPartitions reports whether records can keep their partitions, and says so if they change.
@@ -229,6 +232,18 @@ func mayKeepPartitions(
 	}
 	terminal.Say(std.Err, "malachi: warning: records are placed by key and can change their partition, because %s", why)
 	return false, nil
+}
+
+// warnOfPartitioner says if a copy that keeps partitions puts keys where the destination's own
+// writers do not.
+func warnOfPartitioner(std terminal.Streams, from, to *v1.Topic) {
+	if to.GetPartitioner() == "" || to.GetPartitioner() == from.GetPartitioner() {
+		return
+	}
+	terminal.Say(std.Err, "malachi: warning: records keep their partitions, but the partitioner of %s is %s, and that "+
+		"of %s is %s, so later records of a key can go to another partition: copy with --by-key, or run "+
+		"`malachi topic update %[3]s --partitioner %[2]s`",
+		from.GetName(), from.GetPartitioner(), to.GetName(), to.GetPartitioner())
 }
 
 // copier writes records and remembers the first failure.
