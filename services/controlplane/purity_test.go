@@ -55,6 +55,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/compaction":             true,
 	"github.com/malachilog/malachi/storage/partition":              true,
 	"github.com/malachilog/malachi/tiering":                        true,
+	"github.com/malachilog/malachi/tiering/keep":                   true,
 	"github.com/malachilog/malachi/tiering/override":               true,
 	"github.com/malachilog/malachi/tiering/page":                   true,
 }

@@ -81,7 +81,7 @@ func TestLostContactIsReported(t *testing.T) {
 func TestLookupsAreNamedByFreshness(t *testing.T) {
 	t.Parallel()
 	metadataType := regexp.MustCompile(
-		`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy)\b|group\.Group\b|NamedGroup|` +
+		`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy|Reduction)\b|group\.Group\b|NamedGroup|` +
 			`classic\.Record\b|\[\]\[\]storage\.BrokerID`)
 	for method := range reflect.TypeFor[*ControlPlane]().Methods() {
 		signature := method.Type.String()

@@ -50,6 +50,10 @@ var lists = []list{
 			"kafka_partitions":    "Number of Kafka partitions, or 0 for an elastic topic.",
 			"partitioner":         "How Malachi's writers choose the Kafka partition of a key.",
 			"overrides":           "Settings that replace those of the policy, such as `retention.ms`.",
+			"repartitioned":       "Whether it has records from before its current number of partitions.",
+			"keeps":               "Which records the topic's policy and overrides keep.",
+			"hold_end_time":       "When the hold on an unconfirmed change ends; null without a hold.",
+			"warnings":            "Settings that may not do what their author expects.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
@@ -64,6 +68,7 @@ var lists = []list{
 			"effective": "All settings after inheritance.",
 			"origins":   "Source of each setting: `policy`, `default` or `built in`.",
 			"quorum":    "Number of replicas that must fsync a write.",
+			"warnings":  "Settings that may not do what their author expects.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListPolicies(ctx, &v1.ListPoliciesRequest{Page: page})
