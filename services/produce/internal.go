@@ -2,6 +2,7 @@ package produce
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -35,17 +36,16 @@ func (s *Service) Checkpoint(
 	return w.rangeID, w.base, nil
 }
 
-// FindHolders returns the partitions that hold a key, as far as half of the call's time allows. The
-// topic must have several partitions.
+// FindHolders returns the partitions that hold a key. The topic must have several partitions. It
+// returns storage.ErrTooLarge if it cannot search all records in half of the call's time.
 func (s *Service) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
 	limit := maxDeadline / 2
 	if at, bounded := ctx.Deadline(); bounded {
 		limit = min(limit, time.Until(at)/2)
 	}
 	found, err := s.findHolders(ctx, t, [][]byte{key}, limit)
-	if err == nil && !found.Complete && s.deps.Logger != nil {
-		s.deps.Logger.WarnContext(ctx, "the search for an erased key timed out, so consumers of a partition "+
-			"may get no tombstone for it; set key_index in the topic's policy", "topic", t.Name)
+	if err == nil && !found.Complete {
+		err = fmt.Errorf("the search of topic %s is incomplete: %w", t.Name, storage.ErrTooLarge)
 	}
 	return found.Keys[string(key)], err
 }

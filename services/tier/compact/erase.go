@@ -100,13 +100,17 @@ func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key []by
 		}); err != nil {
 			return nil, err
 		}
-		holders, err := s.Broker.FindHolders(ctx, t, key)
-		if err != nil {
+		switch holders, err := s.Broker.FindHolders(ctx, t, key); {
+		case errors.Is(err, storage.ErrTooLarge): // an erased row must not stay in a consumer's table
+			s.deps.Logger.WarnContext(ctx, "the search for an erased key is incomplete, so every partition gets a "+
+				"tombstone; set key_index in the topic's policy", "topic", t.Name)
+		case err != nil:
 			return nil, err
-		}
-		home, others := holders.PlanErasure()
-		if marked = others; home {
-			marked = append(marked, t.Partitions.HomeOf(key))
+		default:
+			home, others := holders.PlanErasure()
+			if marked = others; home {
+				marked = append(marked, t.Partitions.HomeOf(key))
+			}
 		}
 	}
 	return erasures, runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
