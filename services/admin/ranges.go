@@ -142,8 +142,7 @@ func describeMovedKeys(before, after *metadata.Topic, setsPartitioner bool) stri
 	case setsPartitioner:
 		return "records that another partitioner than " + p.Partitioner.String() + " has placed stay in their " +
 			"partition, so consumers can read their keys out of order, and a conditional append is refused until " +
-			"such a key is deleted. Delete it with Malachi's clients: a Kafka tombstone leaves those records, and " +
-			"a read by key returns them once tombstone_retention has removed it"
+			"such a key is deleted. The topic keeps its tombstones from now on, whatever tombstone_retention says"
 	}
 	return ""
 }

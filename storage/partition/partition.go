@@ -40,7 +40,13 @@ type Topic struct {
 	Floor int64
 	// Partitioner places the keys of native writers. It stays while the topic is elastic.
 	Partitioner Partitioner
+	// PartitionerChanged means that an earlier partitioner can have put a key into another
+	// partition.
+	PartitionerChanged bool
 }
+
+// UsesPartitioner reports whether t needs LevelPartitioner.
+func (t Topic) UsesPartitioner() bool { return t.Partitioner != XXHash || t.PartitionerChanged }
 
 // Range is the place of a range in a partition.
 type Range struct {
@@ -154,6 +160,7 @@ func (t Topic) ToProto() *intrav1.TopicPartitions {
 	}
 	return &intrav1.TopicPartitions{
 		Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor, Partitioner: uint32(t.Partitioner),
+		PartitionerChanged: t.PartitionerChanged,
 	}
 }
 
@@ -165,7 +172,7 @@ func TopicFromProto(p *intrav1.TopicPartitions) Topic {
 		),
 		Epoch:       p.GetEpoch(),
 		Floor:       p.GetFloor(),
-		Partitioner: Partitioner(p.GetPartitioner()),
+		Partitioner: Partitioner(p.GetPartitioner()), PartitionerChanged: p.GetPartitionerChanged(),
 	}
 }
 

@@ -247,7 +247,7 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	if t.Partitions.Partitioner != partition.XXHash || t.HasReplacedBytes() || !t.Hold.IsZero() {
+	if t.Partitions.UsesPartitioner() || t.HasReplacedBytes() || !t.Hold.IsZero() {
 		return partitionerVersion
 	}
 	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {

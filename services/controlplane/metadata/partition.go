@@ -56,7 +56,7 @@ func needsPartitionerLevel(cmd Command) bool {
 	case *UpdateTopic:
 		return c.Partitioner != nil
 	case *ImportTopic:
-		return c.Topic != nil && c.Topic.Partitions.Partitioner != partition.XXHash
+		return c.Topic != nil && c.Topic.Partitions.UsesPartitioner()
 	}
 	return false
 }

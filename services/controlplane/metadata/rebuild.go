@@ -85,7 +85,7 @@ func (b *Rebuild) Put(t *Topic) {
 	if t.needsPartitionLevel() {
 		b.st.level = max(b.st.level, partition.Level)
 	}
-	if t.Partitions.Partitioner != partition.XXHash {
+	if t.Partitions.UsesPartitioner() {
 		b.st.level = max(b.st.level, partition.LevelPartitioner)
 	}
 	if t.Compaction.Attempt > 0 {

@@ -155,8 +155,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	}
 	next := c.ApplyTo(t)
 	next.MetaVersion++
-	if c.Partitioner != nil {
+	if c.Partitioner != nil && *c.Partitioner != t.Partitions.Partitioner {
 		next.Partitions.Partitioner = *c.Partitioner
+		next.Partitions.PartitionerChanged = t.Partitions.PartitionerChanged || t.Partitions.Count > 1 && t.segments > 0
 	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {

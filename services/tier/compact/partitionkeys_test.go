@@ -16,6 +16,7 @@ import (
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -98,6 +99,24 @@ func TestKeyThatChangedItsPartitionStaysDeleted(t *testing.T) {
 		f.write("-a") // it follows all partitions
 		purge()
 		f.expectLast("a", "absent")
+	})
+}
+
+func TestKeyStaysDeletedAfterItsPartitionerChanged(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.Policy.TombstoneRetention = tiering.Max(time.Minute)
+		f.recreate(2)
+		f.StartAll()
+		f.put(0, "a", "old")
+		f.MustApply(&metadata.UpdateTopic{
+			Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
+			Partitioner: new(partition.Murmur2),
+		})
+		f.put(1, "a", "")
+		f.compact()
+		Pass(5 * time.Minute)
+		f.expectLast("a", "deleted")
 	})
 }
 

@@ -260,7 +260,8 @@ func (p *plan) planCompaction() {
 // mayHaveMovedKeys reports whether a key of r can have an older value in another partition. No pass
 // removes that value, so a read by key would return it once the key's tombstone is gone.
 func (p *plan) mayHaveMovedKeys(r *rangePlan) bool {
-	return p.resized[r.branch.Conversions] && r.Slice.Depth > 0
+	return (p.resized[r.branch.Conversions] || r.Partition.Pinned && p.topic.Partitions.PartitionerChanged) &&
+		r.Slice.Depth > 0
 }
 
 // hasGroupBefore reports whether a consumer group has yet to commit an offset. Unlike a cursor, its

@@ -42,6 +42,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -256,6 +257,8 @@ func (s *Service) planTopic(
 // levelOfEntries returns the feature level that a topic's segment entries need.
 func levelOfEntries(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Partitions.UsesPartitioner():
+		return partition.LevelPartitioner
 	case m.HasReplacedBytes():
 		return compaction.LevelReplacedBytes
 	case hasLiveFolded(m):

@@ -6540,9 +6540,11 @@ type TopicPartitions struct {
 	Epoch uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Floor int64                  `protobuf:"varint,3,opt,name=floor,proto3" json:"floor,omitempty"`
 	// From level 16.
-	Partitioner   uint32 `protobuf:"varint,4,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Partitioner uint32 `protobuf:"varint,4,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
+	// The partitioner was changed after records were written; from level 16.
+	PartitionerChanged bool `protobuf:"varint,5,opt,name=partitioner_changed,json=partitionerChanged,proto3" json:"partitioner_changed,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *TopicPartitions) Reset() {
@@ -6601,6 +6603,13 @@ func (x *TopicPartitions) GetPartitioner() uint32 {
 		return x.Partitioner
 	}
 	return 0
+}
+
+func (x *TopicPartitions) GetPartitionerChanged() bool {
+	if x != nil {
+		return x.PartitionerChanged
+	}
+	return false
 }
 
 type RangePartition struct {
@@ -7398,12 +7407,13 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"u\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\xa6\x01\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
 	"\x05floor\x18\x03 \x01(\x03R\x05floor\x12 \n" +
-	"\vpartitioner\x18\x04 \x01(\rR\vpartitioner\"T\n" +
+	"\vpartitioner\x18\x04 \x01(\rR\vpartitioner\x12/\n" +
+	"\x13partitioner_changed\x18\x05 \x01(\bR\x12partitionerChanged\"T\n" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
