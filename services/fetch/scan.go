@@ -67,8 +67,8 @@ func (s *Service) ScanRange(
 	return err
 }
 
-// readScanEnd is readEnd within scanEndTimeout. It outlasts ctx, because an interrupted contact with
-// the followers counts as their failure, and would seal a healthy segment.
+// readScanEnd is readEnd within scanEndTimeout. It outlasts ctx, because an interrupted contact
+// with the followers counts as their failure, and would seal a healthy segment.
 func (s *Service) readScanEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
 	limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), scanEndTimeout)
 	defer cancel()

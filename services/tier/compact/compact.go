@@ -69,8 +69,8 @@ type Appender interface {
 	// Checkpoint makes a range's primary write its producer table to the open segment.
 	// It returns the location of a batch that consumers do not see.
 	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) (storage.RangeID, storage.Offset, error)
-	// FindHolders searches a topic with several partitions for a key. It returns storage.ErrTooLarge
-	// if the search is incomplete.
+	// FindHolders searches a topic with several partitions for a key. It returns
+	// storage.ErrTooLarge if the search is incomplete.
 	FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error)
 }
 
