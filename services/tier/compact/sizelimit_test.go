@@ -85,7 +85,7 @@ func TestErasureExpiresNothingUnderASizeLimit(t *testing.T) {
 
 func TestSegmentThatAnErasureSealsCountsLater(t *testing.T) {
 	inv.Covers(t, "INV-F6")
-	bubble(t, func(t *testing.T, f *fixture) {
+	bubble(t, func(_ *testing.T, f *fixture) {
 		limit := f.fillToLimit()
 		f.Do(func() { f.Ahead = 0 })
 		f.erase("k1")
