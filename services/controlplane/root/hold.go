@@ -46,38 +46,79 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 		k.hold(t.Hold.Rules, t.Hold.End)
 	}
 	// Undo the held changes of both policies, newest first.
-	own, _ := s.NamedPolicy(t.Policy)
-	base, _ := s.NamedPolicy(DefaultPolicy)
-	if own.Name == DefaultPolicy {
-		own = NamedPolicy{}
+	own, base := s.startUndo(t.Policy), s.startUndo(DefaultPolicy)
+	if t.Policy == "" || t.Policy == DefaultPolicy {
+		own = undoing{}
 	}
-	for len(own.held)+len(base.held) > 0 {
+	for {
 		newest := &own
-		if base.lastHeld().version > own.lastHeld().version {
+		if base.nextVersion() > own.nextVersion() {
 			newest = &base
 		}
-		c := newest.lastHeld()
-		if c.version <= t.Hold.PolicyVersion {
-			break
+		if newest.nextVersion() <= t.Hold.PolicyVersion {
+			return k
 		}
-		newest.held, newest.Settings = newest.held[:len(newest.held)-1], newest.Settings.Change(c.former, c.unset)
-		switch {
+		switch c := newest.undoNext(); {
 		case now >= c.end:
 		case c.keepsAll:
 			k.hold(keep.Rules{}, c.end)
 		default:
-			former := own.Settings.applyTo(base.Settings.applyTo(s.rules().builtIn))
+			former := s.rules().builtIn
+			base.applyTo(&former)
+			own.applyTo(&former)
 			k.hold(keep.Of(former.withOverrides(t).Tiers()), c.end)
 		}
 	}
-	return k
 }
 
-func (p NamedPolicy) lastHeld() heldChange {
-	if len(p.held) == 0 {
-		return heldChange{}
+// undoing is a policy whose held changes are being undone. Every scan does that for every protected
+// topic, so it handles the DeletingSettings without the reflection of Settings.
+type undoing struct {
+	settings Settings
+	held     []heldChange
+}
+
+func (s *State) startUndo(policy string) undoing {
+	if i, exists := s.policyIndex(policy); exists {
+		return undoing{s.Policies[i].Settings, s.Policies[i].held}
 	}
-	return p.held[len(p.held)-1]
+	return undoing{}
+}
+
+// nextVersion returns the version of the newest change that is left, or 0.
+func (u *undoing) nextVersion() uint64 {
+	if len(u.held) == 0 {
+		return 0
+	}
+	return u.held[len(u.held)-1].version
+}
+
+func (u *undoing) undoNext() *heldChange {
+	c, s := &u.held[len(u.held)-1], &u.settings
+	u.held = u.held[:len(u.held)-1]
+	undoSetting(&s.SegmentMaxBytes, c.former.SegmentMaxBytes, c.unset, "segment_max_bytes")
+	undoSetting(&s.RetentionMaxAge, c.former.RetentionMaxAge, c.unset, "retention_max_age")
+	undoSetting(&s.RetentionMaxBytes, c.former.RetentionMaxBytes, c.unset, "retention_max_bytes")
+	undoSetting(&s.Tiering, c.former.Tiering, c.unset, "tiering")
+	undoSetting(&s.Compaction, c.former.Compaction, c.unset, "compaction")
+	undoSetting(&s.TombstoneRetention, c.former.TombstoneRetention, c.unset, "tombstone_retention")
+	return c
+}
+
+func undoSetting[T any](setting **T, former *T, unset []string, name string) {
+	if former != nil || slices.Contains(unset, name) {
+		*setting = former
+	}
+}
+
+func (u *undoing) applyTo(p *Policy) {
+	s := &u.settings
+	p.SegmentMaxBytes = *cmp.Or(s.SegmentMaxBytes, &p.SegmentMaxBytes)
+	p.RetentionMaxAge = *cmp.Or(s.RetentionMaxAge, &p.RetentionMaxAge)
+	p.RetentionMaxBytes = *cmp.Or(s.RetentionMaxBytes, &p.RetentionMaxBytes)
+	p.Tiering = *cmp.Or(s.Tiering, &p.Tiering)
+	p.Compaction = *cmp.Or(s.Compaction, &p.Compaction)
+	p.TombstoneRetention = *cmp.Or(s.TombstoneRetention, &p.TombstoneRetention)
 }
 
 // EnforcedPolicyOf is PolicyOf with the topic's hold applied. Whatever deletes records must use it.

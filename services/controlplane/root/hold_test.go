@@ -318,3 +318,19 @@ func TestConfirmedUpdateDoesNotEndTheHoldOfANewPolicy(t *testing.T) {
 		t.Errorf("a topic that had no policy keeps %v", k.Enforced)
 	}
 }
+
+func BenchmarkReductionsOf10000HeldTopics(b *testing.B) {
+	topics := make([]*metadata.Topic, 10_000)
+	for i := range topics {
+		topics[i] = &metadata.Topic{Name: fmt.Sprintf("t%05d", i), DeletionProtection: true}
+	}
+	before, _ := New(storage.CurrentLevel).State().DryRun(foundAtHoldLevel())
+	after, _ := before.DryRun(&UpdatePolicy{
+		Nonce: nonce(1), ExpectVersion: 1, Change: Settings{RetentionMaxAge: age(time.Hour)}, Time: 1,
+	})
+	for b.Loop() {
+		if n := len((Change{before, after, 1}).Reductions(slices.Values(topics))); n != len(topics) {
+			b.Fatal(n)
+		}
+	}
+}
