@@ -357,10 +357,14 @@ func TestReplicasAgree(t *testing.T) {
 func replicasAgree(t *rapid.T, tally map[string]int) {
 	a, b, c, twice := New(9), New(9), New(9), New(9)
 	var done []Command
+	first := []Command{founding(3)}
+	if rapid.Bool().Draw(t, "leaving") { // random commands almost never make a broker removable
+		first = append(first, admit(2, 7), &SetBrokerState{ID: 2, To: BrokerDecommissioning, Nonce: nonce(8)})
+	}
 	for i := range rapid.IntRange(1, 30).Draw(t, "steps") {
 		cmd := drawCommand(t)
-		if i == 0 {
-			cmd = founding(3)
+		if i < len(first) {
+			cmd = first[i]
 		}
 		if rapid.Bool().Draw(t, "knows") { // random versions rarely match
 			switch c := cmd.(type) {
