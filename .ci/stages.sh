@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, and $name to the stage
 # The stages of .ci/run. Each installs what it needs, so that it can run alone.
 
 # Usage: need WHAT COMMAND...
@@ -10,7 +10,7 @@ need() {
   tail -n 20 "$logs/$BASHPID.need"
   echo "a prerequisite of $what is missing: $*"
   [ "${CI:-}" != true ] || exit 1
-  echo "SKIPPED: $what" >>"$logs/skipped"
+  echo "SKIPPED in $name: $what" >>"$logs/skipped"
 }
 
 # Usage: package COMMAND PACKAGE
@@ -100,7 +100,7 @@ stage_long() {
   need "the Kafka program tests" make kafka-programs
   need "the Kafka program tests" package kcat kcat
   need "the Debezium test" package pg_ctlcluster postgresql
-  make test ALL=1 TEST_FLAGS=-failfast
+  make test ALL=1
 }
 
 stage_deployments() {
@@ -134,7 +134,7 @@ stage_chaos_long() {
 stage_race() {
   local no_races='gen/.*|storage/(group|producers|replication)|controlplane/(root|voters)|manifest'
   no_races+='|e2e/(arch|drill|kill|oidc|upgrade)|terraform/.*'
-  make test RACE=1 TEST_FLAGS=-failfast PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
+  make test RACE=1 PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
 }
 
 stage_mutations() { make invariants; }
