@@ -118,7 +118,7 @@ checkgenerate: generate ## fail if gen/ does not match its sources
 	@git diff --exit-code --stat -- gen proto && test -z "$$(git status --porcelain -- gen)" || { echo "gen/ is stale: run make generate"; exit 1; }
 
 .PHONY: bench
-bench: build ## measure against this machine's limits (minutes; figures go to docs/benchmarks.md)
+bench: build ## measure against this machine's limits (minutes; figures go to docs/reference/measurements.md)
 	./bin/malachi bench suite
 
 .PHONY: e2e

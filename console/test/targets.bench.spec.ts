@@ -1,4 +1,4 @@
-// Measurements for docs/console.md: `make benchconsole`. They assert nothing about time.
+// Measurements for docs/reference/measurements.md: `make benchconsole`. They assert nothing about time.
 import { expect, type Page } from "@playwright/test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { test } from "./fixtures";

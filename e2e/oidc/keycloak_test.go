@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/services/access/oidc"
 )
 
-// TestKeycloak follows the recipe in docs/oidc.md.
+// TestKeycloak follows the recipe in docs/reference/issuers.md.
 func TestKeycloak(t *testing.T) {
 	home := os.Getenv("KEYCLOAK_HOME")
 	if home == "" {

@@ -28,7 +28,10 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; " +
 				"kill -INT %2; wait %2", seen: `(?m)^hello$`,
 		},
-		{page: "docs/consuming.md", word: "Poll", before: "malachi topic create orders; " + header, seen: `"member"`},
+		{
+			page: "docs/reference/http.md", word: "Poll",
+			before: "malachi topic create orders; " + header, seen: `"member"`,
+		},
 		{
 			page: "docs/disaster-recovery.md", word: "flush",
 			before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`,
