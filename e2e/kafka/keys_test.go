@@ -197,14 +197,84 @@ func TestTombstoneAfterPartitionsWereAdded(t *testing.T) {
 			if res.GetOrderWarning() == "" || !res.GetTopic().GetRepartitioned() {
 				t.Fatalf("the change is not pointed out: %v", res)
 			}
-			check(t, c.native.Produce(t.Context(), "t", client.Record{Key: []byte(key), Tombstone: true}))
-			if p == partition.XXHash { // partition 1 follows the value
-				c.wantPlaces(key, "0:v", "1:-")
-			} else {
-				c.wantPlaces(key, "0:v", "0:-", "1:-")
+			c.send(spread("t", 0, 2000, 2)...) // enough for the index to be used
+			for range 2 {
+				check(t, c.native.Produce(t.Context(), "t", client.Record{Key: []byte(key), Tombstone: true}))
 			}
+			check(t, c.native.Produce(t.Context(), "t", client.Record{Key: []byte(key), Value: []byte("new")}))
+			c.wantPlaces(key, "0:v", "1:-", "1:-", "1:new") // partition 1 follows the value
+			c.wantKafkaPlaces(2, key, "0:v", "0:-", "1:-", "1:-", "1:new")
+			if got, _, err := c.native.Get(t.Context(), "t", []byte(key)); err != nil || string(got.Value) != "new" {
+				t.Fatalf("the last record is %+v, %v", got, err)
+			}
+
+			c.setPartitions(0)
+			c.setPartitions(1)
+			c.wantKafkaPlaces(1, key, "0:v", "0:-", "0:-", "0:new")
 		})
 	}
+}
+
+func (c *cluster) setPartitions(n int32) {
+	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", KafkaPartitions: &n})
+}
+
+// wantKafkaPlaces is wantPlaces for a Kafka consumer.
+func (c *cluster) wantKafkaPlaces(partitions int32, key string, want ...string) {
+	c.t.Helper()
+	var got []string
+	for _, r := range c.fetchAll("t", partitions) {
+		if r.Value == nil {
+			r.Value = []byte("-")
+		}
+		if string(r.Key) == key {
+			got = append(got, at(r.Partition, string(r.Value)))
+		}
+	}
+	if !slices.Equal(got, want) {
+		c.t.Fatalf("a Kafka consumer reads %q for key %s, want %q", got, key, want)
+	}
+}
+
+func TestOnlyAStoredDeletionReachesRecordsFromBeforeAConversion(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	c := startKeyed(t, 0, "", true)
+	var keys []string // their home will be partition 1
+	for i := 0; len(keys) < 4; i++ {
+		if key := fmt.Sprint("k", i); awayFrom(key, 0, 2) == 1 {
+			keys = append(keys, key)
+		}
+	}
+	value := func(key string) client.Record { return client.Record{Key: []byte(key), Value: []byte("v")} }
+	tombstone := func(key string) client.Record { return client.Record{Key: []byte(key), Tombstone: true} }
+	resent, conditional, rewritten, named := keys[0], keys[1], keys[2], keys[3]
+	request := &v1.ProduceRequest{
+		Topic: "t", Producer: "a producer of this test", Sequence: 1,
+		Records: []*v1.Record{{Key: text(resent), Tombstone: true}},
+	}
+	testcluster.Call(t, c.produceAPI().Produce, request)
+	check(t, c.native.Produce(t.Context(), "t", value(resent), value(rewritten), value(named)))
+	ids, err := c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), value(conditional))
+	check(t, err)
+	c.setPartitions(2)
+
+	testcluster.Call(t, c.produceAPI().Produce, request)
+	c.wantKafkaPlaces(2, resent, "0:-", "0:v")
+
+	if _, err = c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), tombstone(conditional)); err == nil {
+		t.Fatal("a false condition was accepted")
+	}
+	c.wantKafkaPlaces(2, conditional, "0:v")
+	_, err = c.native.ProduceIf(t.Context(), "t", client.IfLast(ids[0]), tombstone(conditional))
+	check(t, err)
+	c.wantKafkaPlaces(2, conditional, "0:v", "0:-", "1:-")
+
+	testcluster.Call(t, c.produceAPI().Produce, &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{
+		{Key: text(rewritten), Tombstone: true}, {Key: text(rewritten), Value: text("v")},
+		{Key: text(named), Tombstone: true, ToPartition: new(int32(1))},
+	}})
+	c.wantKafkaPlaces(2, rewritten, "0:v", "1:-", "1:v")
+	c.wantKafkaPlaces(2, named, "0:v", "1:-")
 }
 
 func TestErasedKeyThatIsWrittenAgainStaysInTables(t *testing.T) {

@@ -2,6 +2,7 @@ package upgrade
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"maps"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // The formats of feature levels 7 to 15: the topic "table" is indexed, compacted and erased, and
@@ -165,5 +167,31 @@ func TestUnconfirmedDeletionIsRefusedUntilItCanBeHeld(t *testing.T) {
 	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: 16})
 	if r := testcluster.Call(t, admin.UpdatePolicy, update).GetReductions(); r.GetHeldCount() != 1 {
 		t.Errorf("at the level: %v", r)
+	}
+}
+
+func TestFormerPartitionGetsAnOrdinaryTombstoneBelowLevel17(t *testing.T) {
+	b := newSingle(t, testhost.Binary(t))
+	b.Dir, _ = frozen(t, "0.2.0-stopped")
+	b.Start()
+	defer b.Stop()
+	c, key := connect(t, "none", b), []byte("k")
+	for (partition.Topic{Count: 2, Partitioner: partition.Murmur2}).HomeOf(key) == 0 {
+		key = append(key, 'k')
+	}
+	for _, at := range []struct{ level, records int32 }{{16, 3}, {17, 2}} {
+		name := fmt.Sprint("level", at.level)
+		testcluster.Call(t, c.Admin().RaiseLevel, &v1.RaiseLevelRequest{Level: at.level})
+		testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: name, KafkaPartitions: 1, Partitioner: "murmur2"})
+		err := c.Produce(t.Context(), name, client.Record{Key: key})
+		testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: name, KafkaPartitions: new(int32(2))})
+		err = errors.Join(err, c.Produce(t.Context(), name, client.Record{Key: key, Tombstone: true}))
+		var records int32
+		for _, failure := range c.History(t.Context(), name, key, client.HistoryConfig{}) {
+			records, err = records+1, errors.Join(err, failure)
+		}
+		if err != nil || records != at.records {
+			t.Errorf("level %d: %d records, want %d: %v", at.level, records, at.records, err)
+		}
 	}
 }

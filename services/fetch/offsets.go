@@ -12,13 +12,15 @@ import (
 
 // ReadRange is Read for a protocol that has offsets instead of cursors. It reads one range without
 // waiting, and returns how far the sink has got, even with an error. The caller checks the grant,
-// charges the ticket, and confirms a final error if t came from the cache.
+// charges the ticket, and confirms a final error if t came from the cache. The sink also gets
+// shadow tombstones.
 func (s *Service) ReadRange(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, from frontier.Position, o Options, sink Sink,
 ) (next storage.Offset, _ Result, err error) {
 	f := frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{from}, Since: math.MaxUint32}
 	b := &pageBuilder{opts: o, ticket: ticket, sink: sink, buffers: ticket}
 	b.reset(ctx)
+	b.shadowEpoch = t.Partitions.Epoch // those of an earlier conversion can follow their key's next value
 	err = s.readPosition(ctx, t, &f, &f.Positions[0], b)
 	s.finishPage(t, &frontier.Frontier{}, b)
 	return f.Positions[0].Offset, b.result, err

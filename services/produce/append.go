@@ -2,6 +2,7 @@ package produce
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -127,6 +128,10 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}
 		if !c.topicDeleted {
+			missed, err := s.deleteInherited(ctx, ticket, t.UID, &req, writes)
+			if err != nil {
+				return nil, err
+			}
 			results, err := s.collectResults(t.UID, writes, strict, began)
 			if err == nil && req.Producer != "" && ticket.Zone() != "" {
 				results[0].NextSequence = s.suggestSequence(
@@ -137,7 +142,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 				)
 			}
 			if len(results) > 0 {
-				results[0].Warning = warning
+				results[0].Warning = cmp.Or(missed, warning)
 			}
 			return results, err
 		}
@@ -170,6 +175,7 @@ func (s *Service) prepareWrites(
 	decoded := 0
 	for _, w := range writes {
 		decoded += int(w.header.PlainBytes)
+		w.mayDelete = w.header.Version > 1 && !w.header.Pinned && req.Transcoded == nil
 	}
 	ticket.Charge(decoded)
 	if err = s.checkFeatures(ctx, t, req, writes); err == nil && t.IsPinned() {

@@ -19,14 +19,15 @@ import (
 
 // write is one batch of a request, or one part of a batch that was split.
 type write struct {
-	index   int     // index in the request of the batch, or of its first record
-	indexes []int32 // indexes of its records in the request or in the original batch
-	header  batch.Header
-	data    []byte
-	parent  *write   // the batch that this part was split from
-	parts   []*write // set if it was split; each part has its own outcome
-	placed  bool     // it was divided by partition, and not by slice
-	copied  bool     // other partitions have stored some of its tombstones
+	index     int     // index in the request of the batch, or of its first record
+	indexes   []int32 // indexes of its records in the request or in the original batch
+	header    batch.Header
+	data      []byte
+	parent    *write   // the batch that this part was split from
+	parts     []*write // set if it was split; each part has its own outcome
+	placed    bool     // it was divided by partition, and not by slice
+	copied    bool     // other partitions have stored some of its tombstones
+	mayDelete bool     // it can have tombstones that name no partition
 
 	state         state
 	segment       *metadata.Segment // where it was last submitted
@@ -59,6 +60,7 @@ type call struct {
 	topic          storage.TopicUID
 	name           string    // of the topic
 	strict         bool      // every record must be stored, so a blocked range is waited for
+	unordered      bool      // its writes may overtake one another
 	waitUntil      time.Time // ends that wait, unless it is zero
 	writes         []*write
 	firstRound     []*write                                     // the writes, or their parts if they were placed

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -125,7 +126,8 @@ func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *
 	case t.Partitions.Count == 0:
 		return newBecomingElasticError(t)
 	}
-	found, err := s.findHolders(ctx, t, [][]byte{cond.key}, maxSearchTime)
+	found, err := s.findHolders(ctx, t,
+		holders.Query{Keys: [][]byte{cond.key}, Owner: cond.ticket.Owner(), Limit: maxSearchTime})
 	cond.scanned += found.Scanned
 	cond.ticket.Charge(cond.scanned)
 	switch others := found.Keys[string(cond.key)].Unordered(); {

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
@@ -43,7 +45,8 @@ func (s *Service) FindHolders(ctx context.Context, t *metadata.Topic, key []byte
 	if at, bounded := ctx.Deadline(); bounded {
 		limit = min(limit, time.Until(at)/2)
 	}
-	found, err := s.findHolders(ctx, t, [][]byte{key}, limit)
+	found, err := s.findHolders(ctx, t,
+		holders.Query{Keys: [][]byte{key}, Owner: admission.From(ctx).Owner(), Limit: limit})
 	if err == nil && !found.Complete {
 		err = fmt.Errorf("the search of topic %s is incomplete: %w", t.Name, storage.ErrTooLarge)
 	}

@@ -133,7 +133,7 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 // could overtake. An error means that nothing was appended.
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
-	for c.wouldOvertake(r, head) {
+	for !c.unordered && c.wouldOvertake(r, head) {
 		if !c.awaitResult(ctx) {
 			return errEarlierBatchPending
 		}

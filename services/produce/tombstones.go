@@ -25,9 +25,7 @@ type deletions struct {
 }
 
 // findHolders searches a topic that has several partitions.
-func (s *Service) findHolders(
-	ctx context.Context, t *metadata.Topic, keys [][]byte, limit time.Duration,
-) (holders.Found, error) {
+func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.Query) (holders.Found, error) {
 	now, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the cache may lack a segment with the key
 	if err != nil {
 		return holders.Found{}, err
@@ -35,7 +33,14 @@ func (s *Service) findHolders(
 	if now.UID != t.UID || now.Partitions != t.Partitions {
 		return holders.Found{}, ErrConverted
 	}
-	return s.holders.Find(ctx, now, keys, limit)
+	q.Inherited = s.deletesInheritedOpenly(t)
+	return s.holders.Find(ctx, now, q)
+}
+
+// deletesInheritedOpenly reports whether inherited values get ordinary tombstones, because the
+// cluster cannot write shadow tombstones yet. With XXHash, they then get none.
+func (s *Service) deletesInheritedOpenly(t *metadata.Topic) bool {
+	return t.Partitions.Partitioner != partition.XXHash && s.deps.Cluster.CachedState().Level < partition.LevelShadows
 }
 
 // listDeleted returns the keys of the tombstones that name no partition, and the keys that have a
@@ -44,7 +49,7 @@ func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[strin
 	valued, seen := map[string]bool{}, map[string]bool{}
 	var d batch.Decoder
 	for _, w := range writes {
-		if w.header.Version == 1 || w.header.Pinned {
+		if !w.mayDelete {
 			continue
 		}
 		_, _ = d.Open(w.data) // parseRequest has checked it
@@ -70,7 +75,7 @@ func (s *Service) deleteElsewhere(
 	if len(keys) == 0 {
 		return out, nil
 	}
-	found, err := s.findHolders(ctx, t, keys, maxSearchTime)
+	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
 	if ticket.Charge(found.Scanned); err != nil {
 		return out, err
 	}

@@ -204,6 +204,9 @@ func (p *primary) append(a pendingAppend, first bool) error {
 	}
 }
 
+// maxListedControls bounds the control batches of an open segment that do not count as lag.
+const maxListedControls = 4096
+
 // noSpaceError means that the segment file must grow before the batch or the producer table fits.
 type noSpaceError struct{ size int }
 
@@ -276,7 +279,7 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	p.inflight += size
 	p.s.inflight.Add(size)
 	p.last = at
-	if h.Kind == batch.KindControl {
+	if h.Kind == batch.KindControl && len(p.dedup.written) < maxListedControls {
 		p.dedup.written = append(p.dedup.written, base)
 	}
 	p.queueForFollowers(shipped{base: base, end: a.End, data: b})

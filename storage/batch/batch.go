@@ -43,9 +43,10 @@ var ErrUnknownCodec = fmt.Errorf("unknown compression codec: %w", storage.ErrInv
 // Kind says what a batch is for.
 type Kind uint8
 
-// Batch kinds. A control batch has one record, occupies one offset, and is hidden from consumers. A
-// lost batch has no records and is a placeholder for the offsets of lost ones; see Lost. A sparse
-// batch has records at only some of its offsets; see SparseBuilder.
+// Batch kinds. A control batch has one record, occupies one offset, and is hidden from consumers,
+// except as BuildShadow describes. A lost batch has no records and is a placeholder for the offsets
+// of lost ones; see Lost. A sparse batch has records at only some of its offsets; see
+// SparseBuilder.
 const (
 	KindData    Kind = 1
 	KindControl Kind = 2

@@ -86,6 +86,9 @@ func (d *Decoder) Next(r *Record) bool {
 	}
 	if d.left--; d.left == 0 {
 		d.err = d.w.checkEnd() // the last record is valid; Err reports trailing bytes
+		if d.header.IsShadow() {
+			convertShadow(r)
+		}
 	}
 	return true
 }

@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
+var data = &batch.Header{Kind: batch.KindData}
+
 func newPass(keys uint64) *Pass { return NewPass(make([]byte, MapBytes(keys)), [saltBytes]byte{1}) }
 
 func TestDistinctKeysNeverSupersedeEachOther(t *testing.T) {
@@ -24,7 +26,7 @@ func TestDistinctKeysNeverSupersedeEachOther(t *testing.T) {
 		r.Scan(fmt.Append(nil, o%keys), o)
 	}
 	for o := range storage.Offset(2 * keys) {
-		if got := r.Judge(&batch.Record{Key: fmt.Append(nil, o%keys)}, o); (got == Keep) != (o >= keys) {
+		if got := r.Judge(data, &batch.Record{Key: fmt.Append(nil, o%keys)}, o); (got == Keep) != (o >= keys) {
 			t.Fatalf("offset %d has verdict %d", o, got)
 		}
 	}
@@ -34,7 +36,7 @@ func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	r, erased := newPass(0).AddRange(Branch{}, 0, 0), DigestOf([]byte("a"))
 	erased.Position = storage.PositionOfKey([]byte("b"))
-	if r.Erase(erased, 5); r.Judge(&batch.Record{Key: []byte("b")}, 0) != Keep {
+	if r.Erase(erased, 5); r.Judge(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
 		t.Fatal("another key is erased")
 	}
 }
@@ -48,7 +50,7 @@ func TestScanStopsBeforeItsNumbersOverflow(t *testing.T) {
 	child := p.AddRange(Branch{}, 0, 0)
 	child.Scan(rec.Key, 3)
 	child.Scan(rec.Key, 1<<40)
-	got := []Verdict{parent.Judge(rec, 0), child.Judge(rec, 3), child.Judge(rec, 1<<40)}
+	got := []Verdict{parent.Judge(data, rec, 0), child.Judge(data, rec, 3), child.Judge(data, rec, 1<<40)}
 	if !p.Full() || child.Scanned() != 1<<40 || !slices.Equal(got, []Verdict{Superseded, Keep, Keep}) {
 		t.Fatalf("scanned %d, with the verdicts %v", child.Scanned(), got)
 	}

@@ -61,6 +61,7 @@ type RangePass struct {
 	firstNumber uint64 // of the offset from
 	from, to    storage.Offset
 	purgeBefore storage.Offset
+	shadowsOnly bool
 }
 
 // AddRange adds a range whose scan begins at an offset. The caller may scan it only if all of its
@@ -72,6 +73,14 @@ func (p *Pass) AddRange(branch Branch, from, purgeBefore storage.Offset) *RangeP
 	}
 	p.ranges = append(p.ranges, r)
 	return r
+}
+
+// KeepTombstones limits the range's purge to shadow tombstones.
+func (r *RangePass) KeepTombstones() { r.shadowsOnly = true }
+
+// MayPurge reports whether a record of a batch is of the kind that a purge of the range removes.
+func (r *RangePass) MayPurge(h *batch.Header, rec *batch.Record) bool {
+	return rec.Tombstone && rec.Key != nil && (!r.shadowsOnly || h.IsShadow())
 }
 
 // isRelatedTo reports whether the scanned record with a number is in a related range.
@@ -130,7 +139,7 @@ const (
 )
 
 // Judge returns the verdict on a record of the range. All ranges must be scanned first.
-func (r *RangePass) Judge(rec *batch.Record, o storage.Offset) Verdict {
+func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) Verdict {
 	switch {
 	case rec.Key == nil:
 		return Keep
@@ -145,7 +154,7 @@ func (r *RangePass) Judge(rec *batch.Record, o storage.Offset) Verdict {
 	if r.pass.newest.contains(rec.Key, supersedes) {
 		return Superseded
 	}
-	if rec.Tombstone && o < r.purgeBefore {
+	if r.MayPurge(h, rec) && o < r.purgeBefore {
 		return Purged
 	}
 	return Keep

@@ -49,8 +49,14 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 	err := EachRecord(&w.decoder, h, raw, func(rec *batch.Record) error {
 		yield()
 		d := &w.decoder
-		if w.rules.Judge(rec, d.Offset()) != Keep {
+		if w.rules.Judge(h, rec, d.Offset()) != Keep {
 			return nil
+		}
+		if h.IsShadow() { // native consumers would see it in a sparse batch
+			if err := w.flush(); err != nil {
+				return err
+			}
+			return w.writeBatch(raw)
 		}
 		w.end, w.appended, w.codec = storage.EndAfter(d.Offset(), 1), d.AppendTime(), max(w.codec, h.Codec)
 		err := w.builder.Add(rec, d.Offset(), d.AppendTime(), d.ID(rec))
@@ -103,9 +109,10 @@ func (w *Writer) writeBatch(raw []byte) error {
 	return err
 }
 
-// EachRecord decodes a batch with d, and calls fn for each record that consumers can read.
+// EachRecord decodes a batch with d, and calls fn for each record that consumers can read,
+// including a shadow tombstone.
 func EachRecord(d *batch.Decoder, h *batch.Header, raw []byte, fn func(*batch.Record) error) error {
-	if h.Kind == batch.KindControl || h.Kind == batch.KindLost {
+	if h.Kind == batch.KindControl && !h.IsShadow() || h.Kind == batch.KindLost {
 		return nil
 	}
 	if _, err := d.Open(raw); err != nil {

@@ -34,7 +34,7 @@ func compareEntries(a, b Entry) int {
 // AppendEntries appends the entries of a batch, by offset. A lost or undecodable batch stops every
 // lookup, so that the reader reports it as a scan would.
 func AppendEntries(to []Entry, d *batch.Decoder, h *batch.Header, data []byte) []Entry {
-	if h.Kind == batch.KindControl {
+	if h.Kind == batch.KindControl && !h.IsShadow() {
 		return to
 	}
 	if _, err := d.Open(data); err == nil && h.Kind != batch.KindLost {

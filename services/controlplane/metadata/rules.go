@@ -41,7 +41,7 @@ type rules struct {
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
 	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(), levelFifteen(),
-	levelFifteen(),
+	levelFifteen(), levelFifteen(),
 }
 
 func levelOne() rules {

@@ -37,6 +37,7 @@ type rules struct {
 var byLevel = []rules{
 	levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
 	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelSixteen(),
+	levelSixteen(),
 }
 
 func levelOne() rules {

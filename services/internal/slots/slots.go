@@ -1,4 +1,4 @@
-// Package slots limits the concurrent ReadLast calls of a broker, and of each account.
+// Package slots limits the concurrent scans of one kind on a broker, and those of each account.
 package slots
 
 import (
@@ -9,14 +9,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Concurrent ReadLast calls per broker, and per account. A scan holds its slot for a second or
-// more.
+// Concurrent scans per broker, and per account. A scan holds its slot for a second or more.
 const (
-	maxLastCalls        = 16
-	maxAccountLastCalls = 8
+	maxScans        = 16
+	maxAccountScans = 8
 )
 
-// Pool limits concurrent calls so that one account cannot take all slots.
+// Pool limits concurrent scans so that one account cannot take all slots.
 type Pool struct {
 	all       chan struct{}
 	seed      maphash.Seed
@@ -25,9 +24,9 @@ type Pool struct {
 
 // New returns a pool whose slots are all free.
 func New() *Pool {
-	s := &Pool{all: make(chan struct{}, maxLastCalls), seed: maphash.MakeSeed()}
+	s := &Pool{all: make(chan struct{}, maxScans), seed: maphash.MakeSeed()}
 	for i := range s.byAccount {
-		s.byAccount[i] = make(chan struct{}, maxAccountLastCalls)
+		s.byAccount[i] = make(chan struct{}, maxAccountScans)
 	}
 	return s
 }
@@ -45,5 +44,5 @@ func (s *Pool) Acquire(ctx context.Context, owner string) (release func(), _ err
 		}
 	case <-ctx.Done():
 	}
-	return nil, fmt.Errorf("too many concurrent ReadLast calls: %w", storage.ErrOverloaded)
+	return nil, fmt.Errorf("too many concurrent searches: %w", storage.ErrOverloaded)
 }

@@ -28,7 +28,7 @@ func MaxExportBytes(h *batch.Header) int {
 // adds nothing if there is no such record, or on an error. Errors: those of batch.Decoder.
 func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64) ([]byte, error) {
 	d := &e.decoder
-	if h, err := d.Open(stored); err != nil || !h.HasData() {
+	if h, err := d.Open(stored); err != nil || !h.HasData() && !h.IsShadow() {
 		return dst, err
 	}
 	w := writer{out: dst}

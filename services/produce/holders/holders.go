@@ -2,6 +2,7 @@
 // themselves, so only the records can tell.
 //
 //   - holders.go searches for given keys, for tombstones, erasures and conditional appends.
+//   - inherited.go searches for values from before a conversion or added partitions.
 //   - watch.go notices that a topic's writers disagree, so that they can be warned.
 //
 // It keeps only caches, and no goroutine outlives a call.
@@ -19,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -26,9 +28,8 @@ import (
 )
 
 const (
-	// maxScans limits the ranges that a broker reads at a time, and maxScansPerSearch leaves some
-	// to other callers.
-	maxScans, maxScansPerSearch = 16, 4
+	// maxScansPerSearch leaves some of an account's slots to its other calls.
+	maxScansPerSearch = 4
 	// A search that times out counts as too large after minWorkBytes, or if it never paused for
 	// maxPause. Looking for one key in one range counts as lookupBytes.
 	minWorkBytes, lookupBytes = 8 << 20, 1 << 10
@@ -46,7 +47,7 @@ type Scan func(
 // Finder searches topics that have several partitions. It is safe for concurrent use.
 type Finder struct {
 	scan  Scan
-	slots chan struct{}
+	slots *slots.Pool
 
 	mu sync.Mutex
 	// orderly is the offset before which a range has no key of another partition. If the writers
@@ -63,9 +64,19 @@ type rangeLayout struct {
 // New returns a finder.
 func New(scan Scan) *Finder {
 	return &Finder{
-		scan: scan, slots: make(chan struct{}, maxScans),
+		scan: scan, slots: slots.New(),
 		orderly: map[rangeLayout]storage.Offset{}, watched: map[topicLayout]*watched{},
 	}
+}
+
+// Query says what to search for.
+type Query struct {
+	Keys [][]byte
+	// Owner is the account whose slots the search uses.
+	Owner string
+	Limit time.Duration
+	// Inherited makes Find report inherited traces too.
+	Inherited bool
 }
 
 // Found is the result of a search.
@@ -81,6 +92,7 @@ type Found struct {
 // search is the state of one call of Find.
 type search struct {
 	*Finder
+	Query
 	topic            *metadata.Topic
 	current          map[storage.RangeID]bool // the ranges since the topic became partitioned
 	scanned, lookups atomic.Int64
@@ -91,11 +103,9 @@ type search struct {
 	paused   bool
 }
 
-// Find searches the records that were acknowledged before t was read. It stops after limit, and
-// fails with storage.ErrUnavailable while a range cannot be read.
-func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, limit time.Duration) (Found, error) {
+func (f *Finder) newSearch(t *metadata.Topic, q Query) *search {
 	s := &search{
-		Finder: f, topic: t, current: map[storage.RangeID]bool{}, found: map[string]partition.Holders{},
+		Finder: f, Query: q, topic: t, current: map[storage.RangeID]bool{}, found: map[string]partition.Holders{},
 		advanced: time.Now(),
 	}
 	for _, r := range t.Owners() {
@@ -103,11 +113,16 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, keys [][]byte, lim
 			s.current[r.ID] = true
 		}
 	}
-	limited, cancel := context.WithTimeout(ctx, limit)
+	return s
+}
+
+// Find searches the records that were acknowledged before t was read. It stops at the time limit,
+// and fails with storage.ErrUnavailable while a range cannot be read.
+func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, error) {
+	s := f.newSearch(t, q)
+	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
-	err := s.eachPartition(limited, func(ctx context.Context, r *metadata.Range) error {
-		return s.findTraces(ctx, r, keys)
-	})
+	err := s.eachPartition(limited, s.findTraces)
 	if err == nil && len(s.found) > 0 {
 		f.noteScattered(t)
 		err = s.checkHomes(limited)
@@ -174,24 +189,26 @@ func (s *search) precedes(r *metadata.Range, number int32) bool {
 	return !s.current[r.ID] || r.Slice.Holds(partition.PositionOf(number))
 }
 
-// isAway reports whether a record of a key in r is outside the key's home. With XXHash, a key
-// follows its slice through splits and conversions, so the records that its home has inherited are
-// at home: a tombstone beside them would cost native consumers the order that they have.
+// isAway reports whether a record of a key in r is outside the key's home. Unless the query asks
+// for them, the records that the home has inherited are at home.
 func (s *search) isAway(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
-	return r.Partition.Number != home && (s.topic.Partitions.Partitioner != partition.XXHash || !s.precedes(r, home))
+	return r.Partition.Number != home && (s.Inherited || !s.precedes(r, home))
 }
 
 // findTraces notes the last record of each key that r holds outside the key's home.
-func (s *search) findTraces(ctx context.Context, r *metadata.Range, keys [][]byte) error {
+func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 	wanted, id := map[string]bool{}, rangeLayout{r.ID, s.topic.Partitions}
-	for _, key := range keys {
+	for _, key := range s.Keys {
 		if s.isAway(r, key) {
 			wanted[string(key)] = true
 		}
 	}
 	from, orderly := s.loadOrderly(id), true
-	return s.scanRecords(ctx, r, from, wanted, func(rec *batch.Record) {
+	return s.scanRecords(ctx, r, from, wanted, func(rec *batch.Record, origin origin) {
+		if origin.shadow {
+			return
+		}
 		if orderly = orderly && !s.isAway(r, rec.Key); wanted[string(rec.Key)] {
 			inherited := s.precedes(r, s.topic.Partitions.HomeOf(rec.Key))
 			s.noteTrace(
@@ -229,8 +246,8 @@ func (s *search) checkHomes(ctx context.Context) error {
 				wanted[key] = true
 			}
 		}
-		return s.scanRecords(ctx, r, 0, wanted, func(rec *batch.Record) {
-			if wanted[string(rec.Key)] {
+		return s.scanRecords(ctx, r, 0, wanted, func(rec *batch.Record, origin origin) {
+			if wanted[string(rec.Key)] && !origin.shadow {
 				atHome.Store(string(rec.Key), true)
 				delete(wanted, string(rec.Key))
 			}
@@ -244,11 +261,17 @@ func (s *search) checkHomes(ctx context.Context) error {
 	return err
 }
 
+// origin is what a search knows of a record besides its content.
+type origin struct {
+	appended storage.Time
+	shadow   bool
+}
+
 // scanRecords visits at least the records of r that have a wanted key, and none without a key.
 // After each batch, it stops unless next returns true.
 func (s *search) scanRecords(
 	ctx context.Context, r *metadata.Range, from storage.Offset, wanted map[string]bool,
-	visit func(*batch.Record), next func(end storage.End, skipped bool) bool,
+	visit func(*batch.Record, origin), next func(end storage.End, skipped bool) bool,
 ) error {
 	if len(wanted) == 0 {
 		return nil
@@ -257,21 +280,20 @@ func (s *search) scanRecords(
 	for key := range wanted {
 		positions = append(positions, storage.PositionOfKey([]byte(key)))
 	}
-	select {
-	case s.slots <- struct{}{}:
-		defer func() { <-s.slots }()
-	case <-ctx.Done():
-		return ctx.Err()
+	release, err := s.slots.Acquire(ctx, s.Owner)
+	if err != nil {
+		return err
 	}
+	defer release()
 	s.lookups.Add(int64(len(wanted)))
 	var d batch.Decoder
-	err := s.scan(ctx, s.topic, r, from, positions, func(data []byte, end storage.End, skipped bool) bool {
+	err = s.scan(ctx, s.topic, r, from, positions, func(data []byte, end storage.End, skipped bool) bool {
 		h, _ := d.Open(data) // Err reports a failure
 		s.scanned.Add(int64(h.PlainBytes))
 		s.noteProgress()
 		for rec := new(batch.Record); d.Next(rec); {
 			if rec.Key != nil {
-				visit(rec)
+				visit(rec, origin{d.AppendTime(), h.IsShadow()})
 			}
 		}
 		return d.Err() == nil && next(end, skipped)

@@ -3,12 +3,14 @@ package holders
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -16,14 +18,10 @@ import (
 
 const searchLimit = 3 * time.Second
 
-func newTopic(t *testing.T, partitions int) *metadata.Topic {
+// newTopic creates a topic, and then grows it to each of the later numbers of partitions.
+func newTopic(t *testing.T, partitions int, later ...int) *metadata.Topic {
 	machine, uid := metadata.New(storage.CurrentLevel), storage.TopicUID{1}
-	for _, cmd := range []metadata.Command{
-		&metadata.InitVnode{Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}}},
-		&metadata.CreateTopic{
-			Nonce: metadata.Nonce{1}, UID: uid, Name: "t", InitialRanges: 1, Partitions: partitions, Time: 1,
-		},
-	} {
+	apply := func(cmd metadata.Command) {
 		entry, err := metadata.Encode(cmd)
 		if err != nil {
 			t.Fatal(err)
@@ -31,6 +29,17 @@ func newTopic(t *testing.T, partitions int) *metadata.Topic {
 		if r, err := machine.Apply(entry); err != nil || r.Outcome != metadata.OutcomeOK {
 			t.Fatalf("%T: %+v, %v", cmd, r, err)
 		}
+	}
+	apply(&metadata.InitVnode{Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}}})
+	apply(&metadata.CreateTopic{
+		Nonce: metadata.Nonce{1}, UID: uid, Name: "t", InitialRanges: 1, Partitions: partitions, Time: 1,
+	})
+	for _, n := range later {
+		round, err := resize.ToPartitions(n)(machine.View().TopicByUID(uid))
+		if err != nil {
+			t.Fatal(err)
+		}
+		apply(&metadata.ReplaceRanges{TopicName: "t", Topic: uid, Ranges: round.Steps[0], Partitions: round.Partitions})
 	}
 	return machine.View().TopicByUID(uid)
 }
@@ -77,7 +86,7 @@ func TestSearchThatTimesOutFailsOnlyIfItHadToWait(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			topic, scan := newTopic(t, c.partitions), scanSlowly(t, c.batches, c.each)
 			synctest.Test(t, func(t *testing.T) {
-				found, err := New(scan).Find(t.Context(), topic, [][]byte{[]byte("k")}, searchLimit)
+				found, err := New(scan).Find(t.Context(), topic, Query{Keys: [][]byte{[]byte("k")}, Limit: searchLimit})
 				if found.Complete != c.complete || !errors.Is(err, c.err) {
 					t.Errorf("complete: %t, error: %v", found.Complete, err)
 				}
@@ -97,4 +106,52 @@ func TestSearchVisitsNoRangeAfterItsEnd(t *testing.T) {
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
+}
+
+func TestOneAccountLeavesSlotsToOthers(t *testing.T) {
+	hung, small := newTopic(t, 8), newTopic(t, 2)
+	scans := map[*metadata.Topic]Scan{hung: scanSlowly(t, 1, time.Hour), small: scanSlowly(t, 1, time.Millisecond)}
+	synctest.Test(t, func(t *testing.T) {
+		f := New(func(
+			ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset, keys []storage.Position,
+			visit func([]byte, storage.End, bool) bool,
+		) error {
+			return scans[t](ctx, t, r, from, keys, visit)
+		})
+		keys := [][]byte{[]byte("k")}
+		for range 10 {
+			go func() { _, _ = f.Find(t.Context(), hung, Query{Keys: keys, Owner: "greedy", Limit: time.Minute}) }()
+		}
+		synctest.Wait()
+		// One name in 256 shares its slots with the greedy account.
+		if !slices.ContainsFunc([]string{"a", "b", "c", "d"}, func(owner string) bool {
+			found, _ := f.Find(t.Context(), small, Query{Keys: keys, Owner: owner, Limit: searchLimit})
+			return found.Complete
+		}) {
+			t.Error("one account has taken all slots")
+		}
+	})
+}
+
+func TestLargeHistoryDoesNotDelayEveryTombstone(t *testing.T) {
+	topic, scan := newTopic(t, 1, 2), scanSlowly(t, 100, time.Second)
+	query := Query{Keys: [][]byte{[]byte("k")}, Limit: searchLimit}
+	for topic.Partitions.HomeOf(query.Keys[0]) == 0 {
+		query.Keys[0] = append(query.Keys[0], 'k')
+	}
+	synctest.Test(t, func(t *testing.T) {
+		f := New(scan)
+		expect := func(indexed, searches bool) {
+			t.Helper()
+			if found := f.FindInherited(t.Context(), topic, query, indexed); found.Complete ||
+				found.Scanned > 0 != searches {
+				t.Errorf("found %+v", found)
+			}
+		}
+		expect(false, true)
+		expect(false, false)
+		expect(true, true)
+		<-time.After(giveUpFor)
+		expect(false, true)
+	})
 }

@@ -29,7 +29,7 @@ type topicLayout struct {
 }
 
 // watched holds the last time of each event in a topic.
-type watched struct{ checked, sampled, scattered, logged time.Time }
+type watched struct{ checked, sampled, scattered, logged, gaveUp time.Time }
 
 // update calls change under the lock, and returns its result.
 func (f *Finder) update(t *metadata.Topic, change func(*watched) bool) bool {
@@ -61,8 +61,8 @@ func (f *Finder) noteScattered(t *metadata.Topic) {
 // checkBatch notes whether a batch of a partition has a key of another one.
 func (f *Finder) checkBatch(t *metadata.Topic, number int32, data []byte) (scattered bool) {
 	var d batch.Decoder
-	_, _ = d.Open(data) // a damaged batch has no records
-	for r := new(batch.Record); d.Next(r); {
+	h, _ := d.Open(data) // a damaged batch has no records
+	for r := new(batch.Record); h.HasData() && d.Next(r); {
 		if r.Key != nil && t.Partitions.HomeOf(r.Key) != number {
 			f.noteScattered(t)
 			return true

@@ -106,11 +106,17 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	work := map[storage.RangeID]*rangeWork{}
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
+		if p.plan.mayHaveMovedKeys(r) {
+			w.rules.KeepTombstones()
+		}
 		if work[r.ID] = w; !p.plan.compacts || rules.Full() {
 			continue
 		}
 		err := p.eachSegment(ctx, r.Range, r.FirstDirty(), r.horizon, func(seg *metadata.Segment) error {
-			return p.readRecords(ctx, seg, func(_ *batch.Header, rec *batch.Record) error {
+			return p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
+				if h.IsShadow() { // native consumers do not see it, so it must supersede nothing
+					return nil
+				}
 				if w.rules.Scan(rec.Key, p.decoder.Offset()); rules.Full() {
 					return errMapFull
 				}

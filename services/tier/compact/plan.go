@@ -3,6 +3,7 @@ package compact
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -21,6 +22,10 @@ const (
 	maxDirtyAge   = 24 * time.Hour
 	minInterval   = 10 * time.Minute
 )
+
+// shadowRetention replaces the tombstone retention for shadow tombstones. They must not be
+// permanent, because a Kafka consumer can read one after the next value of its key.
+const shadowRetention = 24 * time.Hour
 
 // planInput is what a plan is made from.
 type planInput struct {
@@ -243,10 +248,11 @@ func (p *plan) planCompaction() {
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
 		}
-		if p.mayHaveMovedKeys(r) {
-			continue
+		aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention
+		if p.mayHaveMovedKeys(r) { // only shadow tombstones are purged
+			keep = tiering.Max(shadowRetention)
 		}
-		if aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention; keep.On && aging.Before > r.Start &&
+		if keep.On && aging.Before > r.Start &&
 			from <= r.horizon && p.hasElapsed(aging.Time, keep.Value) && !p.hasGroupBefore(r, aging.Before) {
 			r.purge = aging.Before
 		}
@@ -255,6 +261,24 @@ func (p *plan) planCompaction() {
 	p.compacts = requested && p.waiting == "" || p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
 		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge)) &&
 		(p.hasElapsed(last, minInterval) || last > p.now)
+	p.delayShadowPurges()
+}
+
+// delayShadowPurges keeps shadow tombstones until a pass has scanned all older segments. One of
+// those has the tombstone that removes the value which a shadow tombstone hides.
+func (p *plan) delayShadowPurges() {
+	var oldest *rangePlan // of the ranges with a sealed dirty segment
+	since := storage.Time(math.MaxInt64)
+	for _, r := range p.ranges {
+		if seg := r.SegmentAt(r.FirstDirty()); seg != nil && seg != r.Open && seg.CreateTime < since {
+			oldest, since = r, seg.CreateTime
+		}
+	}
+	for _, r := range p.ranges {
+		if r.purge > 0 && p.mayHaveMovedKeys(r) && since <= r.Compaction.Aging.Time {
+			r.purge, p.compacts = 0, p.compacts || oldest.FirstDirty() < oldest.horizon
+		}
+	}
 }
 
 // mayHaveMovedKeys reports whether a key of r can have an older value in another partition. No pass

@@ -94,13 +94,13 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg *metadata.Segment) 
 	out := run{segments: []*metadata.Segment{seg}}
 	err := p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
 		at := p.decoder.Offset()
-		if verdict := w.rules.Judge(rec, at); verdict != compaction.Keep {
+		if verdict := w.rules.Judge(h, rec, at); verdict != compaction.Keep {
 			out.removed++
-			out.purged = out.purged || verdict == compaction.Purged
+			out.purged = out.purged || verdict == compaction.Purged && !h.IsShadow()
 			return nil
 		}
 		out.keptBytes += float64(rec.Bytes()+keptOverhead) * float64(h.PayloadBytes) / float64(h.PlainBytes)
-		if rec.Tombstone && rec.Key != nil && at < w.rules.Scanned() {
+		if w.rules.MayPurge(h, rec) && at < w.rules.Scanned() {
 			w.tombstones = max(w.tombstones, at+1)
 		}
 		return nil

@@ -71,7 +71,8 @@ func (w *World) Checkpoint(
 // FindHolders implements compact.Appender.
 func (w *World) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
 	t = w.View().TopicByUID(t.UID)
-	found, err := holders.New(w.Brokers[BrokerA].Fetcher().ScanRange).Find(ctx, t, [][]byte{key}, time.Minute)
+	found, err := holders.New(w.Brokers[BrokerA].Fetcher().ScanRange).Find(ctx, t,
+		holders.Query{Keys: [][]byte{key}, Limit: time.Minute})
 	return found.Keys[string(key)], err
 }
 

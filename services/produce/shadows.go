@@ -1,0 +1,124 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+// maxShadowsInFlight limits the concurrent shadow tombstones of a request. Each is a batch.
+const maxShadowsInFlight = 256
+
+// deleteInherited writes a shadow tombstone to each partition that has a deleted key's value from
+// before the key's home existed. An ordinary one could follow the key's next value for native
+// consumers, who need none: they read that value before the home.
+//
+// It runs once the tombstones are stored, because a refused one must delete nothing. A retry after
+// an error finds the shadow tombstones that are missing. It returns a warning, or "".
+func (s *Service) deleteInherited(
+	ctx context.Context, ticket *admission.Ticket, uid storage.TopicUID, req *Request, writes []*write,
+) (warning string, _ error) {
+	if !slices.ContainsFunc(writes, func(w *write) bool { return w.mayDelete }) {
+		return "", nil
+	}
+	state := s.deps.Cluster.CachedState()
+	t, _ := s.deps.Topics.CachedActiveTopic(uid) // it has the ranges that took the writes, or is deleted
+	if t == nil || state.Level < partition.LevelShadows || !t.IsRepartitioned() {
+		return "", nil
+	}
+	deleted, query := listStoredTombstones(req, writes), holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime}
+	if len(deleted) == 0 {
+		return "", nil
+	}
+	for key := range deleted {
+		query.Keys = append(query.Keys, []byte(key))
+	}
+	policy, _ := state.PolicyOf(t)
+	found := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
+	if ticket.Charge(found.Scanned); !found.Complete {
+		warning = fmt.Sprintf("the records of topic %s from before its partitions were added could not be searched "+
+			"within %s, so Kafka consumers may keep a deleted key until the topic is compacted: set key_index in the "+
+			"topic's policy, and delete the key again", t.Name, maxSearchTime)
+		s.warn(ctx, t, warning)
+	}
+	shadows, err := buildShadows(t, found, deleted)
+	if err == nil {
+		err = s.appendShadows(ctx, t, shadows, req.isStrict())
+	}
+	if err != nil {
+		return "", fmt.Errorf("the tombstones are stored, but not yet in all former partitions of their keys: %s: %w",
+			storage.Text(err), storage.ErrOutcomeUnknown)
+	}
+	return warning, nil
+}
+
+// listStoredTombstones returns the keys whose last stored record in a request is a tombstone that
+// names no partition, with its append time.
+func listStoredTombstones(req *Request, writes []*write) map[string]storage.Time {
+	deleted := map[string]storage.Time{}
+	var d batch.Decoder
+	for _, w := range writes {
+		result, _ := w.summarize()
+		if result.Err != nil {
+			continue
+		}
+		_, _ = d.Open(w.data) // parseRequest has checked it
+		for i, r := int32(0), new(batch.Record); d.Next(r); i++ {
+			switch {
+			case r.Key == nil:
+			case !r.Tombstone:
+				delete(deleted, string(r.Key))
+			case w.mayDelete && req.namedPartition(w, i) == nil:
+				deleted[string(r.Key)] = result.AppendTime
+			}
+		}
+	}
+	return deleted
+}
+
+func buildShadows(
+	t *metadata.Topic, found holders.Inherited, deleted map[string]storage.Time,
+) (shadows []*write, _ error) {
+	for key, values := range found.Values {
+		for number, appended := range values {
+			if appended > deleted[key] { // the tombstone is a duplicate, and this value came after the original
+				continue
+			}
+			data, err := batch.BuildShadow([]byte(key), deleted[key], partition.PositionOf(number), t.Partitions.Epoch)
+			if err != nil {
+				return nil, err
+			}
+			h, err := batch.ParseHeader(data)
+			if err != nil {
+				return nil, err
+			}
+			shadows = append(shadows, &write{header: h, data: data})
+		}
+	}
+	return shadows, nil
+}
+
+func (s *Service) appendShadows(ctx context.Context, t *metadata.Topic, shadows []*write, strict bool) error {
+	for some := range slices.Chunk(shadows, maxShadowsInFlight) {
+		c := newCall(s, t, some, strict)
+		c.unordered = true
+		c.checkRange = func(now *metadata.Topic, _ *metadata.Range) error {
+			if now.Partitions != t.Partitions { // the partition may have become the key's home
+				return ErrConverted
+			}
+			return nil
+		}
+		c.run(ctx)
+		if i := slices.IndexFunc(some, func(w *write) bool { return w.state != written }); i >= 0 {
+			return some[i].err
+		}
+	}
+	return nil
+}
