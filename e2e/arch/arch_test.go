@@ -85,18 +85,18 @@ var shared = []string{
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact", "services/fetch",
+	"services/tier/compact", "services/fetch", "services/machine",
 }
 
 func violations(all []pkg) (out []string) {
 	only := map[string][]string{ // library prefix -> the one tree that may import it
 		"github.com/lni/dragonboat":             {"services/controlplane"},
-		"github.com/hashicorp/memberlist":       {"services/membership"},
+		"github.com/hashicorp/memberlist":       {"services/membership", "e2e/sim/memnet"},
 		"github.com/hashicorp/terraform-plugin": {"terraform/provider"},
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
 		"go.opentelemetry.io/otel/trace":        {"services/telemetry", "client/tracing"},
 		"github.com/prometheus/client_":         {"services/telemetry"},
-		"github.com/twmb/franz-go":              {"services/kafka"},
+		"github.com/twmb/franz-go":              {"services/kafka", "e2e/sim"},
 		"github.com/spf13/cobra":                {"cmd"},
 		"cloud.google.com/":                     {"tiering/objectstore/gcsstore"},
 		"google.golang.org/api/":                {"tiering/objectstore/gcsstore"},

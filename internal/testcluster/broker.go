@@ -100,7 +100,7 @@ func (b *Broker) launchHere() {
 		opened, err := broker.Open(
 			ctx,
 			cfg,
-			slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel})),
+			broker.Deps{Logger: slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel}))},
 		)
 		if err != nil {
 			if ctx.Err() == nil {

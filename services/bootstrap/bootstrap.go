@@ -20,10 +20,12 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 // Config holds the settings of a Node.
@@ -41,8 +43,10 @@ type Config struct {
 // Deps are the collaborators of a Node. BootstrapOrJoin calls neither Addresses nor KnownPeers, so
 // both may depend on gossip.
 type Deps struct {
-	Dir   *datadir.Dir
-	Peers *rpc.Peers
+	Dir     *datadir.Dir
+	Peers   *rpc.Peers
+	Network machine.Network
+	Buckets bucketurl.Opener
 	// Addresses returns this broker's advertised addresses by listener name.
 	Addresses func() map[string]string
 	// KnownPeers returns the RPC addresses of all brokers that this one has heard of.
@@ -70,6 +74,7 @@ func New(cfg Config, deps Deps) (_ *Node, err error) {
 	n.cfg.Member = IsMember(deps.Dir)
 	d := discovery.Deps{
 		Logger: deps.Logger, Marker: n.marker, Dial: deps.Peers.At, Command: n.formatInitCommand, State: deps.State,
+		Lookup: deps.Network.LookupIPAddr,
 	}
 	if cfg.Bucket != "" {
 		d.ListBucketClusters = n.listBucketClusters

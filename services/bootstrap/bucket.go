@@ -25,7 +25,7 @@ const bucketTimeout = 10 * time.Second
 func (n *Node) listBucketClusters(ctx context.Context) (out []discovery.BucketCluster, err error) {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	bucket, err := OpenBucketReadOnly(ctx, n.cfg.Bucket)
+	bucket, err := OpenBucketReadOnly(ctx, n.deps.Buckets, n.cfg.Bucket)
 	if errors.Is(err, objectstore.ErrNoBucket) { // never written to
 		return nil, nil
 	} else if err != nil {
@@ -64,12 +64,12 @@ func onLoopback(address string) bool {
 
 // OpenBucketReadOnly opens a bucket without creating it. It returns objectstore.ErrNoBucket if
 // there is none.
-func OpenBucketReadOnly(ctx context.Context, url string) (*bucketurl.Bucket, error) {
+func OpenBucketReadOnly(ctx context.Context, buckets bucketurl.Opener, url string) (*bucketurl.Bucket, error) {
 	url, err := bucketurl.ReadOnly(url)
 	if err != nil {
 		return nil, err
 	}
-	b, err := bucketurl.OpenExisting(ctx, url)
+	b, err := buckets.OpenExisting(ctx, url)
 	if errors.Is(err, os.ErrNotExist) {
 		err = objectstore.ErrNoBucket
 	}

@@ -3,12 +3,12 @@ package bootstrap
 import (
 	"bytes"
 	"context"
-	"net"
 	"sync"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -17,7 +17,7 @@ import (
 // that respond with their ID, and those at whose address a process listens without identifying
 // itself. A replacement with a new disk has another ID, and is in neither list.
 func FindRunning(
-	ctx context.Context, peers *rpc.Peers, cluster storage.ClusterID, brokers []root.Broker,
+	ctx context.Context, dial machine.DialFunc, peers *rpc.Peers, cluster storage.ClusterID, brokers []root.Broker,
 ) (running, unidentified []root.Broker) {
 	responds, listens := make([]bool, len(brokers)), make([]bool, len(brokers))
 	var calls sync.WaitGroup
@@ -29,7 +29,9 @@ func FindRunning(
 		calls.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, maxVerifyTimeout)
 			defer cancel()
-			conn, err := (&net.Dialer{Timeout: firstVerifyTimeout}).DialContext(ctx, "tcp", at)
+			dialing, stop := context.WithTimeout(ctx, firstVerifyTimeout)
+			defer stop()
+			conn, err := dial(dialing, "tcp", at)
 			if err != nil {
 				return
 			}

@@ -20,7 +20,7 @@ func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 	t.Helper()
 	cfg, log := config(t.TempDir()), &process.Log{}
 	cfg.Bucket = url
-	b, err := broker.Open(t.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{Logger: slog.New(slog.NewTextHandler(log, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}

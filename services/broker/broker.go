@@ -12,7 +12,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -35,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
 	kafkagroups "github.com/malachilog/malachi/services/kafka/groups"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -66,13 +66,14 @@ type Config = config.Config
 // Broker is an open broker.
 type Broker struct {
 	cfg  Config
+	deps Deps
 	log  *slog.Logger
 	self storage.BrokerID
 	boot storage.Boot
 	// start is a random nonce for this start. It distinguishes a data directory from its clone.
 	start metadata.Nonce
 
-	fs           *vfs.OS
+	fs           machine.Root
 	dir          *datadir.Dir
 	store        *rangelog.Store
 	cp           *controlplane.ControlPlane
@@ -128,11 +129,11 @@ type Broker struct {
 
 // Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and
 // storage.ErrNewerFormat (exit 78), storage.ErrInvalid (configuration), ErrPortInUse.
-func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
+func Open(ctx context.Context, cfg Config, deps Deps) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, log) })
+	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, deps.WithDefaults()) })
 }
 
 // retryOnPortConflict repeats open if an automatically chosen port was taken.
@@ -150,10 +151,11 @@ func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, err
 // library binds it.
 const openTries = 3
 
-func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err error) {
-	lines := telemetry.NewLog(log.Handler())
+func open(ctx context.Context, cfg Config, deps Deps) (_ *Broker, err error) {
+	lines := telemetry.NewLog(deps.Logger.Handler())
 	b := &Broker{
 		cfg:     cfg.WithDefaults(),
+		deps:    deps,
 		log:     slog.New(rpc.RequestLog(lines)),
 		closing: make(chan struct{}),
 		restart: make(chan struct{}),
@@ -166,6 +168,7 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	b.background, b.backgroundCtx = errgroup.WithContext(context.Background())
 	b.backgroundCtx, b.stopBackground = context.WithCancel(b.backgroundCtx)
 	b.net.cfg = b.cfg
+	b.net.sockets = deps.Network
 	if err := b.net.open(b.transportDeps()); err != nil {
 		// First, so that a port conflict does not increment the boot counter.
 		return nil, err
@@ -213,10 +216,10 @@ func (b *Broker) explainDiskFull(err error) error {
 
 // openDataDir locks the data directory, recovers the store and increments the boot counter.
 func (b *Broker) openDataDir() (err error) {
-	if err := os.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a directory, or not writable
+	if err := b.deps.Disks.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a directory, or not writable
 		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
-	if b.fs, err = vfs.NewOS(b.cfg.Data); err != nil {
+	if b.fs, err = b.deps.Disks.OpenRoot(b.cfg.Data); err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	if b.dir, err = datadir.Open(b.fs, rand.Reader); err != nil {

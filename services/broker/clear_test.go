@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -60,7 +59,7 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D8")
 	cfg := config(t.TempDir())
-	b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -101,7 +100,7 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	if err := <-done; !errors.Is(err, broker.ErrRestart) {
 		t.Fatalf("the run ended with %v", err)
 	}
-	again, err := broker.Open(t.Context(), b.SameAddresses(cfg), slog.New(slog.DiscardHandler))
+	again, err := broker.Open(t.Context(), b.SameAddresses(cfg), broker.Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -42,9 +42,9 @@ func (b *Broker) newMonitor() *monitor {
 func (b *Broker) monitorHealth(ctx context.Context) {
 	var disks sync.WaitGroup
 	defer disks.Wait()
-	disks.Go(func() { b.health.data.Run(ctx, b.cfg.Data) })
+	disks.Go(func() { b.health.data.Run(ctx, b.deps.Disks, b.cfg.Data) })
 	if dir := b.cfg.RaftPath(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
-		disks.Go(func() { b.health.raft.Run(ctx, dir) })
+		disks.Go(func() { b.health.raft.Run(ctx, b.deps.Disks, dir) })
 	}
 	b.health.Run(ctx)
 }
@@ -107,7 +107,7 @@ func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.R
 	if err != nil {
 		return health.Report{}, err
 	}
-	return health.ProbePeer(ctx, c, func() (string, bool) { return b.members.RaftAddress(id) })
+	return health.ProbePeer(ctx, c, b.deps.Network.Dial, func() (string, bool) { return b.members.RaftAddress(id) })
 }
 
 // checkQuorum fails if this broker is in a minority that is too small to commit

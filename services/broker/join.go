@@ -28,7 +28,9 @@ const maxSkew = time.Minute
 // quietLog logs the HTTP server's per-connection errors at debug level.
 func quietLog(l *slog.Logger) *log.Logger { return slog.NewLogLogger(l.Handler(), slog.LevelDebug) }
 
-func (b *Broker) transportDeps() transport.Deps { return transport.Deps{Logger: b.log} }
+func (b *Broker) transportDeps() transport.Deps {
+	return transport.Deps{Logger: b.log, Dial: b.deps.Network.Dial}
+}
 
 func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 	if b.members == nil {
@@ -40,7 +42,7 @@ func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 // bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and
 // starts gossip.
 func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
-	if err := b.cfg.CheckRaftDir(bootstrap.IsMember(b.dir)); err != nil {
+	if err := b.cfg.CheckRaftDir(b.deps.Disks, bootstrap.IsMember(b.dir)); err != nil {
 		return err
 	}
 	n := &b.net
@@ -59,6 +61,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	b.background.Go(func() error { return n.dialer.Run(b.backgroundCtx) })
 	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
 		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.advertisedAddresses,
+		Network: b.deps.Network, Buckets: b.deps.Buckets,
 		KnownPeers: func() []string { return b.members.RPCAddresses() },
 		State: func() (string, uint64, uint64) {
 			s := b.storageState()
@@ -125,6 +128,7 @@ func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*member
 	for logged := false; ; logged = true {
 		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{
 			Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses,
+			Lookup: b.deps.Network.LookupIP, Listen: b.deps.Gossip,
 		})
 		if _, unknown := errors.AsType[*net.DNSError](err); !unknown {
 			return m, err
@@ -164,6 +168,8 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	deps := controlplane.Deps{
 		Logger:      b.log,
 		Addresses:   b.members,
+		Network:     b.deps.Network,
+		Disks:       b.deps.Disks,
 		Dial:        b.net.dialer.Dial,
 		Brokers:     b.history.Brokers,
 		Attributes:  root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
@@ -211,7 +217,7 @@ func (b *Broker) openGroups(
 	if err != nil {
 		return err
 	}
-	if err := raft.ForgetUndo(cfg.Dir); err != nil { // from here on, the recovered metadata can change
+	if err := raft.ForgetUndo(b.deps.Disks, cfg.Dir); err != nil { // from here on, the recovered metadata can change
 		return err
 	}
 	addresses := b.advertisedAddresses()

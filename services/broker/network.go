@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/coordinator"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica"
@@ -31,9 +33,10 @@ var ErrPortInUse = errors.New("port in use")
 type network struct {
 	opsIdle connlimit.IdleConns
 
-	cfg    Config
-	source *transport.Source // nil without TLS
-	keys   *transport.KeyFile
+	cfg     Config
+	sockets machine.Network
+	source  *transport.Source // nil without TLS
+	keys    *transport.KeyFile
 	// Plain TCP listeners.
 	api, ops, rpc net.Listener
 	kafka         net.Listener                          // nil if it is off
@@ -48,7 +51,7 @@ type network struct {
 // open loads the TLS files and binds the ports.
 func (n *network) open(deps transport.Deps) (err error) {
 	n.dialer = &transport.Dialer{
-		Logger: deps.Logger, Lookup: net.DefaultResolver.LookupIP,
+		Logger: deps.Logger, Connect: n.sockets.Dial, Lookup: n.sockets.LookupIP,
 		Confirmed: func(host string, ip net.IP) bool {
 			m := n.members.Load()
 			return m != nil && m.IsAt(host, ip)
@@ -87,14 +90,14 @@ func (n *network) open(deps transport.Deps) (err error) {
 		to         *net.Listener
 		name, addr string
 	}{{&n.api, "api", n.cfg.API}, {&n.ops, "ops", n.cfg.Ops}, {&n.rpc, "rpc", n.cfg.RPC}} {
-		if *l.to, err = listen(l.name, l.addr); err != nil {
+		if *l.to, err = n.listen(l.name, l.addr); err != nil {
 			return err
 		}
 	}
 	clients := &connlimit.Listener{Listener: n.api, Limit: connlimit.MaxClients(), Log: deps.Logger}
 	n.api = clients
 	if n.cfg.Kafka != "" {
-		l, err := listen("kafka", n.cfg.Kafka)
+		l, err := n.listen("kafka", n.cfg.Kafka)
 		if err != nil {
 			return err
 		}
@@ -105,7 +108,7 @@ func (n *network) open(deps transport.Deps) (err error) {
 		to         *string
 		name, addr string
 	}{{&n.raft, "raft", n.cfg.Raft}, {&n.gossip, "gossip", n.cfg.Gossip}} {
-		probe, err := listen(l.name, l.addr) // check and resolve the port, which the library binds later
+		probe, err := n.listen(l.name, l.addr) // check and resolve the port, which the library binds later
 		if err != nil {
 			return err
 		}
@@ -119,8 +122,8 @@ func (n *network) open(deps transport.Deps) (err error) {
 	return nil
 }
 
-func listen(name, addr string) (net.Listener, error) {
-	l, err := net.Listen("tcp", addr)
+func (n *network) listen(name, addr string) (net.Listener, error) {
+	l, err := n.sockets.Listen(context.Background(), addr)
 	if err != nil && !errors.Is(err, syscall.EADDRINUSE) {
 		err = fmt.Errorf("listen for %s: %w", name, err)
 	}

@@ -3,7 +3,6 @@ package broker_test
 import (
 	"compress/gzip"
 	"io"
-	"log/slog"
 	"net/http"
 	"regexp"
 	"strings"
@@ -72,7 +71,7 @@ func TestConsoleCanBeDisabled(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.DisableConsole = true
-	b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -6,15 +6,10 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/http"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -28,7 +23,6 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog"
-	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -65,8 +59,8 @@ type RecoverRequest struct {
 // buckets into its metadata. Nothing changes before req.Decide consents, and no
 // bucket is written to. After a crash the metadata is either unchanged or fully
 // recovered. Errors: ErrNotLost, and those of recovery.Run.
-func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverRequest) (out Recovery, err error) {
-	err = withDataDir(cfg, log, func(b *Broker) (err error) {
+func Recover(ctx context.Context, cfg Config, deps Deps, req RecoverRequest) (out Recovery, err error) {
+	err = withDataDir(cfg, deps, func(b *Broker) (err error) {
 		out, err = (&recoverer{b: b}).run(ctx, req)
 		return err
 	})
@@ -75,9 +69,9 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverReque
 
 // UndoRecover reverses the last recovery of a stopped broker. It returns storage.ErrConflict if
 // there is none, or if the broker has opened the recovered metadata.
-func UndoRecover(cfg Config, log *slog.Logger) error {
-	return withDataDir(cfg, log, func(b *Broker) error {
-		return raft.UndoRecovery(cfg.RaftPath(), func(u raft.Undo) error {
+func UndoRecover(cfg Config, deps Deps) error {
+	return withDataDir(cfg, deps, func(b *Broker) error {
+		return raft.UndoRecovery(b.deps.Disks, cfg.RaftPath(), func(u raft.Undo) error {
 			_, err := b.dir.Update(func(m *datadir.Marker) { m.GivenUp = u.GivenUp })
 			return err
 		})
@@ -85,8 +79,9 @@ func UndoRecover(cfg Config, log *slog.Logger) error {
 }
 
 // withDataDir calls f with a broker of which only the data directory is open.
-func withDataDir(cfg Config, log *slog.Logger, f func(*Broker) error) (err error) {
-	fs, err := vfs.NewOS(cfg.Data)
+func withDataDir(cfg Config, deps Deps, f func(*Broker) error) (err error) {
+	deps = deps.WithDefaults()
+	fs, err := deps.Disks.OpenRoot(cfg.Data)
 	if err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
@@ -96,7 +91,8 @@ func withDataDir(cfg Config, log *slog.Logger, f func(*Broker) error) (err error
 		return fmt.Errorf("data directory %s: %w", cfg.Data, err)
 	}
 	defer func() { err = errors.Join(err, dir.Close()) }()
-	return errors.Join(f(&Broker{cfg: cfg, fs: fs, dir: dir, log: log}), restoreOwnership(cfg.Data))
+	err = f(&Broker{cfg: cfg, deps: deps, fs: fs, dir: dir, log: deps.Logger})
+	return errors.Join(err, deps.Disks.RestoreOwner(cfg.Data)) // operators often recover as root
 }
 
 func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, err error) {
@@ -116,12 +112,13 @@ func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, 
 		return planErr == nil && req.Decide(out)
 	}
 	plane := controlplane.Config{Dir: cfg.RaftPath(), Vnodes: cfg.Vnodes}
-	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: r.b.log}, order)
+	deps := controlplane.Deps{Logger: r.b.log, Network: r.b.deps.Network, Disks: r.b.deps.Disks}
+	done, err := controlplane.Recover(ctx, plane, id, deps, order)
 	if out.Merged == nil {
 		out.Report = done
 	}
 	if out.Backup = done.Backup; out.Backup != "" {
-		err = errors.Join(err, raft.SaveUndo(plane.Dir, raft.Undo{Backup: out.Backup, GivenUp: m.GivenUp}))
+		err = errors.Join(err, raft.SaveUndo(deps.Disks, plane.Dir, raft.Undo{Backup: out.Backup, GivenUp: m.GivenUp}))
 	}
 	return out, errors.Join(err, planErr)
 }
@@ -129,7 +126,7 @@ func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, 
 // checkLost returns ErrNotLost if a broker that would be declared lost responds (INV-F4).
 func (r *recoverer) checkLost(ctx context.Context, found recovery.Report) (unidentified []root.Broker, err error) {
 	var n network
-	calls := &http.Transport{}
+	calls := &http.Transport{DialContext: r.b.deps.Network.Dial}
 	if r.b.cfg.TLS.Cert != "" {
 		if n.source, err = transport.Open(r.b.cfg.TLS, r.b.transportDeps()); err != nil {
 			return nil, err
@@ -140,7 +137,7 @@ func (r *recoverer) checkLost(ctx context.Context, found recovery.Report) (unide
 	}
 	peers := rpc.NewPeers(nil, calls)
 	defer peers.Close()
-	running, unidentified := bootstrap.FindRunning(ctx, peers, found.Cluster, found.GivenUp)
+	running, unidentified := bootstrap.FindRunning(ctx, r.b.deps.Network.Dial, peers, found.Cluster, found.GivenUp)
 	if len(running) == 0 {
 		return unidentified, nil
 	}
@@ -211,7 +208,7 @@ func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *res
 		if err := r.b.cfg.BucketAllowlist().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
 			return nil, err
 		}
-		b, err := bootstrap.OpenBucketReadOnly(ctx, url)
+		b, err := bootstrap.OpenBucketReadOnly(ctx, r.b.deps.Buckets, url)
 		if err != nil {
 			return nil, err
 		}
@@ -246,23 +243,4 @@ func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metada
 		}
 	})
 	return merged.Metadata, err
-}
-
-// restoreOwnership gives all files to the owner of the data directory, because operators often
-// recover as root.
-func restoreOwnership(dir string) error {
-	var st unix.Stat_t
-	if err := unix.Stat(dir, &st); err != nil {
-		return fmt.Errorf("data directory %s: %w", dir, err)
-	}
-	if os.Geteuid() != 0 || st.Uid == 0 {
-		return nil
-	}
-	// The trailing separator follows a data directory that is a symbolic link.
-	return filepath.WalkDir(dir+string(filepath.Separator), func(path string, _ os.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		return os.Lchown(path, int(st.Uid), int(st.Gid))
-	})
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage/datadir"
-	"github.com/malachilog/malachi/storage/vfs"
 )
 
 // memberCheckInterval is how often a start that waits for the metadata asks its peers again.
@@ -47,13 +47,13 @@ func (b *Broker) joinAgain(ctx context.Context) error {
 		return err
 	}
 	dir := filepath.Clean(b.cfg.RaftPath())
-	owner, err := controlplane.ReadDirOwner(dir)
+	owner, err := controlplane.ReadDirOwner(b.deps.Disks, dir)
 	if err != nil {
 		return err
 	}
 	if owner != "" {
 		backup := dir + ".before-rejoin-" + time.Now().UTC().Format("20060102T150405")
-		if err := renameDir(dir, backup); err != nil {
+		if err := renameDir(b.deps.Disks, dir, backup); err != nil {
 			return fmt.Errorf("a cluster recovery has left out this broker, so it needs a new Raft directory: "+
 				"move the content of %s away, keep it, and start the broker again: %w", dir, err)
 		}
@@ -64,8 +64,8 @@ func (b *Broker) joinAgain(ctx context.Context) error {
 }
 
 // renameDir durably renames a directory within its parent.
-func renameDir(from, to string) (err error) {
-	parent, err := vfs.NewOS(filepath.Dir(from))
+func renameDir(disks machine.Disks, from, to string) (err error) {
+	parent, err := disks.OpenRoot(filepath.Dir(from))
 	if err != nil {
 		return err
 	}

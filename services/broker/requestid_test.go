@@ -21,7 +21,7 @@ func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	t.Parallel()
 	said := &process.Log{}
 	b, err := broker.Open(t.Context(), config(t.TempDir()),
-		slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
+		broker.Deps{Logger: slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug}))})
 	if err != nil {
 		t.Fatal(err)
 	}

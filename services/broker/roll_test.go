@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -44,7 +43,7 @@ var urls sync.Map // *client.Client -> URL
 // serve runs a broker and returns a client of it; stop drains both.
 func serve(t *testing.T, cfg broker.Config) (c *client.Client, stop func()) {
 	t.Helper()
-	b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -151,7 +150,7 @@ func TestAllConfigErrorsAreReported(t *testing.T) {
 	inv.Covers(t, "INV-O5")
 	_, err := broker.Open(t.Context(),
 		broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7},
-		slog.New(slog.DiscardHandler))
+		broker.Deps{})
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}
@@ -168,7 +167,7 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)
-	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err,
+	if _, err := broker.Open(t.Context(), cfg, broker.Deps{}); !errors.Is(err,
 		storage.ErrDataDirRefused) {
 		t.Errorf("a directory in use: %v", err)
 	}
@@ -177,7 +176,7 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(strange, "thesis.txt"), []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err,
+	if _, err := broker.Open(t.Context(), config(strange), broker.Deps{}); !errors.Is(err,
 		storage.ErrDataDirRefused) {
 		t.Errorf("foreign directory: %v", err)
 	}
@@ -188,7 +187,7 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	cfg.Bootstrap = false
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
-	if _, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := broker.Open(ctx, cfg, broker.Deps{}); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("an empty directory without the order to found a cluster: %v", err)
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"connectrpc.com/grpchealth"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/services/broker/heaptrim"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 )
@@ -50,7 +49,10 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { b.expireGroups(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.RunLagLoop(loopsCtx); return nil })
-	loops.Go(func() error { heaptrim.Run(loopsCtx, func() uint64 { return b.store.Stats().Appended }); return nil })
+	loops.Go(func() error {
+		b.deps.TrimHeap(loopsCtx, func() uint64 { return b.store.Stats().Appended })
+		return nil
+	})
 	<-b.coord.Running()
 	loops.Go(func() error { b.serveKafka(loopsCtx); return nil })
 	b.setHealth(grpchealth.StatusServing)

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/tier"
+	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/compact"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/keys"
@@ -35,7 +36,7 @@ func (b *Broker) newTier() *tier.Service {
 		Fold:             fold.Config{Segments: b.cfg.FoldSegments, After: b.cfg.FoldAfter},
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
-		Examine: examineBucket, Observe: b.telemetry.Requested,
+		Open: b.openBucket, Examine: examineBucket, Observe: b.telemetry.Requested,
 		Gone: func(id storage.BrokerID) bool { return b.offlineFor(id) > 0 },
 		SeeObject: func(
 			ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
@@ -51,6 +52,13 @@ func (b *Broker) newTier() *tier.Service {
 			return b.router.Committed(ctx, seg)
 		},
 	})
+}
+
+func (b *Broker) openBucket(ctx context.Context, url string, create bool) (buckets.Opened, error) {
+	if create {
+		return b.deps.Buckets.Open(ctx, url)
+	}
+	return b.deps.Buckets.OpenExisting(ctx, url)
 }
 
 func (b *Broker) newKeyIndex() *keys.Service {

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
@@ -191,7 +192,10 @@ type Deps struct {
 	// TLS secures the Raft port. Each new connection uses the current certificates. Nil means
 	// plaintext.
 	TLS rafttransport.Security
-	// Dial opens plaintext Raft connections. Default: a net.Dialer.
+	// Network has the Raft port, and Disks hold the Raft directory. Default: the operating system.
+	Network machine.Network
+	Disks   machine.Disks
+	// Dial opens plaintext Raft connections. Default: Network.Dial.
 	Dial rafttransport.DialFunc
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.
 	Now func() time.Time
@@ -207,5 +211,8 @@ type Deps struct {
 }
 
 func (d Deps) raftDeps() raft.Deps {
-	return raft.Deps{Logger: d.Logger, Addresses: d.Addresses, TLS: d.TLS, Dial: d.Dial, Level: d.Level}
+	return raft.Deps{
+		Logger: d.Logger, Addresses: d.Addresses, Network: d.Network, Disks: d.Disks,
+		TLS: d.TLS, Dial: d.Dial, Level: d.Level,
+	}
 }

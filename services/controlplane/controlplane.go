@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -21,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
@@ -95,7 +95,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	// Check the directory's owner and feature level before writing anything.
-	fresh, err := raft.InspectDir(c.cfg.Dir, id.raftIdentity(), c.deps.Level)
+	fresh, err := raft.InspectDir(c.deps.Disks, c.cfg.Dir, id.raftIdentity(), c.deps.Level)
 	if err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
@@ -116,8 +116,8 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 }
 
 // ReadDirOwner returns the cluster and broker that own a Raft directory, or "" if it is unused.
-func ReadDirOwner(dir string) (string, error) {
-	line, err := os.ReadFile(filepath.Join(dir, raft.IdentityFile))
+func ReadDirOwner(disks machine.Disks, dir string) (string, error) {
+	line, err := disks.ReadFile(filepath.Join(dir, raft.IdentityFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
 	}
@@ -159,6 +159,12 @@ func (c *Core) raftEvents() raft.Events {
 func (d Deps) withDefaults() Deps {
 	if d.Logger == nil {
 		d.Logger = slog.New(slog.DiscardHandler)
+	}
+	if d.Network == nil {
+		d.Network = machine.OSNetwork{}
+	}
+	if d.Disks == nil {
+		d.Disks = machine.OSDisks{}
 	}
 	if d.Now == nil {
 		d.Now = time.Now
@@ -233,7 +239,7 @@ func (c *Core) stop(err error) {
 		if errors.Is(err, storage.ErrNewerFormat) {
 			// So that the next start of this build refuses before it touches anything.
 			if werr := errors.Join(c.deps.SaveLevel(c.deps.Level+1),
-				raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
+				raft.WriteLevel(c.deps.Disks, c.cfg.Dir, c.deps.Level+1)); werr != nil {
 				c.log.Warn("failed to save the feature level", "err", werr)
 			}
 		}

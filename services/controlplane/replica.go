@@ -46,7 +46,8 @@ func (r *rootReplica) publish(st *root.State) {
 // directory.
 func (r *rootReplica) saveFeatureLevel(before, st *root.State) {
 	if st.Level > 0 && st.Level != before.Level {
-		if err := errors.Join(r.c.deps.SaveLevel(st.Level), raft.WriteLevel(r.c.cfg.Dir, st.Level)); err != nil {
+		err := errors.Join(r.c.deps.SaveLevel(st.Level), raft.WriteLevel(r.c.deps.Disks, r.c.cfg.Dir, st.Level))
+		if err != nil {
 			r.c.log.Warn("failed to save the feature level", "err", err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/machine"
 )
 
 const (
@@ -33,14 +34,14 @@ func (d *Disk) Delay() time.Duration {
 }
 
 // Run tests the disk that holds dir until ctx ends and the last write returns.
-func (d *Disk) Run(ctx context.Context, dir string) {
+func (d *Disk) Run(ctx context.Context, files machine.Files, dir string) {
 	path := filepath.Join(dir, testFile)
-	var file *os.File
+	var file machine.File
 	for pause.For(ctx, testInterval) == nil {
 		d.started.Store(new(time.Now()))
 		if file == nil {
-			file, _ = os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600)
-			_ = os.Remove(path)
+			file, _ = files.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600)
+			_ = files.Remove(path)
 		}
 		if file != nil {
 			_, _ = file.WriteAt([]byte{0}, 0)

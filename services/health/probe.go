@@ -9,11 +9,14 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
 // ProbePeer asks a broker for its report, and checks its Raft port if the address is known.
-func ProbePeer(ctx context.Context, c *connect.Client, raftAddress func() (string, bool)) (Report, error) {
+func ProbePeer(
+	ctx context.Context, c *connect.Client, dial machine.DialFunc, raftAddress func() (string, bool),
+) (Report, error) {
 	res, err := intrav1connect.NewHealthServiceClient(c).Probe(ctx, &intrav1.ProbeRequest{})
 	if connect.CodeOf(err) == connect.CodeUnimplemented { // it is starting, or an older version
 		return Report{}, nil
@@ -23,15 +26,15 @@ func ProbePeer(ctx context.Context, c *connect.Client, raftAddress func() (strin
 	}
 	// A broker opens replicas only while it can reach their metadata leader.
 	if address, known := raftAddress(); known {
-		err = probePort(ctx, address)
+		err = probePort(ctx, dial, address)
 	}
 	return decodeReport(res), err
 }
 
 // probePort fails if address accepts no TCP connection. It ignores a DNS
 // failure, which does not affect the connections that are already open.
-func probePort(ctx context.Context, address string) error {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+func probePort(ctx context.Context, dial machine.DialFunc, address string) error {
+	conn, err := dial(ctx, "tcp", address)
 	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved {
 		return nil
 	}

@@ -120,7 +120,12 @@ type Deps struct {
 	Discover func(ctx context.Context) []string
 	// Lookup resolves host names. Default: net.DefaultResolver.LookupIP.
 	Lookup func(ctx context.Context, network, host string) ([]net.IP, error)
+	// Listen binds the gossip port. Default: memberlist's own UDP and TCP sockets.
+	Listen ListenFunc
 }
+
+// ListenFunc binds an IP address and port for the packets and streams of gossip.
+type ListenFunc func(addr string) (memberlist.Transport, error)
 
 // Meta is the metadata that a broker gossips. With its IDs, it must encode to at most 512 bytes.
 type Meta struct {
@@ -232,9 +237,14 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 }
 
 // listen starts a memberlist on m.bind that advertises m.advertised.
-func (m *Membership) listen() error {
+func (m *Membership) listen() (err error) {
 	d := &delegate{Membership: m}
 	c := m.memberlistConfig(d)
+	if m.deps.Listen != nil {
+		if c.Transport, err = m.deps.Listen(m.bind.String()); err != nil {
+			return listenError(m.cfg.Bind, err)
+		}
+	}
 	list, err := memberlist.Create(c)
 	if err != nil {
 		return listenError(m.cfg.Bind, err)

@@ -8,10 +8,11 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/malachilog/malachi/services/machine"
 )
 
 const (
-	keepAlive     = 5 * time.Second
 	lookupTimeout = 5 * time.Second
 	// recheckInterval is how often connections are compared with DNS.
 	recheckInterval = time.Second
@@ -30,6 +31,8 @@ type Dialer struct {
 	Confirmed func(host string, ip net.IP) bool
 	// Changed returns a channel that is closed when the results of Confirmed change, or nil.
 	Changed func() <-chan struct{}
+	// Connect opens the connections.
+	Connect machine.DialFunc
 	// Lookup has the contract of net.Resolver.LookupIP.
 	Lookup func(ctx context.Context, network, host string) ([]net.IP, error)
 
@@ -48,7 +51,7 @@ type namedConn struct {
 
 // Dial has the contract of net.Dialer.DialContext.
 func (d *Dialer) Dial(ctx context.Context, network, addr string) (net.Conn, error) {
-	c, err := (&net.Dialer{KeepAlive: keepAlive}).DialContext(ctx, network, addr)
+	c, err := d.Connect(ctx, network, addr)
 	host, _, _ := net.SplitHostPort(addr) // valid if the dial succeeded
 	if tcp, ok := c.(*net.TCPConn); ok && net.ParseIP(host) == nil {
 		d.mu.Lock()

@@ -7,6 +7,8 @@ import (
 	"net"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/services/machine"
 )
 
 func TestDialerClosesConnectionsOfMovedName(t *testing.T) {
@@ -36,6 +38,7 @@ func TestDialerClosesConnectionsOfMovedName(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := &Dialer{
+				Connect:   machine.OSNetwork{}.Dial,
 				Logger:    slog.New(slog.DiscardHandler),
 				Confirmed: func(string, net.IP) bool { return c.confirmed },
 				Lookup: func(_ context.Context, network, _ string) ([]net.IP, error) {
@@ -73,6 +76,7 @@ func TestDialerRarelyLooksUpBrokerWithSeveralAddresses(t *testing.T) {
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	gossip, lookups := net.IPv6loopback, 0
 	d := &Dialer{
+		Connect:   machine.OSNetwork{}.Dial,
 		Confirmed: func(_ string, ip net.IP) bool { return ip.Equal(gossip) },
 		Lookup: func(context.Context, string, string) ([]net.IP, error) {
 			lookups++

@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
@@ -26,7 +27,7 @@ func (c Config) Check(ctx context.Context) error {
 	c = c.WithDefaults()
 	member, err := c.checkDataDir()
 	if err == nil {
-		err = c.CheckRaftDir(member)
+		err = c.CheckRaftDir(machine.OSDisks{}, member)
 	}
 	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err,
 		c.checkAddresses(ctx, member), c.OIDC.Check())
@@ -68,11 +69,11 @@ func (c Config) checkDataDir() (member bool, err error) {
 
 // CheckRaftDir rejects a used Raft directory with a new data directory. The control plane would
 // too, but only after the cluster has registered the new broker.
-func (c Config) CheckRaftDir(member bool) error {
+func (c Config) CheckRaftDir(disks machine.Disks, member bool) error {
 	if member {
 		return nil
 	}
-	of, err := controlplane.ReadDirOwner(c.RaftPath())
+	of, err := controlplane.ReadDirOwner(disks, c.RaftPath())
 	if err == nil && of != "" {
 		err = fmt.Errorf("it holds the metadata of %.80q, but the data directory %s is new: correct the paths, "+
 			"or empty both", of, c.Data)

@@ -1,10 +1,11 @@
 package diskreserve
 
 import (
-	"os"
 	"path/filepath"
 	"strings"
 	"sync"
+
+	raftfs "github.com/lni/vfs"
 )
 
 // snapshotDirs holds the directories that are searched for a moved snapshot.
@@ -23,21 +24,21 @@ func (r *Reserve) ServeSnapshotsFrom(hostname string) {
 
 // locateSnapshot returns the current path of a snapshot file that cannot be found at name. It
 // returns any other name unchanged.
-func locateSnapshot(name string) string {
+func locateSnapshot(files raftfs.FS, name string) string {
 	parts := strings.Split(name, string(filepath.Separator))
-	if filepath.Ext(name) != ".gbsnap" || len(parts) < snapshotDepth || exists(name) {
+	if filepath.Ext(name) != ".gbsnap" || len(parts) < snapshotDepth || exists(files, name) {
 		return name
 	}
 	below := filepath.Join(parts[len(parts)-snapshotDepth:]...)
 	for _, dir := range snapshotDirs.Range {
-		if moved := filepath.Join(dir.(string), below); exists(moved) {
+		if moved := filepath.Join(dir.(string), below); exists(files, moved) {
 			return moved
 		}
 	}
 	return name
 }
 
-func exists(name string) bool {
-	_, err := os.Stat(name)
+func exists(files raftfs.FS, name string) bool {
+	_, err := files.Stat(name)
 	return err == nil
 }

@@ -24,7 +24,7 @@ var libraryFS raftfs.FS
 
 func install() {
 	installOnce.Do(func() {
-		libraryFS = raftFiles{raftfs.Default}
+		libraryFS = raftFiles{raftfs.Default, reserveFor}
 		logfs.Default = logFiles{logfs.Default}
 	})
 }
@@ -41,27 +41,30 @@ func reserveFor(name string) *Reserve {
 	}
 }
 
-// withReserve runs a directory operation, using the reserve if needed.
-func withReserve(name string, call func() error) error {
-	if r := reserveFor(name); r != nil {
+// withReserve runs a directory operation, using the reserve if needed. r may be nil.
+func withReserve(r *Reserve, call func() error) error {
+	if r != nil {
 		return r.retryWrite(call)
 	}
 	return call()
 }
 
 // open opens a file whose writes use the reserve.
-func open[F any](name string, call func() (F, error)) (F, error) {
+func open[F any](r *Reserve, call func() (F, error)) (F, error) {
 	var f, none F
-	err := withReserve(name, func() (err error) {
+	err := withReserve(r, func() (err error) {
 		f, err = call()
 		return err
 	})
 	if err != nil {
 		return none, err
 	}
-	if r := reserveFor(name); r != nil {
-		if o, ok := any(f).(*os.File); ok {
+	if r != nil {
+		switch o := any(f).(type) {
+		case *os.File:
 			return any(&file{o, r}).(F), nil
+		case raftfs.File:
+			return any(customFile{o, r}).(F), nil
 		}
 	}
 	return f, nil
@@ -74,9 +77,11 @@ type file struct {
 }
 
 // Write implements io.Writer.
-func (f *file) Write(b []byte) (done int, err error) {
-	err = f.room.retryWrite(func() error {
-		n, err := f.File.Write(b[done:])
+func (f *file) Write(b []byte) (int, error) { return f.room.write(f.File, b) }
+
+func (r *Reserve) write(w io.Writer, b []byte) (done int, err error) {
+	err = r.retryWrite(func() error {
+		n, err := w.Write(b[done:])
 		done += n // resume after a partial write
 		return err
 	})
@@ -84,9 +89,11 @@ func (f *file) Write(b []byte) (done int, err error) {
 }
 
 // WriteAt implements io.WriterAt.
-func (f *file) WriteAt(b []byte, off int64) (done int, err error) {
-	err = f.room.retryWrite(func() error {
-		n, err := f.File.WriteAt(b[done:], off+int64(done))
+func (f *file) WriteAt(b []byte, off int64) (int, error) { return f.room.writeAt(f.File, b, off) }
+
+func (r *Reserve) writeAt(w io.WriterAt, b []byte, off int64) (done int, err error) {
+	err = r.retryWrite(func() error {
+		n, err := w.WriteAt(b[done:], off+int64(done))
 		done += n
 		return err
 	})
@@ -100,12 +107,15 @@ func (f *file) WriteString(s string) (int, error) { return f.Write([]byte(s)) }
 func (f *file) ReadFrom(r io.Reader) (int64, error) { return io.Copy(struct{ io.Writer }{f}, r) }
 
 // raftFiles is the file system for snapshots and dragonboat's own files.
-type raftFiles struct{ raftfs.FS }
+type raftFiles struct {
+	raftfs.FS
+	reserveFor func(name string) *Reserve
+}
 
 // Open implements raftfs.FS.
 func (s raftFiles) Open(name string, opts ...raftfs.OpenOption) (f raftfs.File, err error) {
-	name = locateSnapshot(name)
-	err = withReserve(name, func() (err error) {
+	name = locateSnapshot(s.FS, name)
+	err = withReserve(s.reserveFor(name), func() (err error) {
 		f, err = s.FS.Open(name, opts...)
 		return err
 	})
@@ -114,7 +124,7 @@ func (s raftFiles) Open(name string, opts ...raftfs.OpenOption) (f raftfs.File, 
 
 // OpenDir implements raftfs.FS.
 func (s raftFiles) OpenDir(name string) (f raftfs.File, err error) {
-	err = withReserve(name, func() (err error) {
+	err = withReserve(s.reserveFor(name), func() (err error) {
 		f, err = s.FS.OpenDir(name)
 		return err
 	})
@@ -123,7 +133,7 @@ func (s raftFiles) OpenDir(name string) (f raftfs.File, err error) {
 
 // List implements raftfs.FS.
 func (s raftFiles) List(dir string) (names []string, err error) {
-	err = withReserve(dir, func() (err error) {
+	err = withReserve(s.reserveFor(dir), func() (err error) {
 		names, err = s.FS.List(dir)
 		return err
 	})
@@ -132,32 +142,32 @@ func (s raftFiles) List(dir string) (names []string, err error) {
 
 // Create implements raftfs.FS.
 func (s raftFiles) Create(name string) (raftfs.File, error) {
-	return open(name, func() (raftfs.File, error) { return s.FS.Create(name) })
+	return open(s.reserveFor(name), func() (raftfs.File, error) { return s.FS.Create(name) })
 }
 
 // OpenForAppend implements raftfs.FS.
 func (s raftFiles) OpenForAppend(name string) (raftfs.File, error) {
-	return open(name, func() (raftfs.File, error) { return s.FS.OpenForAppend(name) })
+	return open(s.reserveFor(name), func() (raftfs.File, error) { return s.FS.OpenForAppend(name) })
 }
 
 // ReuseForWrite implements raftfs.FS.
 func (s raftFiles) ReuseForWrite(from, to string) (raftfs.File, error) {
-	return open(to, func() (raftfs.File, error) { return s.FS.ReuseForWrite(from, to) })
+	return open(s.reserveFor(to), func() (raftfs.File, error) { return s.FS.ReuseForWrite(from, to) })
 }
 
 // Link implements raftfs.FS.
 func (s raftFiles) Link(from, to string) error {
-	return withReserve(to, func() error { return s.FS.Link(from, to) })
+	return withReserve(s.reserveFor(to), func() error { return s.FS.Link(from, to) })
 }
 
 // Rename implements raftfs.FS.
 func (s raftFiles) Rename(from, to string) error {
-	return withReserve(to, func() error { return s.FS.Rename(from, to) })
+	return withReserve(s.reserveFor(to), func() error { return s.FS.Rename(from, to) })
 }
 
 // MkdirAll implements raftfs.FS.
 func (s raftFiles) MkdirAll(dir string, perm os.FileMode) error {
-	return withReserve(dir, func() error { return s.FS.MkdirAll(dir, perm) })
+	return withReserve(s.reserveFor(dir), func() error { return s.FS.MkdirAll(dir, perm) })
 }
 
 // logFiles is the file system for the log store.
@@ -165,7 +175,7 @@ type logFiles struct{ logfs.FS }
 
 // Open implements logfs.FS.
 func (s logFiles) Open(name string, opts ...logfs.OpenOption) (f logfs.File, err error) {
-	err = withReserve(name, func() (err error) {
+	err = withReserve(reserveFor(name), func() (err error) {
 		f, err = s.FS.Open(name, opts...)
 		return err
 	})
@@ -174,7 +184,7 @@ func (s logFiles) Open(name string, opts ...logfs.OpenOption) (f logfs.File, err
 
 // OpenDir implements logfs.FS.
 func (s logFiles) OpenDir(name string) (f logfs.File, err error) {
-	err = withReserve(name, func() (err error) {
+	err = withReserve(reserveFor(name), func() (err error) {
 		f, err = s.FS.OpenDir(name)
 		return err
 	})
@@ -183,7 +193,7 @@ func (s logFiles) OpenDir(name string) (f logfs.File, err error) {
 
 // List implements logfs.FS.
 func (s logFiles) List(dir string) (names []string, err error) {
-	err = withReserve(dir, func() (err error) {
+	err = withReserve(reserveFor(dir), func() (err error) {
 		names, err = s.FS.List(dir)
 		return err
 	})
@@ -192,25 +202,25 @@ func (s logFiles) List(dir string) (names []string, err error) {
 
 // Create implements logfs.FS.
 func (s logFiles) Create(name string) (logfs.File, error) {
-	return open(name, func() (logfs.File, error) { return s.FS.Create(name) })
+	return open(reserveFor(name), func() (logfs.File, error) { return s.FS.Create(name) })
 }
 
 // ReuseForWrite implements logfs.FS.
 func (s logFiles) ReuseForWrite(from, to string) (logfs.File, error) {
-	return open(to, func() (logfs.File, error) { return s.FS.ReuseForWrite(from, to) })
+	return open(reserveFor(to), func() (logfs.File, error) { return s.FS.ReuseForWrite(from, to) })
 }
 
 // Link implements logfs.FS.
 func (s logFiles) Link(from, to string) error {
-	return withReserve(to, func() error { return s.FS.Link(from, to) })
+	return withReserve(reserveFor(to), func() error { return s.FS.Link(from, to) })
 }
 
 // Rename implements logfs.FS.
 func (s logFiles) Rename(from, to string) error {
-	return withReserve(to, func() error { return s.FS.Rename(from, to) })
+	return withReserve(reserveFor(to), func() error { return s.FS.Rename(from, to) })
 }
 
 // MkdirAll implements logfs.FS.
 func (s logFiles) MkdirAll(dir string, perm os.FileMode) error {
-	return withReserve(dir, func() error { return s.FS.MkdirAll(dir, perm) })
+	return withReserve(reserveFor(dir), func() error { return s.FS.MkdirAll(dir, perm) })
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -48,9 +49,11 @@ type Addresses interface {
 type Deps struct {
 	Logger    *slog.Logger
 	Addresses Addresses
+	Network   machine.Network
+	Disks     machine.Disks
 	// TLS secures the connections. Nil: plaintext.
 	TLS rafttransport.Security
-	// Dial opens plaintext connections. Nil: a net.Dialer.
+	// Dial opens plaintext connections. Nil: Network.Dial.
 	Dial rafttransport.DialFunc
 	// Level is the highest supported feature level.
 	Level storage.Level

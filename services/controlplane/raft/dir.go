@@ -15,10 +15,11 @@ import (
 	"strings"
 
 	"github.com/lni/dragonboat/v4/raftpb"
-	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/vfs"
 )
 
 // Files in the Raft directory. All others belong to dragonboat.
@@ -45,8 +46,8 @@ const sumBytes = 8
 // InspectDir reports whether the directory is unused, without writing to it. It returns
 // storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another
 // broker or cluster owns it.
-func InspectDir(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
-	level, err := readLevel(dir)
+func InspectDir(disks machine.Disks, dir string, id Identity, understood storage.Level) (fresh bool, err error) {
+	level, err := readLevel(disks, dir)
 	if err != nil {
 		return false, err
 	}
@@ -55,7 +56,7 @@ func InspectDir(dir string, id Identity, understood storage.Level) (fresh bool, 
 			dir, level, understood,
 			storage.ErrNewerFormat)
 	}
-	b, err := os.ReadFile(filepath.Join(dir, IdentityFile))
+	b, err := disks.ReadFile(filepath.Join(dir, IdentityFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return true, nil
 	}
@@ -77,35 +78,31 @@ func (id Identity) line() string {
 // LockDir creates the directory if needed and locks it. Dragonboat's own lock is taken too late and
 // does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in
 // use.
-func LockDir(dir string) (io.Closer, error) {
-	if err := os.MkdirAll(dir, 0o750); err != nil {
+func LockDir(disks machine.Disks, dir string) (io.Closer, error) {
+	if err := disks.MkdirAll(dir, 0o750); err != nil {
 		return nil, fmt.Errorf("create the Raft directory: %w", err)
 	}
-	f, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o644)
+	lock, err := disks.Lock(filepath.Join(dir, lockFile))
+	if errors.Is(err, vfs.ErrLocked) {
+		return nil, fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrDataDirRefused)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("lock the Raft directory: %w", err)
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
-		_ = f.Close()
-		if errors.Is(err, unix.EWOULDBLOCK) {
-			return nil, fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrDataDirRefused)
-		}
-		return nil, fmt.Errorf("lock the Raft directory: %w", err)
-	}
-	return f, nil
+	return lock, nil
 }
 
 // claimDir durably records the directory's owner and syncs its parent.
-func claimDir(dir string, id Identity) error {
-	if err := syncDir(filepath.Dir(filepath.Clean(dir))); err != nil {
+func claimDir(disks machine.Disks, dir string, id Identity) error {
+	if err := syncDir(disks, filepath.Dir(filepath.Clean(dir))); err != nil {
 		return fmt.Errorf("claim the Raft directory: %w", err)
 	}
-	return replaceFile(filepath.Join(dir, IdentityFile), []byte(id.line()))
+	return replaceFile(disks, filepath.Join(dir, IdentityFile), []byte(id.line()))
 }
 
 // readLevel returns the recorded feature level, or 0.
-func readLevel(dir string) (storage.Level, error) {
-	b, err := os.ReadFile(filepath.Join(dir, LevelFile))
+func readLevel(disks machine.Disks, dir string) (storage.Level, error) {
+	b, err := disks.ReadFile(filepath.Join(dir, LevelFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
@@ -122,20 +119,20 @@ func readLevel(dir string) (storage.Level, error) {
 }
 
 // WriteLevel durably records a feature level. It never lowers it.
-func WriteLevel(dir string, level storage.Level) error {
-	have, err := readLevel(dir)
+func WriteLevel(disks machine.Disks, dir string, level storage.Level) error {
+	have, err := readLevel(disks, dir)
 	if err != nil || have >= level {
 		return err
 	}
-	return replaceFile(filepath.Join(dir, LevelFile), fmt.Appendf(nil, "level %d\n", level))
+	return replaceFile(disks, filepath.Join(dir, LevelFile), fmt.Appendf(nil, "level %d\n", level))
 }
 
 // openGeneration returns the replica generation, first raising it if id has a higher one. joined
 // means that the replicas joined existing groups. joining means that this is incomplete, so missing
 // replicas may be created.
-func openGeneration(dir string, id Identity) (generation uint32, joined, joining bool, err error) {
+func openGeneration(disks machine.Disks, dir string, id Identity) (generation uint32, joined, joining bool, err error) {
 	path := filepath.Join(dir, JoinedFile)
-	b, err := os.ReadFile(path)
+	b, err := disks.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, false, false, fmt.Errorf("read the generation of the Raft directory: %w", err)
 	}
@@ -156,7 +153,7 @@ func openGeneration(dir string, id Identity) (generation uint32, joined, joining
 		return 0, false, false, fmt.Errorf("generation %d: %w", id.Generation, storage.ErrInvalid)
 	}
 	// Persist this first, so that a restart knows that missing replicas never existed.
-	if err := replaceFile(path, fmt.Appendf(nil, "generation %d joining\n", id.Generation)); err != nil {
+	if err := replaceFile(disks, path, fmt.Appendf(nil, "generation %d joining\n", id.Generation)); err != nil {
 		return 0, false, false, err
 	}
 	return id.Generation, true, true, nil
@@ -164,14 +161,14 @@ func openGeneration(dir string, id Identity) (generation uint32, joined, joining
 
 // completeGeneration records that all replicas exist. It must precede their first vote: recreating
 // a replica after that could lose the vote.
-func completeGeneration(dir string, generation uint32) error {
-	return replaceFile(filepath.Join(dir, JoinedFile), fmt.Appendf(nil, "generation %d\n", generation))
+func completeGeneration(disks machine.Disks, dir string, generation uint32) error {
+	return replaceFile(disks, filepath.Join(dir, JoinedFile), fmt.Appendf(nil, "generation %d\n", generation))
 }
 
 // replaceFile writes a file atomically and durably.
-func replaceFile(path string, data []byte) (err error) {
+func replaceFile(disks machine.Disks, path string, data []byte) (err error) {
 	tmp := path + ".tmp"
-	f, err := os.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o644)
+	f, err := disks.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o644)
 	if err != nil {
 		return fmt.Errorf("replace %s: %w", path, err)
 	}
@@ -183,10 +180,10 @@ func replaceFile(path string, data []byte) (err error) {
 		err = cerr
 	}
 	if err == nil {
-		err = os.Rename(tmp, path)
+		err = disks.Rename(tmp, path)
 	}
 	if err == nil {
-		err = syncDir(filepath.Dir(path))
+		err = syncDir(disks, filepath.Dir(path))
 	}
 	if err != nil {
 		return fmt.Errorf("replace %s: %w", path, err)
@@ -195,8 +192,8 @@ func replaceFile(path string, data []byte) (err error) {
 }
 
 // syncDir fsyncs a directory.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
+func syncDir(disks machine.Disks, dir string) error {
+	d, err := disks.OpenFile(dir, os.O_RDONLY, 0)
 	if err != nil {
 		return err
 	}
@@ -212,8 +209,8 @@ func syncDir(dir string) error {
 // status file. Both steps resume after a crash. The subdirectory is recognized by its deployment
 // ID; unrelated ones are left alone, and are an error if they have the required name. The caller
 // must hold the directory lock.
-func adoptHostname(dir, hostname string, id Identity) error {
-	entries, err := os.ReadDir(dir)
+func adoptHostname(disks machine.Disks, dir, hostname string, id Identity) error {
+	entries, err := disks.ReadDir(dir)
 	if err != nil {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
@@ -223,7 +220,7 @@ func adoptHostname(dir, hostname string, id Identity) error {
 		if !e.IsDir() {
 			continue
 		}
-		inside, err := os.ReadDir(filepath.Join(dir, e.Name()))
+		inside, err := disks.ReadDir(filepath.Join(dir, e.Name()))
 		if errors.Is(err, fs.ErrPermission) && e.Name() != hostname {
 			continue // lost+found is owned by root
 		}
@@ -247,29 +244,29 @@ func adoptHostname(dir, hostname string, id Identity) error {
 	case len(old) > 1:
 		return fmt.Errorf("%s contains multiple host directories %v: %w", dir, old, storage.ErrDataDirRefused)
 	case len(old) == 1 && old[0] != hostname:
-		if err := os.Rename(filepath.Join(dir, old[0]), filepath.Join(dir, hostname)); err != nil {
+		if err := disks.Rename(filepath.Join(dir, old[0]), filepath.Join(dir, hostname)); err != nil {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
-		if err := syncDir(dir); err != nil {
+		if err := syncDir(disks, dir); err != nil {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 	}
-	return dropHostname(filepath.Join(dir, statusFile))
+	return dropHostname(disks, filepath.Join(dir, statusFile))
 }
 
 // removeTruncatedHostID deletes dragonboat's host ID file if a crash interrupted its creation.
 // Dragonboat writes the checksum and then the ID in place, and panics if either is missing.
 // IdentityFile has already established who owns the directory.
-func removeTruncatedHostID(dir string) error {
+func removeTruncatedHostID(disks machine.Disks, dir string) error {
 	path := filepath.Join(dir, hostIDFile)
-	info, err := os.Stat(path)
+	info, err := disks.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil || info.Size() > sumBytes {
 		return err
 	}
-	return os.Remove(path)
+	return disks.Remove(path)
 }
 
 // deployment returns the cluster's dragonboat deployment ID.
@@ -280,8 +277,8 @@ func (id Identity) deploymentDir() string { return fmt.Sprintf("%020d", id.deplo
 
 // dropHostname removes the hostname from the status file, which holds eight bytes of an MD5 sum and
 // a protobuf message.
-func dropHostname(path string) error {
-	b, err := os.ReadFile(path)
+func dropHostname(disks machine.Disks, path string) error {
+	b, err := disks.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -293,10 +290,10 @@ func dropHostname(path string) error {
 		status.Unmarshal(b[sumBytes:]) != nil {
 		// A crash during the first start can truncate the file. Dragonboat recreates it if it is
 		// missing.
-		if err := os.Remove(path); err != nil {
+		if err := disks.Remove(path); err != nil {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
-		return syncDir(filepath.Dir(path))
+		return syncDir(disks, filepath.Dir(path))
 	}
 	if status.Hostname == "" {
 		return nil
@@ -306,7 +303,7 @@ func dropHostname(path string) error {
 	if err != nil {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
-	return replaceFile(path, append(statusSum(msg), msg...))
+	return replaceFile(disks, path, append(statusSum(msg), msg...))
 }
 
 func statusSum(b []byte) []byte {

@@ -19,8 +19,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/diskreserve"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/vfs"
 )
 
 // Attempt timeouts. Requests to a dead or unconnected leader are dropped silently, so they must be
@@ -42,7 +42,8 @@ type Host struct {
 
 	nh      *dragonboat.NodeHost
 	library config.NodeHostConfig // what it was opened with
-	dir     *vfs.OS
+	disks   machine.Disks
+	dir     machine.Root
 	Reserve *diskreserve.Reserve
 	lock    io.Closer
 
@@ -64,7 +65,7 @@ type Events struct {
 // Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if
 // the directory is in use or has another owner.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
-	lock, err := LockDir(cfg.Dir)
+	lock, err := LockDir(deps.Disks, cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
@@ -73,13 +74,13 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			_ = lock.Close()
 		}
 	}()
-	h = &Host{cfg: cfg, id: id, owner: ev.Owner, lock: lock}
+	h = &Host{cfg: cfg, id: id, owner: ev.Owner, disks: deps.Disks, lock: lock}
 	// Check again under the lock, in case another process claimed it.
-	fresh, err := InspectDir(cfg.Dir, id, deps.Level)
+	fresh, err := InspectDir(deps.Disks, cfg.Dir, id, deps.Level)
 	if err != nil {
 		return nil, err
 	}
-	dirFS, err := vfs.NewOS(cfg.Dir)
+	dirFS, err := deps.Disks.OpenRoot(cfg.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
@@ -99,7 +100,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	}()
 	h.dir, h.Reserve = dirFS, space
 	if fresh {
-		if err := claimDir(cfg.Dir, id); err != nil {
+		if err := claimDir(deps.Disks, cfg.Dir, id); err != nil {
 			return nil, err
 		}
 	}
@@ -107,14 +108,14 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
-	if err := adoptHostname(cfg.Dir, hostname, id); err != nil {
+	if err := adoptHostname(deps.Disks, cfg.Dir, hostname, id); err != nil {
 		return nil, err
 	}
 	space.ServeSnapshotsFrom(hostname)
-	if err := removeTruncatedHostID(cfg.Dir); err != nil {
+	if err := removeTruncatedHostID(deps.Disks, cfg.Dir); err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
-	if h.Numbers, err = openNumbers(cfg.Dir, id); err != nil {
+	if h.Numbers, err = openNumbers(deps.Disks, cfg.Dir, id); err != nil {
 		return nil, err
 	}
 	routeRaftLog(deps.Logger)
@@ -134,7 +135,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	if wanted == "" {
 		wanted, at = "127.0.0.1", "127.0.0.1"+at
 	}
-	port, err := rafttransport.Listen(ctx, at, deps.TLS, deps.Logger)
+	port, err := rafttransport.Listen(ctx, deps.Network, at, deps.TLS, deps.Logger)
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return fmt.Errorf("raft address %s is in use: %w", at, err)
 	}
@@ -189,6 +190,7 @@ func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) co
 		RaftAddress:    h.Address,
 		Expert: config.ExpertConfig{
 			TransportFactory: port,
+			FS:               h.Reserve.Protect(deps.Disks.RaftFS()),
 			// One shard, so that all groups share an fsync. This is part of the on-disk format.
 			Engine: config.EngineConfig{
 				ExecShards: 1, CommitShards: 1, ApplyShards: 4, SnapshotShards: 2, CloseShards: 2,

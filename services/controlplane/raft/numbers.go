@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -14,12 +13,14 @@ import (
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
 // replicaNumbers stores this broker's replica number for each group: a common generation, which is
 // the format of version 0.1.0, plus per-group overrides. It is safe for concurrent use.
 type replicaNumbers struct {
+	disks  machine.Disks
 	dir    string
 	broker storage.BrokerID
 
@@ -39,22 +40,22 @@ type Numbered struct {
 	Founded bool // it is the initial member of a group that a split added
 }
 
-func openNumbers(dir string, id Identity) (*replicaNumbers, error) {
-	generation, joined, joining, err := openGeneration(dir, id)
+func openNumbers(disks machine.Disks, dir string, id Identity) (*replicaNumbers, error) {
+	generation, joined, joining, err := openGeneration(disks, dir, id)
 	if err != nil {
 		return nil, err
 	}
-	n := &replicaNumbers{dir: dir, broker: id.Broker, generation: generation, joined: joined}
+	n := &replicaNumbers{disks: disks, dir: dir, broker: id.Broker, generation: generation, joined: joined}
 	n.joining.Store(joining)
-	own, err := readNumbers(filepath.Join(dir, numbersFile))
+	own, err := readNumbers(disks, filepath.Join(dir, numbersFile))
 	n.own.Store(&own)
 	return n, err
 }
 
 // readNumbers reads lines of the form "group G number N [joining|founded]".
-func readNumbers(path string) (map[uint64]Numbered, error) {
+func readNumbers(disks machine.Disks, path string) (map[uint64]Numbered, error) {
 	own := map[uint64]Numbered{}
-	b, err := os.ReadFile(path)
+	b, err := disks.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return own, nil
 	}
@@ -119,7 +120,7 @@ func (n *replicaNumbers) update(change func(map[uint64]Numbered)) error {
 		}
 		text.WriteByte('\n')
 	}
-	if err := replaceFile(filepath.Join(n.dir, numbersFile), []byte(text.String())); err != nil {
+	if err := replaceFile(n.disks, filepath.Join(n.dir, numbersFile), []byte(text.String())); err != nil {
 		return err
 	}
 	n.own.Store(&own)
@@ -133,7 +134,7 @@ func (n *replicaNumbers) Complete() error {
 	if !n.joining.Load() {
 		return nil
 	}
-	if err := completeGeneration(n.dir, n.generation); err != nil {
+	if err := completeGeneration(n.disks, n.dir, n.generation); err != nil {
 		return err
 	}
 	n.joining.Store(false)

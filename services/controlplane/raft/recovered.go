@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"strings"
 
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -26,7 +26,7 @@ const recoveryLine = "group %d term %d entry %d replica %d\n"
 
 // ReadRecoveries returns the recoveries that ran on this broker.
 func (h *Host) ReadRecoveries() (all []Recovery, err error) {
-	text, err := os.ReadFile(filepath.Join(h.cfg.Dir, recoveriesFile))
+	text, err := h.disks.ReadFile(filepath.Join(h.cfg.Dir, recoveriesFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("read the recoveries: %w", err)
 	}
@@ -50,7 +50,7 @@ func (h *Host) AddRecoveries(added []Recovery) error {
 	for _, r := range append(all, added...) {
 		text = fmt.Appendf(text, recoveryLine, r.Shard, r.Term, r.Entry, r.Replica)
 	}
-	return replaceFile(filepath.Join(h.cfg.Dir, recoveriesFile), text)
+	return replaceFile(h.disks, filepath.Join(h.cfg.Dir, recoveriesFile), text)
 }
 
 // Omits reports whether a log has committed entries that the recovery did not keep. A log that
@@ -69,28 +69,28 @@ type Undo struct {
 }
 
 // SaveUndo durably stores u in a recovered directory.
-func SaveUndo(dir string, u Undo) error {
-	return replaceFile(filepath.Join(dir, undoFile), []byte(filepath.Base(u.Backup)+"\n"+u.GivenUp))
+func SaveUndo(disks machine.Disks, dir string, u Undo) error {
+	return replaceFile(disks, filepath.Join(dir, undoFile), []byte(filepath.Base(u.Backup)+"\n"+u.GivenUp))
 }
 
 // ForgetUndo makes a recovery final. Call it before the directory's replicas start.
-func ForgetUndo(dir string) error {
-	err := os.Remove(filepath.Join(dir, undoFile))
+func ForgetUndo(disks machine.Disks, dir string) error {
+	err := disks.Remove(filepath.Join(dir, undoFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return errors.Join(err, syncDir(dir))
+	return errors.Join(err, syncDir(disks, dir))
 }
 
 // UndoRecovery calls prepare, and then atomically replaces a recovered directory with its backup.
 // After a crash it can be repeated. It returns storage.ErrConflict if there is nothing to undo.
-func UndoRecovery(dir string, prepare func(Undo) error) (err error) {
-	lock, err := LockDir(dir)
+func UndoRecovery(disks machine.Disks, dir string, prepare func(Undo) error) (err error) {
+	lock, err := LockDir(disks, dir)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	text, err := os.ReadFile(filepath.Join(dir, undoFile))
+	text, err := disks.ReadFile(filepath.Join(dir, undoFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("there is no recovery to undo: this broker was not recovered by this version, "+
 			"or was started afterwards: %w", storage.ErrConflict)
@@ -99,18 +99,18 @@ func UndoRecovery(dir string, prepare func(Undo) error) (err error) {
 	}
 	name, givenUp, _ := strings.Cut(string(text), "\n")
 	u := Undo{filepath.Join(filepath.Dir(filepath.Clean(dir)), filepath.Base(name)), givenUp}
-	if _, err := os.Stat(filepath.Join(u.Backup, IdentityFile)); err != nil {
+	if _, err := disks.Stat(filepath.Join(u.Backup, IdentityFile)); err != nil {
 		return fmt.Errorf("the backup of the Raft directory is not at %s: put it back there: %w",
 			u.Backup, storage.ErrConflict)
 	}
 	if err := prepare(u); err != nil {
 		return err
 	}
-	if err := exchange(u.Backup, dir); err != nil {
+	if err := disks.Exchange(u.Backup, dir); err != nil {
 		return fmt.Errorf("replace %s with its backup: %w", dir, err)
 	}
-	if err := syncDir(filepath.Dir(u.Backup)); err != nil {
+	if err := syncDir(disks, filepath.Dir(u.Backup)); err != nil {
 		return err
 	}
-	return os.RemoveAll(u.Backup) // the recovered state, which no broker has used
+	return disks.RemoveAll(u.Backup) // the recovered state, which no broker has used
 }

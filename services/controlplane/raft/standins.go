@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"sync"
 
@@ -61,7 +60,7 @@ func (d *StandIns) Close() error {
 		h.Close()
 	}
 	clear(d.hosts)
-	return os.RemoveAll(filepath.Join(d.cfg.Dir, "doubles"))
+	return d.deps.Disks.RemoveAll(filepath.Join(d.cfg.Dir, "doubles"))
 }
 
 // LocalAddresses holds the addresses of in-process replicas.

@@ -29,6 +29,7 @@ import (
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -74,9 +75,10 @@ type DialFunc func(ctx context.Context, network, addr string) (net.Conn, error)
 
 // Port is a broker's Raft listener. It implements config.TransportFactory.
 type Port struct {
-	// Dial opens plaintext connections. Nil: a net.Dialer. Set it before Create.
+	// Dial opens plaintext connections. Nil: the network of Listen. Set it before Create.
 	Dial DialFunc
 
+	network   machine.Network
 	listeners []net.Listener
 	tls       Security // nil: plaintext
 	log       *slog.Logger
@@ -86,9 +88,9 @@ var _ config.TransportFactory = (*Port)(nil)
 
 // listenWithRetry briefly retries a port in use, since another program's outbound connection may
 // hold it.
-func listenWithRetry(ctx context.Context, addr string) (net.Listener, error) {
+func listenWithRetry(ctx context.Context, network machine.Network, addr string) (net.Listener, error) {
 	for tries := 0; ; tries++ {
-		l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+		l, err := network.Listen(ctx, addr)
 		if !errors.Is(err, syscall.EADDRINUSE) || tries == 10 {
 			return l, err
 		}
@@ -102,18 +104,20 @@ func listenWithRetry(ctx context.Context, addr string) (net.Listener, error) {
 
 // Listen binds host:port on every address of the host. Port 0 picks a free one. It returns
 // storage.ErrInvalid or an error of package net.
-func Listen(ctx context.Context, addr string, security Security, log *slog.Logger) (*Port, error) {
+func Listen(
+	ctx context.Context, network machine.Network, addr string, security Security, log *slog.Logger,
+) (*Port, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return nil, fmt.Errorf("address %q: want host:port: %w", addr, storage.ErrInvalid)
 	}
-	hosts, err := resolveHost(ctx, host)
+	hosts, err := resolveHost(ctx, network, host)
 	if err != nil {
 		return nil, err
 	}
-	p := &Port{tls: security, log: log}
+	p := &Port{network: network, tls: security, log: log}
 	for _, h := range hosts {
-		l, err := listenWithRetry(ctx, net.JoinHostPort(h, port))
+		l, err := listenWithRetry(ctx, network, net.JoinHostPort(h, port))
 		if err != nil {
 			return nil, errors.Join(err, p.Release())
 		}
@@ -128,12 +132,12 @@ func Listen(ctx context.Context, addr string, security Security, log *slog.Logge
 }
 
 // resolveHost resolves a name to its IPv4 addresses, or else its IPv6 addresses.
-func resolveHost(ctx context.Context, host string) ([]string, error) {
+func resolveHost(ctx context.Context, network machine.Network, host string) ([]string, error) {
 	if host == "" || net.ParseIP(host) != nil {
 		return []string{host}, nil
 	}
 	var four, six []string
-	found, err := net.DefaultResolver.LookupIPAddr(ctx, host)
+	found, err := network.LookupIPAddr(ctx, host)
 	if err != nil {
 		return nil, err
 	}
@@ -423,7 +427,7 @@ func (t *tcpTransport) dial(ctx context.Context, target string) (*link, error) {
 	}
 	dial := t.port.Dial
 	if dial == nil {
-		dial = (&net.Dialer{}).DialContext
+		dial = t.port.network.Dial
 	}
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()

@@ -29,6 +29,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
@@ -56,7 +57,8 @@ func serve(t *testing.T, p *Port) (raftio.ITransport, <-chan pb.MessageBatch, <-
 
 func listen(t *testing.T, security Security) *Port {
 	t.Helper()
-	p, err := Listen(t.Context(), "127.0.0.1:0", security, slog.New(slog.NewTextHandler(t.Output(), nil)))
+	p, err := Listen(t.Context(), machine.OSNetwork{}, "127.0.0.1:0", security,
+		slog.New(slog.NewTextHandler(t.Output(), nil)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -318,7 +320,7 @@ func TestNewConnectionsUseRotatedCertificate(t *testing.T) {
 
 func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 	for _, addr := range []string{"[::1]:0", "localhost:0", ":0"} {
-		p, err := Listen(t.Context(), addr, nil, slog.New(slog.DiscardHandler))
+		p, err := Listen(t.Context(), machine.OSNetwork{}, addr, nil, slog.New(slog.DiscardHandler))
 		if err != nil {
 			if strings.Contains(addr, "::1") && errors.Is(err, syscall.EADDRNOTAVAIL) {
 				t.Skip("no IPv6 here")
@@ -333,7 +335,7 @@ func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if _, err := Listen(t.Context(), "nonsense", nil, nil); !errors.Is(err, storage.ErrInvalid) {
+	if _, err := Listen(t.Context(), machine.OSNetwork{}, "nonsense", nil, nil); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("nonsense: %v", err)
 	}
 }

@@ -3,7 +3,6 @@ package recovery
 import (
 	"context"
 	"fmt"
-	"os"
 	"path/filepath"
 	"time"
 
@@ -27,7 +26,7 @@ func (s *survivor) exportDir(group string) string {
 func (s *survivor) restartFromExports(ctx context.Context, shards []uint64) error {
 	for _, shard := range shards {
 		name := raft.GroupName(shard)
-		if err := os.MkdirAll(s.exportDir(name), 0o750); err != nil {
+		if err := s.disks.MkdirAll(s.exportDir(name), 0o750); err != nil {
 			return fmt.Errorf("export group %s: %w", name, err)
 		}
 		if err := s.exportGroup(ctx, shard, s.exportDir(name)); err != nil {
@@ -79,18 +78,18 @@ func (s *survivor) importGroups(shards []uint64) error {
 	next := map[uint64]raft.Numbered{}
 	for _, shard := range shards {
 		name := raft.GroupName(shard)
-		found, err := filepath.Glob(filepath.Join(s.exportDir(name), "*"))
+		found, err := s.disks.ReadDir(s.exportDir(name))
 		if err != nil || len(found) != 1 {
 			return fmt.Errorf("group %s was not exported completely", name)
 		}
-		if next[shard], err = h.ImportGroup(shard, found[0]); err != nil {
+		if next[shard], err = h.ImportGroup(shard, filepath.Join(s.exportDir(name), found[0].Name())); err != nil {
 			return fmt.Errorf("import group %s: %w", name, err)
 		}
 	}
 	if err := h.Numbers.Put(next); err != nil {
 		return err
 	}
-	return os.RemoveAll(filepath.Join(s.cfg.Dir, "exported"))
+	return s.disks.RemoveAll(filepath.Join(s.cfg.Dir, "exported"))
 }
 
 // recordRecoveries stores where the log of each recovered group was cut, so that a survivor with a

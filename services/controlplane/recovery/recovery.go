@@ -16,7 +16,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
@@ -28,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -93,12 +93,12 @@ type Request struct {
 // Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or empty),
 // storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
-	lock, err := raft.LockDir(cfg.Dir)
+	lock, err := raft.LockDir(deps.Disks, cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	if fresh, err := raft.InspectDir(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
+	if fresh, err := raft.InspectDir(deps.Disks, cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
 		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w",
 			cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
 	}
@@ -106,11 +106,11 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	copied, err := raft.CopyDir(dir)
+	copied, err := raft.CopyDir(deps.Disks, dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(copied)) }()
+	defer func() { err = errors.Join(err, deps.Disks.RemoveAll(copied)) }()
 	cfg.Dir = copied
 	cfg.Address = "127.0.0.1:0"
 	cfg.Advertise = ""
@@ -123,7 +123,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	if out.Backup, err = raft.ExchangeDir(dir, copied); err != nil {
+	if out.Backup, err = raft.ExchangeDir(deps.Disks, dir, copied); err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	return out, nil
@@ -139,6 +139,7 @@ const recoverElection = time.Second
 type survivor struct {
 	node    Node
 	cfg     Config
+	disks   machine.Disks
 	lost    func(storage.BrokerID) bool
 	doubles *raft.StandIns
 	out     Report
@@ -155,7 +156,8 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 	}
 	book.Set(cfg.ID.Broker, node.Host().Address)
 	s = &survivor{
-		node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book),
+		node: node, cfg: cfg, disks: deps.Disks, boot: order.Boot,
+		doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book),
 	}
 	s.lost = func(b storage.BrokerID) bool {
 		return b != cfg.ID.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))

@@ -368,9 +368,23 @@ func (b *Bucket) Close() error {
 	return err
 }
 
+// Opener opens buckets by URL. The zero value uses the driver that the URL names.
+type Opener struct {
+	// Driver, if not nil, supplies the store below the retries and the prefix.
+	Driver func(context.Context, Target) (objectstore.Bucket, error)
+}
+
+// Open is Opener.Open with the driver that the URL names.
+func Open(ctx context.Context, raw string) (*Bucket, error) { return Opener{}.Open(ctx, raw) }
+
+// OpenExisting is Opener.OpenExisting with the driver that the URL names.
+func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
+	return Opener{}.OpenExisting(ctx, raw)
+}
+
 // OpenExisting is like Open, but returns objectstore.ErrNoBucket instead of initializing a
 // directory.
-func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
+func (o Opener) OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
 		return nil, err
@@ -378,21 +392,21 @@ func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	if t.Dir != nil {
 		t.Dir.Existing = !t.Dir.ReadOnly
 	}
-	return t.openWithPrefix(ctx)
+	return o.openWithPrefix(ctx, t)
 }
 
 // Open opens a bucket with retries, deadlines and a concurrency limit. It sends no request.
 // Errors are Parse's or objectstore's.
-func Open(ctx context.Context, raw string) (*Bucket, error) {
+func (o Opener) Open(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
 		return nil, err
 	}
-	return t.openWithPrefix(ctx)
+	return o.openWithPrefix(ctx, t)
 }
 
-func (t Target) openWithPrefix(ctx context.Context) (*Bucket, error) {
-	b, err := t.openDriver(ctx)
+func (o Opener) openWithPrefix(ctx context.Context, t Target) (*Bucket, error) {
+	b, err := o.openDriver(ctx, t)
 	if err != nil {
 		return nil, fmt.Errorf("open bucket %q: %w", t.url, err)
 	}
@@ -402,10 +416,12 @@ func (t Target) openWithPrefix(ctx context.Context) (*Bucket, error) {
 	return b, nil
 }
 
-func (t Target) openDriver(ctx context.Context) (*Bucket, error) {
+func (o Opener) openDriver(ctx context.Context, t Target) (*Bucket, error) {
 	var driver objectstore.Bucket
 	var err error
 	switch {
+	case o.Driver != nil:
+		driver, err = o.Driver(ctx, t)
 	case t.Dir != nil:
 		return t.Dir.open(ctx)
 	case t.Azure != nil:

@@ -100,7 +100,7 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 		}
 		return refused == nil && !f.plan
 	}
-	done, err := broker.Recover(ctx, cfg, newErrorLog(std), req)
+	done, err := broker.Recover(ctx, cfg, broker.Deps{Logger: newErrorLog(std)}, req)
 	if !printed && done.Broker != 0 && !errors.Is(err, broker.ErrNotLost) {
 		printRecoveryPlan(std.Out, done, f.uncompared)
 	}
@@ -136,7 +136,7 @@ func (f *recoverFlags) undoRecovery(std terminal.Streams) error {
 	}
 	cfg, err := recoverConfig(f.config, f.data)
 	if err == nil {
-		err = broker.UndoRecover(cfg, newErrorLog(std))
+		err = broker.UndoRecover(cfg, broker.Deps{Logger: newErrorLog(std)})
 	}
 	if err == nil {
 		terminal.Say(std.Err, "undone: this broker has its metadata from before the recovery.")

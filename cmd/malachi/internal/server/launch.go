@@ -74,7 +74,7 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 			return nil, fmt.Errorf("remove old ready file: %w", err)
 		}
 	}
-	b, err := broker.Open(ctx, l.cfg, log)
+	b, err := broker.Open(ctx, l.cfg, broker.Deps{Logger: log})
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("start: %w", exit.ErrInterrupted)

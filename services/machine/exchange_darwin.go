@@ -1,4 +1,4 @@
-package raft
+package machine
 
 import "golang.org/x/sys/unix"
 

@@ -1,0 +1,44 @@
+package broker
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/malachilog/malachi/services/broker/heaptrim"
+	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/membership"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+)
+
+// Deps are a broker's ways to the outside. The zero value uses the operating system, and discards
+// the log. e2e/arch lists the few that are not here, such as certificate files.
+type Deps struct {
+	Logger *slog.Logger
+	// Network carries all TCP connections except those of gossip, and resolves names.
+	Network machine.Network
+	// Gossip binds the gossip port.
+	Gossip membership.ListenFunc
+	// Disks hold the data directory and the Raft directory.
+	Disks machine.Disks
+	// Buckets opens every bucket.
+	Buckets bucketurl.Opener
+	// TrimHeap has the contract of heaptrim.Run, which acts on the whole process.
+	TrimHeap func(ctx context.Context, appended func() uint64)
+}
+
+// WithDefaults returns the effective collaborators.
+func (d Deps) WithDefaults() Deps {
+	if d.Logger == nil {
+		d.Logger = slog.New(slog.DiscardHandler)
+	}
+	if d.Network == nil {
+		d.Network = machine.OSNetwork{}
+	}
+	if d.Disks == nil {
+		d.Disks = machine.OSDisks{}
+	}
+	if d.TrimHeap == nil {
+		d.TrimHeap = heaptrim.Run
+	}
+	return d
+}
