@@ -1,0 +1,78 @@
+package world
+
+import (
+	"context"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/memnet"
+	"github.com/malachilog/malachi/services/machine"
+)
+
+// The dial timeouts that the clients have by default.
+const (
+	httpDialTimeout  = 30 * time.Second
+	kafkaDialTimeout = 10 * time.Second
+)
+
+// NewClient returns a Go SDK client on ClientHost. Its servers default to all brokers. The world
+// closes it at the end, unless the caller does so earlier.
+func (c *Cluster) NewClient(cfg client.Config) (*client.Client, error) {
+	if len(cfg.Servers) == 0 {
+		cfg.Servers = c.listAddresses("http://", apiPort)
+	}
+	cfg.HTTPClient = c.world.HTTPClient()
+	sdk, err := client.New(cfg)
+	if err != nil {
+		return nil, err
+	}
+	c.world.closeAtEnd(func() {
+		ctx, cancel := context.WithCancel(context.Background())
+		cancel()
+		_ = sdk.Close(ctx) // it reports the cancellation
+	})
+	return sdk, nil
+}
+
+// NewKafkaClient is NewClient for franz-go.
+func (c *Cluster) NewKafkaClient(options ...kgo.Opt) (*kgo.Client, error) {
+	kafka, err := kgo.NewClient(append([]kgo.Opt{
+		kgo.SeedBrokers(c.listAddresses("", kafkaPort)...), kgo.Dialer(newDialer(c.world.clients, kafkaDialTimeout)),
+	}, options...)...)
+	if err != nil {
+		return nil, err
+	}
+	c.world.closeAtEnd(func() {
+		if kafka.Context().Err() == nil {
+			kafka.CloseAllowingRebalance()
+		}
+	})
+	return kafka, nil
+}
+
+// HTTPClient returns a new HTTP client on ClientHost.
+func (w *World) HTTPClient() *http.Client { return &http.Client{Transport: newTransport(w.clients)} }
+
+func newTransport(p *memnet.Process) *http.Transport {
+	return &http.Transport{
+		DialContext: newDialer(p, httpDialTimeout), MaxIdleConnsPerHost: 16, DisableCompression: true,
+	}
+}
+
+func newDialer(p *memnet.Process, timeout time.Duration) machine.DialFunc {
+	return func(ctx context.Context, network, addr string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return p.Dial(ctx, network, addr)
+	}
+}
+
+func (w *World) closeAtEnd(f func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.closers = append(w.closers, f)
+}

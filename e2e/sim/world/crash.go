@@ -1,0 +1,82 @@
+package world
+
+import (
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/storage/vfs/memfs"
+)
+
+// Kill ends the processes of brokers as SIGKILL does: their connections are reset, and all their
+// writes reach the disks. It returns when they can be started again, a few seconds later.
+func (w *World) Kill(brokers ...*Broker) {
+	w.power.Lock()
+	for _, b := range brokers {
+		if p := b.process.Load(); p != nil {
+			p.sockets.Kill()
+		}
+	}
+	w.crashDisks(brokers, func(memfs.Unit) bool { return true })
+}
+
+// PowerLoss cuts the power of brokers at one moment. Their hosts fall silent, and each unsynced
+// sector, file size and directory entry is lost with a chance of a half. It returns the number of
+// these losses, once the brokers can be started again.
+func (w *World) PowerLoss(brokers ...*Broker) (lost int) {
+	w.power.Lock()
+	return w.cutPower(brokers)
+}
+
+// PowerLossDuringSync is PowerLoss in the middle of the next sync or direct write on a disk, or
+// after the timeout if there is none. Disks take no time, so PowerLoss alone rarely tears a write
+// to the journal or the Raft log. Calls for one disk must not overlap.
+func (w *World) PowerLossDuringSync(d *Disk, timeout time.Duration, brokers ...*Broker) (lost int) {
+	reached, locked := make(chan struct{}), make(chan struct{})
+	d.beforeSync.Store(new(func() {
+		close(reached)
+		<-locked
+	}))
+	select {
+	case <-reached:
+	case <-time.After(timeout):
+		d.beforeSync.Store(nil)
+	}
+	w.power.Lock()
+	close(locked)
+	return w.cutPower(brokers)
+}
+
+// cutPower is called with w.power held, and releases it.
+func (w *World) cutPower(brokers []*Broker) (lost int) {
+	for _, b := range brokers {
+		b.Host.PowerOff()
+	}
+	w.crashDisks(brokers, func(memfs.Unit) bool {
+		kept := w.rng.IntN(2) == 0
+		if !kept {
+			lost++
+		}
+		return kept
+	})
+	return lost
+}
+
+// crashDisks is called with w.power held, and releases it. A goroutine cannot be killed, so the old
+// processes shut down without network and buckets, on disks that are discarded.
+func (w *World) crashDisks(brokers []*Broker, keep func(memfs.Unit) bool) {
+	images := map[*Disk]*memfs.FS{}
+	for _, b := range brokers {
+		for _, d := range []*Disk{b.Data, b.Raft} {
+			images[d] = d.volume.Load().files.CrashClone(keep)
+		}
+	}
+	w.power.Unlock()
+	for d, image := range images {
+		d.mount(image)
+	}
+	var stops sync.WaitGroup
+	for _, b := range brokers {
+		stops.Go(b.Stop)
+	}
+	stops.Wait()
+}

@@ -1,0 +1,168 @@
+package world
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"iter"
+	"path"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/malachilog/malachi/e2e/sim/memdisk"
+	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
+	"github.com/malachilog/malachi/storage/vfs/memfs"
+)
+
+const (
+	diskBytes = 2 << 30
+	// brokerDir is below the mount point, because a recovery needs room beside the Raft directory.
+	brokerDir = "malachi"
+	// ballastFile takes the space of a full disk.
+	ballastFile = "ballast"
+	// spareFile is the broker's reserve for a full disk, and probeFile its test for a hung one.
+	spareFile = brokerDir + "/SPARE"
+	probeFile = brokerDir + "/PROBE.tmp"
+)
+
+var errDiskFailed = fmt.Errorf("simulated disk failure: %w", syscall.EIO)
+
+// Disk is one disk of a broker. Its faults last through crashes and restarts.
+type Disk struct {
+	world      *World
+	point      string // the mount point
+	volume     atomic.Pointer[volume]
+	failing    atomic.Bool
+	beforeSync atomic.Pointer[func()] // called once
+
+	mu   sync.Mutex
+	full bool
+}
+
+// volume is the content of a disk between two crashes.
+type volume struct {
+	files  *memfs.FS
+	faulty *faultfs.FS // what the broker sees
+}
+
+func (w *World) newDisk(point string) *Disk {
+	d := &Disk{world: w, point: point}
+	d.format()
+	return d
+}
+
+func (d *Disk) dir() string { return path.Join(d.point, brokerDir) }
+
+// format leaves an empty directory for the broker, and no faults.
+func (d *Disk) format() {
+	files := memfs.New(memfs.Options{Direct: true, Capacity: diskBytes})
+	d.check(errors.Join(files.MkdirAll(brokerDir), files.SyncDir(".")))
+	d.mount(files)
+	d.SetFull(false)
+	d.failing.Store(false)
+}
+
+// mount replaces the content of the disk.
+func (d *Disk) mount(files *memfs.FS) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	v := &volume{files, faultfs.New(files)}
+	if spare, _ := files.Stat(spareFile); spare.Size > 0 { // a crash clone forgets preallocated space
+		d.check(v.allocate(spareFile, spare.Size))
+	}
+	d.check(v.setFull(d.full))
+	files.OnOp(d.observe)
+	v.faulty.InjectWith(func(op faultfs.Op) *faultfs.Fault {
+		if !d.failing.Load() || op.Kind.Reads() || op.Kind == faultfs.Close {
+			return nil
+		}
+		return &faultfs.Fault{Effect: faultfs.Drop, Err: errDiskFailed}
+	})
+	if old := d.volume.Swap(v); old != nil {
+		d.check(old.setFull(false)) // the old process cannot stop while its Raft log waits for space
+	}
+}
+
+// observe runs after each change of the disk, and before a sync takes effect.
+func (d *Disk) observe(op memfs.Op) {
+	if (op.Kind == memfs.OpSync || op.Direct) && !op.Done && op.Name != probeFile {
+		if f := d.beforeSync.Swap(nil); f != nil {
+			(*f)()
+		}
+	}
+	d.world.power.RLock()
+	defer d.world.power.RUnlock()
+}
+
+func (d *Disk) check(err error) {
+	if err != nil {
+		d.world.addFailure(fmt.Errorf("simulate disk %s: %w", d.point, err))
+	}
+}
+
+// SetFull takes all free space, or gives it back. The broker can reuse space that it frees.
+func (d *Disk) SetFull(full bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.full = full
+	d.check(d.volume.Load().setFull(full))
+}
+
+func (v *volume) setFull(full bool) error {
+	if err := v.files.Remove(ballastFile); err != nil && !vfs.IsNotExist(err) {
+		return err
+	}
+	for {
+		free, _, err := v.files.Space(".")
+		if !full || free == 0 {
+			return err
+		}
+		// The broker may take some of the space first.
+		if err := v.allocate(ballastFile, int64(free)); !errors.Is(err, vfs.ErrNoSpace) {
+			return err
+		}
+	}
+}
+
+func (v *volume) allocate(name string, size int64) error {
+	f, err := v.files.OpenWrite(name)
+	if vfs.IsNotExist(err) {
+		f, err = v.files.Create(name)
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(f.Allocate(0, size), f.Close())
+}
+
+// SetDiskFailing makes all writes and syncs on the data disk fail, or work again. A failed sync
+// drops the dirty pages, as on Linux. The Raft disk cannot fail, because the Raft library would end
+// the whole test process; a power loss has the same effect on a broker.
+func (b *Broker) SetDiskFailing(failing bool) { b.Data.failing.Store(failing) }
+
+// FS returns the broker's directory on the disk, without injected failures, for example to corrupt
+// a file. It is valid until the next crash.
+func (d *Disk) FS() vfs.FS {
+	root, err := memdisk.Mounts{d.point: d.volume.Load().files}.OpenRoot(d.dir())
+	d.check(err)
+	return root
+}
+
+// Files yields the path and a copy of the content of every file on the disk.
+func (d *Disk) Files() iter.Seq2[string, []byte] {
+	return func(yield func(string, []byte) bool) {
+		disk := memdisk.Mounts{d.point: d.volume.Load().files.CrashClone(func(memfs.Unit) bool { return true })}
+		d.check(disk.WalkDir(d.point, func(name string, e fs.DirEntry, err error) error {
+			if err != nil || e.IsDir() {
+				return err
+			}
+			data, err := disk.ReadFile(name)
+			if err == nil && !yield(name, data) {
+				return fs.SkipAll
+			}
+			return err
+		}))
+	}
+}
