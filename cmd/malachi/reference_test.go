@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/cli"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -60,7 +61,7 @@ func commandsPage(*testing.T) string {
 	var out strings.Builder
 	root := newRoot(terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard})
 	out.WriteString("# Commands\n\nThis is the output of `malachi COMMAND --help`. Every command takes these flags:\n" +
-		"\n```text\n" + formatFlags(root.PersistentFlags()) + "```\n")
+		"\n```text\n" + cli.FormatFlags(root.PersistentFlags()) + "```\n")
 	var each func(*cobra.Command)
 	each = func(c *cobra.Command) {
 		if c != root && (!c.IsAvailableCommand() || c.Name() == "completion") {
@@ -75,7 +76,7 @@ func commandsPage(*testing.T) string {
 			if c.Example != "" {
 				fmt.Fprintf(&out, "\nExamples:\n%s\n", c.Example)
 			}
-			if own := formatFlags(c.LocalNonPersistentFlags()); own != "" {
+			if own := cli.FormatFlags(c.LocalNonPersistentFlags()); own != "" {
 				fmt.Fprintf(&out, "\nFlags:\n%s", own)
 			}
 			out.WriteString("```\n")

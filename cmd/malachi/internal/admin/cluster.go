@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -24,6 +25,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
@@ -32,13 +35,13 @@ import (
 // initTimeout allows a bootstrap to contact every seed twice and to wait for an unreachable bucket.
 const initTimeout = time.Minute
 
-func newCluster(std terminal.Streams) *cobra.Command {
+func newCluster(std terminal.Streams, deps broker.Deps) *cobra.Command {
 	return flags.Group("cluster", "Bootstrap, inspect, upgrade and recover a cluster",
-		newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std),
-		salvage.New(std))
+		newClusterInit(std, deps.Network.Dial), newClusterStatus(std), newClusterLevel(std),
+		offline.NewClusterRecover(std, deps), salvage.New(std))
 }
 
-func newClusterInit(std terminal.Streams) *cobra.Command {
+func newClusterInit(std terminal.Streams, dial machine.DialFunc) *cobra.Command {
 	var (
 		files  transport.Files
 		ignore bool
@@ -60,10 +63,10 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 		if !secure && cmd.Flags().Changed("tls-ca") {
 			return exit.Usage("the rpc port requires mTLS: pass a broker's certificate with --tls-cert and --tls-key")
 		}
-		peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, nil)
+		peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, &http.Transport{DialContext: dial})
 		if secure {
 			files.CA, _ = session.FlagOrEnv(cmd, "tls-ca", session.CAVariable)
-			source, err := transport.Open(files, transport.Deps{})
+			source, err := transport.Open(files, transport.Deps{Dial: dial})
 			if err != nil {
 				return exit.AsUsage(err)
 			}

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/vnodes"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
 )
@@ -33,10 +34,10 @@ type api = malachiv1connect.AdminServiceClient
 const listPage = 1000
 
 // Commands returns the administrative commands.
-func Commands(std terminal.Streams) []*cobra.Command {
+func Commands(std terminal.Streams, deps broker.Deps) []*cobra.Command {
 	return []*cobra.Command{
 		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
-		newCluster(std), newBroker(std), newRange(std), vnodes.Command(std),
+		newCluster(std, deps), newBroker(std), newRange(std), vnodes.Command(std),
 	}
 }
 

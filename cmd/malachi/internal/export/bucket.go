@@ -14,7 +14,7 @@ import (
 )
 
 // openDestination opens a bucket URL or a directory.
-func openDestination(ctx context.Context, to string) (*bucketurl.Bucket, error) {
+func openDestination(ctx context.Context, buckets bucketurl.Opener, to string) (*bucketurl.Bucket, error) {
 	// A mistyped URL, such as s3:/bucket, must not become a local directory.
 	if first, _, _ := strings.Cut(to, "/"); !strings.Contains(first, ":") {
 		dir, err := filepath.Abs(to)
@@ -23,7 +23,7 @@ func openDestination(ctx context.Context, to string) (*bucketurl.Bucket, error) 
 		}
 		to = (&url.URL{Scheme: "dir", OmitHost: true, Path: dir}).String()
 	}
-	return bucketurl.Open(ctx, to)
+	return buckets.Open(ctx, to)
 }
 
 // bucketStore implements store.

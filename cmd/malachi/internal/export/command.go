@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 const help = `Write the records of a topic to Parquet or JSON Lines files, in one directory
@@ -30,6 +31,7 @@ Exit code 5 means a conflict with another export, 7 an interrupt before the end,
 and 8 that the export skipped records that were trimmed, lost or damaged.`
 
 type options struct {
+	buckets                   bucketurl.Opener
 	to, from, until, contains string
 	format                    flags.Choice
 	follow                    bool
@@ -38,8 +40,8 @@ type options struct {
 }
 
 // New returns the export command.
-func New(std terminal.Streams) *cobra.Command {
-	o := options{format: flags.NewChoice("parquet", "parquet", "jsonl")}
+func New(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
+	o := options{buckets: buckets, format: flags.NewChoice("parquet", "parquet", "jsonl")}
 	cmd := &cobra.Command{
 		Use:   "export TOPIC --to DIR|URL",
 		Short: "Write records to Parquet or JSON Lines files",
@@ -137,7 +139,7 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	if err := s.Check(ctx, topic, session.CallTimeout); err != nil {
 		return err
 	}
-	bucket, err := openDestination(ctx, o.to)
+	bucket, err := openDestination(ctx, o.buckets, o.to)
 	if err != nil {
 		return err
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -277,7 +278,7 @@ func TestDuckDBReadsTheFiles(t *testing.T) {
 	}
 	for format, decode := range map[string]string{"parquet": "b", "jsonl": "from_base64(b)"} {
 		dir := t.TempDir()
-		bucket, err := openDestination(t.Context(), filepath.Join(dir, "orders"))
+		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
 		check(t, err)
 		check(t, runExport(t.Context(), newExporter(t, bucket, format, script{records: records})))
 		check(t, bucket.Close())

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -112,7 +113,7 @@ func TestDocumentedQueriesReturnTheLastValues(t *testing.T) {
 		version, block int
 	}{{"parquet", stateVersion, 1}, {"jsonl", stateVersion, 1}, {"parquet", 1, 2}} {
 		dir := t.TempDir()
-		bucket, err := openDestination(t.Context(), filepath.Join(dir, "orders"))
+		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
 		check(t, err)
 		exportInRuns(t, bucket, c.format, c.version)
 		check(t, bucket.Close())

@@ -36,8 +36,8 @@ const (
 	seedTimeout     = 3 * time.Second
 )
 
-// machine collects the findings about a broker's host.
-type machine struct {
+// hostCheck collects the findings about a broker's host.
+type hostCheck struct {
 	cfg      broker.Config
 	running  bool          // a broker has locked the data directory
 	timeout  time.Duration // for each request to a broker
@@ -48,7 +48,7 @@ type machine struct {
 // examineMachine runs all checks for a broker with this configuration. It checks readiness only if
 // whole is set, meaning that cfg has the broker's real addresses.
 func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor.Finding {
-	m := machine{cfg: cfg.WithDefaults(), timeout: seedTimeout}
+	m := hostCheck{cfg: cfg.WithDefaults(), timeout: seedTimeout}
 	m.addFinding("build", doctor.OK, "%s/%s, data format %d, level %d",
 		runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel)
 	if m.checkDataDir() {
@@ -75,12 +75,12 @@ func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor
 	return m.findings
 }
 
-func (m *machine) addFinding(check string, level doctor.Level, format string, args ...any) {
+func (m *hostCheck) addFinding(check string, level doctor.Level, format string, args ...any) {
 	m.findings = append(m.findings, doctor.Finding{Check: check, Level: level, Text: fmt.Sprintf(format, args...)})
 }
 
 // checkDataDir checks the data directory, and reports whether it exists and is accessible.
-func (m *machine) checkDataDir() bool {
+func (m *hostCheck) checkDataDir() bool {
 	const check = "data folder"
 	st, err := os.Stat(m.cfg.Data)
 	switch {
@@ -147,14 +147,14 @@ func (m *machine) checkDataDir() bool {
 }
 
 // reportPermissionError records that the data directory is inaccessible, and returns false.
-func (m *machine) reportPermissionError(check string, err error) bool {
+func (m *hostCheck) reportPermissionError(check string, err error) bool {
 	m.unknown = true
 	m.addFinding(check, doctor.Fault, "%v: run this as the user that the broker runs as", err)
 	return false
 }
 
 // checkDisk measures free space, fsync latency and write throughput.
-func (m *machine) checkDisk(ctx context.Context) {
+func (m *hostCheck) checkDisk(ctx context.Context) {
 	if dir, err := vfs.NewOS(m.cfg.Data); err == nil {
 		free, total, err := dir.Space(".")
 		if err = errors.Join(err, dir.Close()); err != nil {
@@ -184,7 +184,7 @@ func (m *machine) checkDisk(ctx context.Context) {
 }
 
 // checkFreeSpace compares the free space with the disk reserve.
-func (m *machine) checkFreeSpace(free, total uint64) {
+func (m *hostCheck) checkFreeSpace(free, total uint64) {
 	reserve := rangelog.Config{DiskReserve: m.cfg.DiskReserve}.Reserve(total)
 	level, text := doctor.OK, ""
 	switch {
@@ -200,7 +200,7 @@ func (m *machine) checkFreeSpace(free, total uint64) {
 }
 
 // checkPorts tries to bind each listen address.
-func (m *machine) checkPorts() {
+func (m *hostCheck) checkPorts() {
 	taken := 0
 	for _, l := range []struct{ key, address string }{
 		{"api", m.cfg.API}, {"ops", m.cfg.Ops}, {"rpc", m.cfg.RPC}, {"raft", m.cfg.Raft}, {"gossip", m.cfg.Gossip},
@@ -229,7 +229,7 @@ func (m *machine) checkPorts() {
 }
 
 // checkReadiness queries /readyz of the running broker.
-func (m *machine) checkReadiness(ctx context.Context) {
+func (m *hostCheck) checkReadiness(ctx context.Context) {
 	host, port, err := net.SplitHostPort(m.cfg.Ops)
 	if err != nil || port == "0" {
 		return
@@ -254,7 +254,7 @@ const maxResponseBytes = 4 << 10
 
 // httpGet requests a path with the broker's TLS identity. A dial would not be enough, because a
 // hung process still accepts connections.
-func (m *machine) httpGet(ctx context.Context, secure bool, address, path string) (status int, text string, err error) {
+func (m *hostCheck) httpGet(ctx context.Context, secure bool, address, path string) (status int, text string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
 	scheme, way := "http", &http.Transport{}
@@ -285,7 +285,7 @@ func (m *machine) httpGet(ctx context.Context, secure bool, address, path string
 }
 
 // checkSeeds contacts each broker in the join list.
-func (m *machine) checkSeeds(ctx context.Context) {
+func (m *hostCheck) checkSeeds(ctx context.Context) {
 	for _, address := range m.cfg.Join {
 		if _, _, err := m.httpGet(ctx, m.cfg.TLS.CA != "", address, "/"); err != nil {
 			m.addFinding("join", doctor.Warning, "%s is unreachable: %v", address, err)

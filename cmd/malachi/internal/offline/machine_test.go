@@ -26,7 +26,7 @@ func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 		{60 * gib, 70 * gib, 100 * gib, doctor.Warning},
 		{1 << 20, 10 * gib, 100 * gib, doctor.OK},
 	} {
-		m := machine{cfg: broker.Config{DiskReserve: c.reserve}}
+		m := hostCheck{cfg: broker.Config{DiskReserve: c.reserve}}
 		if m.checkFreeSpace(c.free, c.total); m.findings[0].Level != c.want {
 			t.Errorf("%+v: %+v", c, m.findings)
 		}
@@ -41,7 +41,7 @@ func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	}
 	defer func() { _ = l.Close() }()
 	at := l.Addr().String()
-	m := machine{cfg: broker.Config{API: at, Ops: at, RPC: at, Raft: at, Gossip: at}}
+	m := hostCheck{cfg: broker.Config{API: at, Ops: at, RPC: at, Raft: at, Gossip: at}}
 	if m.reportPermissionError("data folder", os.ErrPermission) {
 		t.Error("the disk of a directory that may not be used is measured")
 	}
@@ -75,7 +75,7 @@ func TestHungBrokerIsDetected(t *testing.T) {
 		{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "no response"},
 		{answers, time.Minute, doctor.Warning, doctor.OK, "no leader"},
 	} {
-		m := machine{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, timeout: c.patience}
+		m := hostCheck{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, timeout: c.patience}
 		m.checkReadiness(t.Context())
 		m.checkSeeds(t.Context())
 		if len(m.findings) != 2 || m.findings[0].Level != c.ready || !strings.Contains(m.findings[0].Text, c.text) ||

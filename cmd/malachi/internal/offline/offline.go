@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
 	"path"
 	"path/filepath"
 	"strings"
@@ -23,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
@@ -32,7 +32,7 @@ import (
 
 // lockedDataDir is the data directory of a stopped broker.
 type lockedDataDir struct {
-	*vfs.OS
+	machine.Root
 	path string
 	lock io.Closer
 }
@@ -40,18 +40,20 @@ type lockedDataDir struct {
 // openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the
 // path is not one, and storage.ErrDataDirRefused if it is in use, has a newer format or has a
 // corrupt marker.
-func openDataDir(dir string) (_ *lockedDataDir, err error) {
+func openDataDir(dir string) (*lockedDataDir, error) { return openDataDirOn(machine.OSDisks{}, dir) }
+
+func openDataDirOn(disks machine.Disks, dir string) (_ *lockedDataDir, err error) {
 	if dir == "" {
 		return nil, exit.Usage("--data is required")
 	}
-	st, err := os.Stat(dir)
+	st, err := disks.Stat(dir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist), err == nil && !st.IsDir():
 		return nil, fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
 	case err != nil:
 		return nil, fmt.Errorf("open data directory: %w", err)
 	}
-	marker, err := os.ReadFile(filepath.Join(dir, "MALACHI"))
+	marker, err := disks.ReadFile(filepath.Join(dir, "MALACHI"))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%s is not a data directory (it has no MALACHI file): %w", dir, exit.ErrNothingHere)
 	}
@@ -62,7 +64,7 @@ func openDataDir(dir string) (_ *lockedDataDir, err error) {
 		return nil, fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	f := &lockedDataDir{path: dir}
-	if f.OS, err = vfs.NewOS(dir); err != nil {
+	if f.Root, err = disks.OpenRoot(dir); err != nil {
 		return nil, fmt.Errorf("open data directory: %w", err)
 	}
 	if f.lock, err = f.Lock("LOCK"); err != nil {

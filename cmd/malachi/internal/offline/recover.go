@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -25,11 +26,14 @@ type recoverFlags struct {
 	lost, positions     []string
 	plan, yes, undo     bool
 	partial, uncompared bool // the risks that the operator accepts
+
+	deps broker.Deps
 }
 
 // NewClusterRecover returns the cluster recover command.
-func NewClusterRecover(std terminal.Streams) *cobra.Command {
-	var f recoverFlags
+func NewClusterRecover(std terminal.Streams, deps broker.Deps) *cobra.Command {
+	deps.Logger = newErrorLog(std)
+	f := recoverFlags{deps: deps.WithDefaults()}
 	cmd := &cobra.Command{
 		Use: "recover", Short: "Recover from the permanent loss of a quorum",
 		Long: `Make a stopped broker the only voter of the Raft groups that have permanently
@@ -82,7 +86,7 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 			return err
 		}
 	}
-	cfg, err := recoverConfig(f.config, f.data)
+	cfg, err := recoverConfig(f.deps.Disks, f.config, f.data)
 	if err != nil {
 		return err
 	}
@@ -100,7 +104,7 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 		}
 		return refused == nil && !f.plan
 	}
-	done, err := broker.Recover(ctx, cfg, broker.Deps{Logger: newErrorLog(std)}, req)
+	done, err := broker.Recover(ctx, cfg, f.deps, req)
 	if !printed && done.Broker != 0 && !errors.Is(err, broker.ErrNotLost) {
 		printRecoveryPlan(std.Out, done, f.uncompared)
 	}
@@ -134,9 +138,9 @@ func (f *recoverFlags) undoRecovery(std terminal.Streams) error {
 	if f.plan {
 		return exit.Usage("--undo and --plan are mutually exclusive")
 	}
-	cfg, err := recoverConfig(f.config, f.data)
+	cfg, err := recoverConfig(f.deps.Disks, f.config, f.data)
 	if err == nil {
-		err = broker.UndoRecover(cfg, broker.Deps{Logger: newErrorLog(std)})
+		err = broker.UndoRecover(cfg, f.deps)
 	}
 	if err == nil {
 		terminal.Say(std.Err, "undone: this broker has its metadata from before the recovery.")
@@ -187,7 +191,7 @@ func (f *recoverFlags) checkLosses(r broker.Recovery) error {
 
 // recoverConfig builds the broker configuration from --config or --data, and checks the data
 // directory.
-func recoverConfig(config, data string) (broker.Config, error) {
+func recoverConfig(disks machine.Disks, config, data string) (broker.Config, error) {
 	switch {
 	case config == "" && data == "":
 		return broker.Config{}, exit.Usage("pass the broker's --config or --data")
@@ -201,7 +205,7 @@ func recoverConfig(config, data string) (broker.Config, error) {
 			return cfg, err
 		}
 	}
-	f, err := openDataDir(cfg.Data) // unlike the broker, this does not create a missing directory
+	f, err := openDataDirOn(disks, cfg.Data) // unlike the broker, this does not create a missing directory
 	if err != nil {
 		return cfg, err
 	}

@@ -19,7 +19,8 @@ import (
 func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int64) ([]byte, error) {
 	cfg := s.cfg
 	if cfg.Credential != nil {
-		_, header, err := getPage(ctx, client.Config{TLS: cfg.TLS}, s.opsURL(address), "/livez", 0)
+		anonymous := client.Config{TLS: cfg.TLS, HTTPClient: cfg.HTTPClient}
+		_, header, err := getPage(ctx, anonymous, s.opsURL(address), "/livez", 0)
 		if err != nil {
 			return nil, err
 		}
@@ -64,10 +65,7 @@ func getPage(ctx context.Context, cfg client.Config, base, path string, most int
 		}
 		req.Header.Set("Authorization", "Bearer "+secret)
 	}
-	transport := &http.Transport{
-		TLSClientConfig: cfg.TLS.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment,
-	}
-	res, err := transport.RoundTrip(req)
+	res, err := chooseTransport(cfg).RoundTrip(req)
 	if err != nil {
 		return nil, nil, err
 	}

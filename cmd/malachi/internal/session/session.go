@@ -144,6 +144,7 @@ func (at target) configure(cmd *cobra.Command, cfg client.Config) (_ client.Conf
 	if cfg.TLS, err = at.tlsConfig(); err != nil {
 		return cfg, err
 	}
+	cfg.HTTPClient = findHTTPClient(cmd)
 	cfg.Zone, _ = FlagOrEnv(cmd, "zone", "MALACHI_ZONE")
 	fixed, _ := FlagOrEnv(cmd, "no-discovery", "")
 	cfg.DisableDiscovery, cfg.AllowPlaintext = fixed == "true", at.plaintext
@@ -242,7 +243,7 @@ func (at target) open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 		HasKey: at.key.file+at.key.key != "",
 		Tell:   cmd.ErrOrStderr(),
 	}
-	cfg.Servers = sortReachableFirst(cmd.Context(), cfg.Servers, cfg.TLS)
+	cfg.Servers = sortReachableFirst(cmd.Context(), cfg)
 	return s.connect(cfg)
 }
 
@@ -281,15 +282,14 @@ const probeTimeout = time.Second
 
 // sortReachableFirst moves the first broker that responds to the front, because a call to a hung
 // broker cannot safely be retried elsewhere.
-func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Config) []string {
+func sortReachableFirst(ctx context.Context, cfg client.Config) []string {
+	servers := cfg.Servers
 	if len(servers) < 2 {
 		return servers
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	transport := &http.Transport{
-		TLSClientConfig: secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment,
-	}
+	transport := chooseTransport(cfg)
 	answers := make(chan string, len(servers))
 	for _, server := range servers {
 		go func() { // exits with ctx

@@ -1,4 +1,4 @@
-package main
+package cli
 
 import (
 	"fmt"
@@ -11,23 +11,24 @@ import (
 )
 
 const (
-	helpWidth = 80
+	// HelpWidth is the length of the longest line of help.
+	HelpWidth = 80
 	// flagColumn is where flag descriptions start. A longer flag gets a line of its own.
 	flagColumn = 28
 )
 
 func init() {
-	cobra.AddTemplateFunc("formatFlags", formatFlags)
+	cobra.AddTemplateFunc("formatFlags", FormatFlags)
 }
 
-// useWrappedFlagHelp makes root and its subcommands list their flags with formatFlags.
+// useWrappedFlagHelp makes root and its subcommands list their flags with FormatFlags.
 func useWrappedFlagHelp(root *cobra.Command) {
 	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", " | formatFlags"))
 }
 
-// formatFlags lists flags within helpWidth. Unlike pflag, it prints a boolean flag without
+// FormatFlags lists flags within HelpWidth. Unlike pflag, it prints a boolean flag without
 // "[=true|false]".
-func formatFlags(set *pflag.FlagSet) string {
+func FormatFlags(set *pflag.FlagSet) string {
 	var out strings.Builder
 	set.VisitAll(func(f *pflag.Flag) {
 		if f.Hidden {
@@ -50,7 +51,7 @@ func formatFlags(set *pflag.FlagSet) string {
 			out.WriteString(name + "\n")
 			name = ""
 		}
-		for _, line := range wrapWords(usage, helpWidth-flagColumn) {
+		for _, line := range wrapWords(usage, HelpWidth-flagColumn) {
 			fmt.Fprintf(&out, "%-*s%s\n", flagColumn, name, line)
 			name = ""
 		}
@@ -76,5 +77,5 @@ func formatExitCodes() string {
 	for _, e := range exit.Meanings {
 		codes = append(codes, fmt.Sprintf("%d %s", e.Code, e.Text))
 	}
-	return strings.Join(wrapWords("Exit codes: "+strings.Join(codes, ", ")+".", helpWidth), "\n")
+	return strings.Join(wrapWords("Exit codes: "+strings.Join(codes, ", ")+".", HelpWidth), "\n")
 }

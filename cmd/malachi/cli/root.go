@@ -1,9 +1,12 @@
-package main
+// Package cli builds the root command and the commands that work on a cluster, so that a simulation
+// can run them in its own process. It is not a public interface.
+package cli
 
 import (
 	"cmp"
 	"context"
 	"errors"
+	"net/http"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -13,28 +16,38 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/export"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/offline"
 	"github.com/malachilog/malachi/cmd/malachi/internal/records"
-	"github.com/malachilog/malachi/cmd/malachi/internal/server"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
-	"github.com/malachilog/malachi/cmd/malachi/internal/support"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/cmd/malachi/internal/top"
-	"github.com/malachilog/malachi/cmd/malachi/internal/users"
+	"github.com/malachilog/malachi/services/broker"
 )
 
-// run executes a command line and returns its exit code.
-func run(ctx context.Context, args []string, std terminal.Streams) int {
-	root := newRoot(std)
+// Streams are stdin, stdout and stderr.
+type Streams = terminal.Streams
+
+// Deps are the commands' ways to brokers and buckets. Profiles, and files that the command line
+// names, are always those of the operating system.
+type Deps struct {
+	Streams Streams
+	// Transport carries the requests to the API. Default: that of the SDK.
+	Transport http.RoundTripper
+	// Machine serves cluster init, cluster recover and export. Its Logger is not used.
+	Machine broker.Deps
+}
+
+// Run executes a command line on a new root command, and returns its exit code.
+func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	if err != nil {
-		terminal.Say(std.Err, "malachi: %s", exit.Message(err))
+		terminal.Say(root.ErrOrStderr(), "malachi: %s", exit.Message(err))
 	}
 	return exit.Code(err)
 }
 
-func newRoot(std terminal.Streams) *cobra.Command {
+// NewRoot returns the root command, with more subcommands.
+func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
+	std := deps.Streams
 	root := &cobra.Command{
 		Use:   "malachi",
 		Short: "A replicated log service with tiered storage",
@@ -42,7 +55,6 @@ func newRoot(std terminal.Streams) *cobra.Command {
 			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       buildVersion(),
 		Args:          flags.Subcommand,
 		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
@@ -50,8 +62,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.SetOut(std.Out)
 	root.SetErr(std.Err)
 	root.SetFlagErrorFunc(explainFlagError)
-	root.PersistentFlags().String("server", "",
-		"comma-separated broker URLs or host:port addresses (default: $MALACHI_SERVER, or "+session.DefaultServer+")")
+	session.AddServerFlag(root, deps.Transport)
 	root.PersistentFlags().String("profile", "",
 		"`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
 	root.PersistentFlags().String("tls-ca", "",
@@ -64,13 +75,10 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		"`NAME` of this client's availability zone, to keep its traffic there (default: $MALACHI_ZONE)")
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
-	root.AddCommand(server.Commands(std, root.Version)...)
 	root.AddCommand(records.Commands(std)...)
-	root.AddCommand(export.New(std))
-	root.AddCommand(admin.Commands(std)...)
-	root.AddCommand(users.Commands(std)...)
-	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, root.Version), top.New(std), session.NewProfile(std),
-		newBench(std), newVersion(std))
+	root.AddCommand(export.New(std, deps.Machine.Buckets))
+	root.AddCommand(admin.Commands(std, deps.Machine.WithDefaults())...)
+	root.AddCommand(more...)
 	root.InitDefaultCompletionCmd()
 	root.InitDefaultHelpCmd()
 	root.SetGlobalNormalizationFunc(resolveFlagAlias)
