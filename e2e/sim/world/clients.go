@@ -25,6 +25,9 @@ func (c *Cluster) NewClient(cfg client.Config) (*client.Client, error) {
 	if len(cfg.Servers) == 0 {
 		cfg.Servers = c.listAddresses("http://", apiPort)
 	}
+	if cfg.Logger == nil {
+		cfg.Logger = c.world.newLogger("client", c.world.clients)
+	}
 	cfg.HTTPClient = c.world.HTTPClient()
 	sdk, err := client.New(cfg)
 	if err != nil {

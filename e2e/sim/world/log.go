@@ -20,7 +20,7 @@ const RaftLibrary = "raft"
 // LogEntry is one line of a log.
 type LogEntry struct {
 	Time time.Time
-	// Source is the name of a broker, or RaftLibrary.
+	// Source is the name of a broker, "client" or RaftLibrary.
 	Source  string
 	Level   slog.Level
 	Message string
