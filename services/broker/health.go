@@ -66,6 +66,9 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 
 func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
 
+// isDegraded reports a verdict that all brokers reach alike, unlike isImpaired.
+func (b *Broker) isDegraded(id storage.BrokerID) bool { return b.health.Reason(id) != "" }
+
 // isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes
 // around a broken link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {

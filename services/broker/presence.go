@@ -107,7 +107,7 @@ func (b *Broker) listPlacementBrokers() []placement.Broker {
 			Skewed:     skewed[r.ID],
 			Failed:     states[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
 			Full:       states[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
-			Degraded:   b.health.Reason(r.ID) != "",
+			Degraded:   b.isDegraded(r.ID),
 		})
 	}
 	return out

@@ -228,7 +228,7 @@ func (s *Service) sealAndCountPending(t *metadata.Topic, until map[storage.Range
 			if seg.HasData() && (seg.Object == nil || seg.Outdated()) && seg.DeleteTime() == 0 &&
 				until[r.ID].Holds(seg.Base) {
 				if out.Segments++; out.Next == 0 {
-					out.Next = s.Topics.FirstLiveReplica(seg)
+					out.Next = s.Topics.ChooseWorker(seg.Replicas)
 				}
 				out.Bytes += seg.DataBytes
 			}

@@ -116,6 +116,8 @@ type Deps struct {
 	Clock func() string
 	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
+	// Degraded, if not nil, reports whether a broker runs but has a broken link or a hung disk.
+	Degraded func(storage.BrokerID) bool
 	// SeeObject asks another broker: see audit.Service.SeeObject.
 	SeeObject func(
 		ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool,
@@ -170,6 +172,7 @@ func New(cfg Config, deps Deps) *Service {
 		PolicyOf:       deps.Policy,
 		ClockFault:     deps.Clock,
 		IsDown:         deps.Gone,
+		Degraded:       deps.Degraded,
 	}
 	s.Buckets = buckets.New(cfg.Cluster, buckets.Deps{
 		Topics: s.Topics, ControlPlane: cp, Open: deps.Open, Examine: deps.Examine, Observe: deps.Observe, Logger: log,

@@ -65,11 +65,11 @@ func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	return slices.Concat(out[first:], out[:first])
 }
 
-// auditorOf returns the broker that audits an object: its first live replica or, without replicas,
+// auditorOf returns the broker that audits an object: one of its replicas or, without replicas,
 // the topic's coordinator. It returns 0 if that broker is down.
 func (s *Service) auditorOf(seg *metadata.Segment) storage.BrokerID {
 	if len(seg.Replicas) > 0 {
-		return s.topics.FirstLiveReplica(seg)
+		return s.topics.ChooseWorker(seg.Replicas)
 	}
 	b, _ := s.topics.CoordinatorOf(seg.ID.Range.Topic)
 	return b

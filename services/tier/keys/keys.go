@@ -118,7 +118,8 @@ func (s *Service) findRange(id storage.RangeID) (*metadata.Topic, *metadata.Rang
 	return nil, nil
 }
 
-// indexerOf returns the broker that indexes a segment locally, or 0.
+// indexerOf returns the broker that indexes a segment locally, or 0. A degraded broker keeps the
+// job: it needs no metadata change, and another broker would have to index the segment again.
 func (s *Service) indexerOf(seg *metadata.Segment) storage.BrokerID {
 	if seg.State == metadata.SegmentOpen {
 		return seg.Primary()

@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,16 +23,16 @@ const maxBuildTime = 10 * time.Second
 // maintains reports whether this broker is the one that changes the runs of a range. Brokers that
 // disagree only waste work, because each change names the version of the list.
 func (s *Service) maintains(id storage.RangeID) bool {
-	chosen, highest := storage.BrokerID(0), storage.Position(0)
+	var active []storage.BrokerID
+	ranks := map[storage.BrokerID]storage.Position{}
 	for _, b := range s.topics.CachedState().Brokers {
-		if b.State != root.BrokerActive || b.ID != s.topics.Self && s.topics.IsDown(b.ID) {
-			continue
-		}
-		if rank := storage.PositionOfKey([]byte(id.String() + b.ID.String())); rank >= highest {
-			chosen, highest = b.ID, rank
+		if b.State == root.BrokerActive {
+			active = append(active, b.ID)
+			ranks[b.ID] = storage.PositionOfKey([]byte(id.String() + b.ID.String()))
 		}
 	}
-	return chosen == s.topics.Self
+	slices.SortFunc(active, func(a, b storage.BrokerID) int { return cmp.Compare(ranks[b], ranks[a]) })
+	return s.topics.ChooseWorker(active) == s.topics.Self
 }
 
 // maintainRuns makes one change at a time, and lets the ranges take turns.

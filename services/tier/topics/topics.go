@@ -49,8 +49,11 @@ type View struct {
 	PolicyOf func(*metadata.Topic) tiering.Policy
 	// ClockFault returns the reason to distrust this broker's clock, or "".
 	ClockFault func() string
-	// IsDown reports whether a broker is down.
+	// IsDown reports whether a broker is down. A degraded broker is not, so checks that protect
+	// data still ask it. Use RankWorkers to assign a job.
 	IsDown func(storage.BrokerID) bool
+	// Degraded, if not nil, reports whether a broker runs but has a broken link or a hung disk.
+	Degraded func(storage.BrokerID) bool
 }
 
 // Now returns the current time as a metadata timestamp.
@@ -160,6 +163,32 @@ func (v *View) Leads(uid storage.TopicUID) bool {
 func (v *View) LeadsCluster() bool {
 	vs := v.Vnodes()
 	return len(vs) > 0 && v.Leader(slices.Min(vs))
+}
+
+// RankWorkers yields the live brokers among candidates in the order in which they should take a
+// job. Degraded ones come last, because they may be unable to record the result in the metadata.
+func (v *View) RankWorkers(candidates []storage.BrokerID) iter.Seq[storage.BrokerID] {
+	return func(yield func(storage.BrokerID) bool) {
+		var last []storage.BrokerID
+		for _, b := range candidates {
+			switch {
+			case b != v.Self && v.IsDown(b):
+			case v.Degraded != nil && v.Degraded(b):
+				last = append(last, b)
+			case !yield(b):
+				return
+			}
+		}
+		slices.Values(last)(yield)
+	}
+}
+
+// ChooseWorker returns the first broker of RankWorkers, or 0.
+func (v *View) ChooseWorker(candidates []storage.BrokerID) storage.BrokerID {
+	for b := range v.RankWorkers(candidates) {
+		return b
+	}
+	return 0
 }
 
 // FirstLiveReplica returns the first live broker in a segment's replica set, or 0.

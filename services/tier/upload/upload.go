@@ -223,17 +223,15 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 	return due
 }
 
-// isUploader reports whether this broker should upload a segment: it is the first live replica, or
+// isUploader reports whether this broker should upload a segment: its replica ranks first, or
 // the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
 func (s *Service) isUploader(seg *metadata.Segment, now time.Time) bool {
 	before := 0
-	for _, b := range seg.Replicas {
+	for b := range s.topics.RankWorkers(seg.Replicas) {
 		if b == s.topics.Self {
 			break
 		}
-		if !s.topics.IsDown(b) {
-			before++
-		}
+		before++
 	}
 	patience := takeoverDelay + time.Duration(seg.DataBytes>>20)*time.Second
 	return before == 0 || now.Sub(s.queue.since[seg.ID]) > time.Duration(before)*patience
