@@ -42,9 +42,9 @@ func (b *Broker) newMonitor() *monitor {
 func (b *Broker) monitorHealth(ctx context.Context) {
 	var disks sync.WaitGroup
 	defer disks.Wait()
-	disks.Go(func() { b.health.data.Run(ctx, b.cfg.Data) })
+	disks.Go(func() { b.health.data.Run(ctx, b.deps.Disks, b.cfg.Data) })
 	if dir := b.cfg.RaftPath(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
-		disks.Go(func() { b.health.raft.Run(ctx, dir) })
+		disks.Go(func() { b.health.raft.Run(ctx, b.deps.Disks, dir) })
 	}
 	b.health.Run(ctx)
 }
@@ -65,6 +65,9 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 }
 
 func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
+
+// isDegraded reports a verdict that all brokers reach alike, unlike isImpaired.
+func (b *Broker) isDegraded(id storage.BrokerID) bool { return b.health.Reason(id) != "" }
 
 // isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes
 // around a broken link.
@@ -107,7 +110,7 @@ func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.R
 	if err != nil {
 		return health.Report{}, err
 	}
-	return health.ProbePeer(ctx, c, func() (string, bool) { return b.members.RaftAddress(id) })
+	return health.ProbePeer(ctx, c, b.deps.Network.Dial, func() (string, bool) { return b.members.RaftAddress(id) })
 }
 
 // checkQuorum fails if this broker is in a minority that is too small to commit
