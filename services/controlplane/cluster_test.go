@@ -71,6 +71,7 @@ type peer struct {
 	// insists makes an existing member wait for an answer to its request for admission, as a new
 	// broker does.
 	insists bool
+	omitted []Omitted // what it has saved; guarded by cl.mu
 
 	cp   *ControlPlane
 	ran  chan error
@@ -136,6 +137,7 @@ func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (reported Assig
 			return reported, err
 		}
 		reported.Removed = reported.Removed || t.Removed
+		reported.Recoveries = append(reported.Recoveries, t.Recoveries...)
 		for g, n := range t.Numbers {
 			reported.Numbers[g] = max(reported.Numbers[g], n)
 		}
@@ -216,6 +218,10 @@ func (p *peer) start() error {
 		Alive: p.cl.alive, Brokers: history.Brokers, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
 		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level, manualSplits: p.cl.manualSplits,
 		Ask: func(ctx context.Context) (Assignment, error) { return p.cl.tell(ctx, p.id) },
+		KeepOmitted: func(state Omitted) error {
+			p.cl.set(func() { p.omitted = append(p.omitted, state) })
+			return nil
+		},
 	})
 	if err != nil {
 		return err

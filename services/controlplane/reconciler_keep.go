@@ -1,9 +1,12 @@
 package controlplane
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -44,4 +47,39 @@ func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) erro
 		state.Vnode = c.cachedVnode(uint32(shard - raft.VnodeShard))
 	}
 	return c.deps.KeepOmitted(state)
+}
+
+// storeRecoveries durably stores the recoveries that the peers have reported.
+func (rc *Reconciler) storeRecoveries(a Assignment) error {
+	if err := rc.core.host.AddRecoveries(a.Recoveries); err != nil {
+		return err
+	}
+	for shard := range a.Numbers {
+		rc.groups.updateView(shard, func(v *groupView) { v.knowsRecoveries = true })
+	}
+	return nil
+}
+
+// lacksRecoveries reports whether a replica that has caught up must not complete its join yet. Any
+// member can tell a survivor to replace its replica, so each must know the group's recoveries: the
+// broker that ran them may be offline or removed by then (INV-F4).
+func (rc *Reconciler) lacksRecoveries(shard uint64) bool {
+	v, _ := rc.groups.getView(shard)
+	_, joining := rc.core.host.Numbers.JoinState(shard)
+	return joining && !v.knowsRecoveries && rc.core.deps.Ask != nil && rc.core.host.MayBeRecovered(shard)
+}
+
+// awaitRecoveries waits until the rejoin loop has stored the recoveries that a new broker lacks.
+func (rc *Reconciler) awaitRecoveries(ctx context.Context) error {
+	for _, r := range rc.core.listReplicas() {
+		if _, later := rc.core.host.Numbers.Override(r.Shard); later {
+			continue // markCaughtUp completes its join
+		}
+		for rc.lacksRecoveries(r.Shard) {
+			if err := errors.Join(pause.For(ctx, stepPause), rc.core.checkRunning()); err != nil {
+				return fmt.Errorf("ask the other brokers about group %s: %w", raft.GroupName(r.Shard), err)
+			}
+		}
+	}
+	return nil
 }

@@ -26,11 +26,12 @@ type Assignment struct {
 	Removed bool
 	// Numbers holds its current or next replica number in each group that has a quorum.
 	Numbers map[uint64]uint32
-	// Recoveries are those that ran on the peers.
+	// Recoveries are those that the peers know of. They include all of the groups in Numbers.
 	Recoveries []Recovery
 }
 
-// Numbers reads the assignment of another broker. Groups without a quorum are omitted.
+// Numbers reads the assignment of another broker. It omits the groups without a quorum, and those
+// that this broker is still joining, because it may not know their recoveries yet.
 func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignment, error) {
 	if err := rc.core.checkRunning(); err != nil {
 		return Assignment{}, fmt.Errorf("read the replica numbers of broker %s: %w", b, err)
@@ -40,17 +41,17 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 		return Assignment{Removed: true}, nil
 	}
 	rec, known := st.Broker(b)
-	recoveries, err := rc.core.host.ReadRecoveries()
+	numbers := map[uint64]uint32{}
+	for shard, ms := range rc.ReadAllMembers(ctx) {
+		if _, joining := rc.core.host.Numbers.JoinState(shard); known && !joining {
+			numbers[shard] = ms.Number(b, rec.Generation)
+		}
+	}
+	recoveries, err := rc.core.host.ReadRecoveries() // last, because a join may have just completed
 	if err != nil {
 		return Assignment{}, err
 	}
-	out := Assignment{Numbers: map[uint64]uint32{}, Recoveries: recoveries}
-	for shard, ms := range rc.ReadAllMembers(ctx) {
-		if known {
-			out.Numbers[shard] = ms.Number(b, rec.Generation)
-		}
-	}
-	return out, nil
+	return Assignment{Numbers: numbers, Recoveries: recoveries}, nil
 }
 
 // ReadAllMembers reads the members of all groups concurrently. Groups without a quorum are omitted.
@@ -172,6 +173,9 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 			rc.stopAsRemoved()
 			return
 		}
+		if err := rc.storeRecoveries(assignment); err != nil {
+			rc.core.log.WarnContext(ctx, "failed to store the list of cluster recoveries; will retry", "err", err)
+		}
 		for _, shard := range groups {
 			n := assignment.Numbers[shard]
 			if n <= rc.core.host.Numbers.Number(shard) {
@@ -283,7 +287,7 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 					return
 				}
 			}
-			if _, err := rc.core.read(ctx, shard); err != nil {
+			if _, err := rc.core.read(ctx, shard); err != nil || rc.lacksRecoveries(shard) {
 				return // tried again, as long as it is joining
 			}
 			mu.Lock()

@@ -26,6 +26,7 @@ type groupView struct {
 	read            time.Time // when members was last read
 	unreadableSince time.Time // zero while the membership is readable
 	removed         bool      // the local replica was removed
+	knowsRecoveries bool      // they were fetched and stored since this broker started
 	hadOtherVoters  bool      // at some point since the local replica started
 	stepDowns       uint64    // attempts by planStepDown
 

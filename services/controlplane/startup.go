@@ -163,6 +163,9 @@ func (c *Core) becomeReady(ctx context.Context) error {
 	if !known || b.Ready() {
 		return nil
 	}
+	if err := c.Reconciler.awaitRecoveries(ctx); err != nil {
+		return err
+	}
 	if err := c.host.Numbers.Complete(); err != nil {
 		return err
 	}

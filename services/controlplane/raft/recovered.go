@@ -7,13 +7,14 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
 )
 
 // Recovery says where a cluster recovery cut the log of a group. The recovering broker stores it,
-// and tells the other survivors when they rejoin.
+// and so does every broker that joins the group later. They tell the survivors that rejoin.
 type Recovery struct {
 	Shard uint64
 	// Term and Entry identify the last entry that was kept.
@@ -24,7 +25,7 @@ type Recovery struct {
 
 const recoveryLine = "group %d term %d entry %d replica %d\n"
 
-// ReadRecoveries returns the recoveries that ran on this broker.
+// ReadRecoveries returns the recoveries that this broker knows of.
 func (h *Host) ReadRecoveries() (all []Recovery, err error) {
 	text, err := os.ReadFile(filepath.Join(h.cfg.Dir, recoveriesFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -40,14 +41,24 @@ func (h *Host) ReadRecoveries() (all []Recovery, err error) {
 	return all, nil
 }
 
-// AddRecoveries durably stores recoveries. The host may be closed.
+// AddRecoveries durably stores the recoveries that are new. The host may be closed. Calls must not
+// overlap.
 func (h *Host) AddRecoveries(added []Recovery) error {
 	all, err := h.ReadRecoveries()
 	if err != nil {
 		return err
 	}
+	known := len(all)
+	for _, r := range added {
+		if !slices.Contains(all, r) {
+			all = append(all, r)
+		}
+	}
+	if len(all) == known {
+		return nil
+	}
 	var text []byte
-	for _, r := range append(all, added...) {
+	for _, r := range all {
 		text = fmt.Appendf(text, recoveryLine, r.Shard, r.Term, r.Entry, r.Replica)
 	}
 	return replaceFile(filepath.Join(h.cfg.Dir, recoveriesFile), text)
@@ -57,6 +68,13 @@ func (h *Host) AddRecoveries(added []Recovery) error {
 // knows the recovered replica continues the recovered history, so it has none.
 func (r Recovery) Omits(log Committed) bool {
 	return !log.InSnapshot[r.Replica] && cmp.Or(cmp.Compare(log.Term, r.Term), cmp.Compare(log.Entry, r.Entry)) > 0
+}
+
+// MayBeRecovered reports whether a group can have been recovered, if the local replica has caught
+// up. A recovered group starts from a snapshot that lists removed replicas, as do all later ones.
+func (h *Host) MayBeRecovered(shard uint64) bool {
+	log, err := h.nh.GetLogReader(shard)
+	return err != nil || len(log.Snapshot().Membership.Removed) > 0
 }
 
 // Undo is what reverses a recovery. It is stored in the recovered directory until a broker opens

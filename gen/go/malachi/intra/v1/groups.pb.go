@@ -176,7 +176,7 @@ type NumbersResponse struct {
 	Removed bool `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Replica number by group. Groups without a quorum are omitted.
 	Numbers map[uint64]uint32 `protobuf:"bytes,2,rep,name=numbers,proto3" json:"numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// The cluster recoveries that ran on the responding broker.
+	// The cluster recoveries that the responding broker knows of.
 	Recoveries    []*GroupRecovery `protobuf:"bytes,3,rep,name=recoveries,proto3" json:"recoveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
