@@ -270,9 +270,10 @@ func (b *backwardReader) skipLost(t *rangeTail, from storage.Offset, countKnown 
 
 // loadDataBatch moves a tail back until its last batch has records, or it is exhausted.
 func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted int) error {
+	skipped := 0 // shadow tombstones come in long runs
 	for !t.exhausted() {
 		if len(t.batches) == 0 {
-			if err := b.loadWindow(ctx, t, wanted); err != nil {
+			if err := b.loadWindow(ctx, t, max(wanted, skipped)); err != nil {
 				return err
 			}
 			continue
@@ -284,6 +285,7 @@ func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted
 			b.skipLost(t, max(h.Base, t.r.Start), true)
 		} else {
 			b.moveTo(t, h.Base)
+			skipped++
 		}
 	}
 	return nil
@@ -320,6 +322,7 @@ func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted in
 	}
 	got, err := b.read(ctx, t, seg, from, maxBytes)
 	if err == nil && got[len(got)-1].Header.End().Next() < t.offset { // the guess was too far back
+		t.readRecords, t.readBytes = 0, 0 // or the next guesses would be too
 		got, err = b.read(ctx, t, seg, t.offset-1, 1)
 	}
 	b.mu.Lock()

@@ -1,6 +1,7 @@
 package fetch
 
 import (
+	"context"
 	"slices"
 	"testing"
 
@@ -50,6 +51,52 @@ func TestReadLastReportsEachLossOnce(t *testing.T) {
 		}
 		if !slices.Equal(values, []string{"6", "5", "1", "0"}) || !slices.Equal(lost, []uint64{4, 3}) {
 			t.Errorf("pages of %d: values %q, gaps %d", count, values, lost)
+		}
+	}
+}
+
+// boundedReplicas limits the size of a read, as real replicas do.
+type boundedReplicas struct{ *fakes }
+
+func (r boundedReplicas) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(int) []byte,
+) ([]reader.Batch, storage.End, error) {
+	got, limit, err := r.fakes.Read(ctx, seg, from, maxBytes, alloc)
+	for i, b := range got {
+		if maxBytes -= len(b.Data); maxBytes < 0 {
+			return got[:max(i, 1)], limit, err
+		}
+	}
+	return got, limit, err
+}
+
+func TestReadLastCrossesShadowTombstonesInFewReads(t *testing.T) {
+	const shadows, later = 1000, 900
+	f := newFakes(t)
+	f.add(t, 1)
+	data, err := batch.BuildShadow([]byte("k"), 1, 0, 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	h, err := batch.ParseHeader(data)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for h.Base = 1; h.Base <= shadows; h.Base++ {
+		f.batches = append(f.batches, reader.Batch{Header: h, Data: data})
+	}
+	f.add(t, later) // far fewer bytes per offset
+	f.committed, f.written = 1+shadows+later, 1+shadows+later
+	s := f.service()
+	s.deps.Replicas = boundedReplicas{f}
+	for _, req := range []*v1.ReadLastRequest{
+		{Topic: "t", Count: later + 1},
+		{Topic: "t", Count: later + 1, Filter: &v1.Filter{Contains: textPayload("0")}},
+	} {
+		f.reads = 0
+		page, err := s.ReadLast(t.Context(), req)
+		if err != nil || string(page.GetRecords()[0].GetValue().GetData()) != "0" || f.reads > 20 {
+			t.Errorf("%v: %d records in %d reads, %v", req, len(page.GetRecords()), f.reads, err)
 		}
 	}
 }
