@@ -265,18 +265,25 @@ func (p *plan) planCompaction() {
 }
 
 // delayShadowPurges keeps shadow tombstones until a pass has scanned all older segments. One of
-// those has the tombstone that removes the value which a shadow tombstone hides.
+// those has the tombstone that removes the value which a shadow tombstone hides. Open ones are
+// rolled, because segment_max_age can be a year, and does not apply to an empty segment.
 func (p *plan) delayShadowPurges() {
-	var oldest *rangePlan // of the ranges with a sealed dirty segment
-	since := storage.Time(math.MaxInt64)
+	var oldest *rangePlan // of the ranges with a dirty segment
+	since, needed := storage.Time(math.MaxInt64), storage.Time(math.MinInt64)
 	for _, r := range p.ranges {
-		if seg := r.SegmentAt(r.FirstDirty()); seg != nil && seg != r.Open && seg.CreateTime < since {
+		if seg := r.SegmentAt(r.FirstDirty()); seg != nil && seg.CreateTime < since {
 			oldest, since = r, seg.CreateTime
 		}
 	}
 	for _, r := range p.ranges {
 		if r.purge > 0 && p.mayHaveMovedKeys(r) && since <= r.Compaction.Aging.Time {
 			r.purge, p.compacts = 0, p.compacts || oldest.FirstDirty() < oldest.horizon
+			needed = max(needed, r.Compaction.Aging.Time)
+		}
+	}
+	for _, r := range p.ranges {
+		if r.Open != nil && r.Open.CreateTime <= needed {
+			p.addRolls(r.Range)
 		}
 	}
 }

@@ -70,10 +70,10 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 	return t, nil
 }
 
-// rollRanges gives the ranges that hold up a request one more sealed segment, with the producer
-// table in it.
+// rollRanges gives the ranges that hold up a request or a purge one more sealed segment, with the
+// producer table in it.
 func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
-	if len(t.Compaction.Pending()) == 0 && !t.WantsPass() {
+	if len(t.Compaction.Pending()) == 0 && !t.WantsPass() && t.Partitions.Epoch == 0 { // it has no shadow tombstones
 		return nil
 	}
 	ranges := makePlan(s.inputOf(t)).roll

@@ -75,6 +75,30 @@ func TestShadowTombstoneOutlivesItsValueAndIsThenRemoved(t *testing.T) {
 	})
 }
 
+func TestShadowTombstoneWaitsForATombstoneInAnOpenSegment(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.recreate(1)
+		f.StartAll()
+		f.put(0, "k", "old")
+		f.repartition(2)
+		f.putShadow("k")
+		f.compact()
+		f.Ahead = -time.Hour // the segment was open during the pass
+		home := f.topic().Partition(1).Head()
+		f.LeaveOpen(f.topic(), home, f.BuildBatch(batch.Options{Pinned: true, Slice: home.Slice},
+			batch.Record{Key: []byte("k"), Tombstone: true}))
+		f.Ahead = 0
+		for _, wait := range []time.Duration{25 * time.Hour, 2 * time.Hour} { // for the seal, and then the pass
+			f.expectInPartition(0, "k", "old", "")
+			f.KillAll()
+			Pass(wait)
+			f.StartAll()
+			Pass(10 * time.Minute)
+		}
+		f.expectInPartition(0, "k")
+	})
+}
+
 func TestErasureRemovesOnlyTheShadowTombstonesOfItsKey(t *testing.T) {
 	inv.Covers(t, "INV-F6")
 	bubble(t, func(t *testing.T, f *fixture) {

@@ -19,6 +19,8 @@ func (w *World) SealBatches(t *metadata.Topic, at storage.Position, batches ...[
 	w.sealing.Lock()
 	defer w.sealing.Unlock()
 	r := w.Topic(t.UID).RangeAt(at)
+	batches = append(w.unsealed[r.ID], batches...)
+	delete(w.unsealed, r.ID)
 	return w.sealWith(
 		t,
 		r,
@@ -27,6 +29,18 @@ func (w *World) SealBatches(t *metadata.Topic, at storage.Position, batches ...[
 			return segmenttest.FromBatches(w.T, seg.ID, seg.Base, seg.CreateTime, r.Slice, batches)
 		},
 	)
+}
+
+// LeaveOpen opens a segment with batches. They become readable when SealBatches seals it.
+func (w *World) LeaveOpen(t *metadata.Topic, r *metadata.Range, batches ...[]byte) {
+	w.sealing.Lock()
+	defer w.sealing.Unlock()
+	at := storage.Time(time.Now().Add(w.Ahead).UnixNano())
+	w.openSegment(t, r, []storage.BrokerID{BrokerA, BrokerB, BrokerC}, at)
+	if w.unsealed == nil {
+		w.unsealed = map[storage.RangeID][][]byte{}
+	}
+	w.unsealed[r.ID] = batches
 }
 
 // BuildBatch returns a batch of records.

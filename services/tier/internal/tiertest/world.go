@@ -59,7 +59,8 @@ type World struct {
 	VnodeDown atomic.Bool // ReadAll fails
 	CatchUp   func()      // applies what a linearizable read of root reveals
 
-	sealing sync.Mutex // held by SealBatches, which the services also call
+	sealing  sync.Mutex                   // held by SealBatches, which the services also call
+	unsealed map[storage.RangeID][][]byte // see LeaveOpen; guarded by sealing
 
 	mu                 sync.Mutex
 	Machine            *metadata.Machine
@@ -294,7 +295,27 @@ func (w *World) sealWith(
 ) *metadata.Segment {
 	w.T.Helper()
 	at := storage.Time(time.Now().Add(w.Ahead).UnixNano())
-	seg := w.MustApply(&metadata.OpenSegment{
+	seg := r.Open
+	if seg == nil {
+		seg = w.openSegment(t, r, set, at)
+	}
+	made := build(seg)
+	w.Do(func() {
+		w.Made[seg.ID] = made
+		for _, b := range set {
+			w.Brokers[b].Disk[seg.ID] = bytes.Clone(made.File)
+		}
+	})
+	return w.MustApply(&metadata.SealSegment{
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
+		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
+	}).Segment
+}
+
+func (w *World) openSegment(
+	t *metadata.Topic, r *metadata.Range, set []storage.BrokerID, at storage.Time,
+) *metadata.Segment {
+	return w.MustApply(&metadata.OpenSegment{
 		TopicName:         t.Name,
 		Topic:             t.UID,
 		Range:             r.ID,
@@ -307,17 +328,6 @@ func (w *World) sealWith(
 		PrimaryBoot:       1,
 		Header:            []byte("header"),
 		Time:              at,
-	}).Segment
-	made := build(seg)
-	w.Do(func() {
-		w.Made[seg.ID] = made
-		for _, b := range set {
-			w.Brokers[b].Disk[seg.ID] = bytes.Clone(made.File)
-		}
-	})
-	return w.MustApply(&metadata.SealSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
-		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
 	}).Segment
 }
 
