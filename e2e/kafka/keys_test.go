@@ -277,6 +277,21 @@ func TestOnlyAStoredDeletionReachesRecordsFromBeforeAConversion(t *testing.T) {
 	c.wantKafkaPlaces(2, named, "0:v", "1:-")
 }
 
+func TestDeletionOfAMovedKeyReachesItsFormerValueAtHome(t *testing.T) {
+	c, key := startKeyed(t, 0, "", false), "k"
+	for awayFrom(key, 0, 2) != 0 {
+		key += "k"
+	}
+	check(t, c.native.Produce(t.Context(), "t", client.Record{Key: []byte(key), Value: []byte("old")}))
+	c.setPartitions(2)
+	c.put(1, key, "new")
+	for range 2 {
+		check(t, c.native.Produce(t.Context(), "t", client.Record{Key: []byte(key), Tombstone: true}))
+	}
+	c.wantPlaces(key, "0:old", "1:new", "1:-", "1:-")
+	c.wantKafkaPlaces(2, key, "0:old", "0:-", "1:new", "1:-", "1:-")
+}
+
 func TestErasedKeyThatIsWrittenAgainStaysInTables(t *testing.T) {
 	inv.Covers(t, "INV-F5", "INV-K4")
 	c, away := startKeyed(t, 4, "", false), awayFrom("k", 1, 4)

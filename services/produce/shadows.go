@@ -1,6 +1,7 @@
 package produce
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -33,16 +34,20 @@ func (s *Service) deleteInherited(
 	if t == nil || state.Level < partition.LevelShadows || !t.IsRepartitioned() {
 		return "", nil
 	}
-	deleted, query := listStoredTombstones(req, writes), holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime}
+	deleted, notAtHome := listStoredTombstones(req, writes)
 	if len(deleted) == 0 {
 		return "", nil
 	}
+	query := holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime, NotAtHome: notAtHome}
 	for key := range deleted {
 		query.Keys = append(query.Keys, []byte(key))
 	}
 	policy, _ := state.PolicyOf(t)
-	found := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
-	if ticket.Charge(found.Scanned); !found.Complete {
+	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
+	if ticket.Charge(found.Scanned); err != nil {
+		return "", wrapShadowError(err)
+	}
+	if !found.Complete {
 		warning = fmt.Sprintf("the records of topic %s from before its partitions were added could not be searched "+
 			"within %s, so Kafka consumers may keep a deleted key until the topic is compacted: set key_index in the "+
 			"topic's policy, and delete the key again", t.Name, maxSearchTime)
@@ -53,34 +58,52 @@ func (s *Service) deleteInherited(
 		err = s.appendShadows(ctx, t, shadows, req.isStrict())
 	}
 	if err != nil {
-		return "", fmt.Errorf("the tombstones are stored, but not yet in all former partitions of their keys: %s: %w",
-			storage.Text(err), storage.ErrOutcomeUnknown)
+		return "", wrapShadowError(err)
 	}
 	return warning, nil
 }
 
+func wrapShadowError(err error) error {
+	return fmt.Errorf("tombstones are stored, but not yet in all former partitions of their keys: %s: %w",
+		storage.Text(err), storage.ErrOutcomeUnknown)
+}
+
 // listStoredTombstones returns the keys whose last stored record in a request is a tombstone that
-// names no partition, with its append time.
-func listStoredTombstones(req *Request, writes []*write) map[string]storage.Time {
-	deleted := map[string]storage.Time{}
+// names no partition, with its append time, and whether that went only to other partitions than the
+// key's home. Each part of a batch counts on its own, because clients resend only failed ones.
+func listStoredTombstones(req *Request, writes []*write) (deleted map[string]storage.Time, notAtHome map[string]bool) {
+	deleted, notAtHome = map[string]storage.Time{}, map[string]bool{}
 	var d batch.Decoder
 	for _, w := range writes {
-		result, _ := w.summarize()
-		if result.Err != nil {
-			continue
-		}
+		partOf := w.indexParts()
 		_, _ = d.Open(w.data) // parseRequest has checked it
 		for i, r := int32(0), new(batch.Record); d.Next(r); i++ {
-			switch {
-			case r.Key == nil:
+			switch part := partOf(i); {
+			case r.Key == nil || part.state != written:
 			case !r.Tombstone:
 				delete(deleted, string(r.Key))
 			case w.mayDelete && req.namedPartition(w, i) == nil:
-				deleted[string(r.Key)] = result.AppendTime
+				deleted[string(r.Key)], notAtHome[string(r.Key)] = part.appendTime, part.data == nil
 			}
 		}
 	}
-	return deleted
+	return deleted, notAtHome
+}
+
+// indexParts returns a function that finds the part with the i-th record of w, or w if it has none.
+func (w *write) indexParts() func(i int32) *write {
+	parts := map[int32]*write{}
+	for _, p := range w.parts {
+		for _, i := range p.indexes {
+			parts[i] = p
+		}
+	}
+	return func(i int32) *write {
+		if w.indexes != nil {
+			i = w.indexes[i]
+		}
+		return cmp.Or(parts[i], w)
+	}
 }
 
 func buildShadows(

@@ -77,6 +77,8 @@ type Query struct {
 	Limit time.Duration
 	// Inherited makes Find report inherited traces too.
 	Inherited bool
+	// NotAtHome has the keys whose home got no tombstone. FindInherited searches its past too.
+	NotAtHome map[string]bool
 }
 
 // Found is the result of a search.
@@ -128,22 +130,24 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, e
 		err = s.checkHomes(limited)
 	}
 	out := Found{Keys: s.found, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	return out, s.keepRetryable(ctx, limited, err)
+}
+
+// keepRetryable returns storage.ErrUnavailable if a retry could finish a search that ended with
+// err, and otherwise nil. limited is ctx with the search's time limit.
+func (s *search) keepRetryable(ctx, limited context.Context, err error) error {
 	switch {
 	case err == nil:
-		return out, nil
+		return nil
 	case ctx.Err() != nil:
 	case limited.Err() != nil: // a retry helps only if the search had to wait
-		if paused := s.noteProgress(); !paused || out.Scanned+int(s.lookups.Load())*lookupBytes >= minWorkBytes {
-			return out, nil
+		if paused := s.noteProgress(); !paused || s.scanned.Load()+s.lookups.Load()*lookupBytes >= minWorkBytes {
+			return nil
 		}
 	case !rpc.Retryable(err): // damaged records must not block all tombstones
-		return out, nil
+		return nil
 	}
-	return out, fmt.Errorf(
-		"cannot find the partitions that hold a key: %s: %w",
-		storage.Text(err),
-		storage.ErrUnavailable,
-	)
+	return fmt.Errorf("cannot find the partitions that hold a key: %s: %w", storage.Text(err), storage.ErrUnavailable)
 }
 
 // noteProgress reports whether the search has ever been without progress for maxPause.

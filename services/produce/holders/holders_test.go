@@ -133,19 +133,49 @@ func TestOneAccountLeavesSlotsToOthers(t *testing.T) {
 	})
 }
 
-func TestLargeHistoryDoesNotDelayEveryTombstone(t *testing.T) {
-	topic, scan := newTopic(t, 1, 2), scanSlowly(t, 100, time.Second)
-	query := Query{Keys: [][]byte{[]byte("k")}, Limit: searchLimit}
-	for topic.Partitions.HomeOf(query.Keys[0]) == 0 {
-		query.Keys[0] = append(query.Keys[0], 'k')
+// queryMovedKey returns a query for a key whose home is not partition 0.
+func queryMovedKey(topic *metadata.Topic) Query {
+	key := []byte("k")
+	for topic.Partitions.HomeOf(key) == 0 {
+		key = append(key, 'k')
 	}
+	return Query{Keys: [][]byte{key}, Limit: searchLimit}
+}
+
+func TestUnreadableHistoryIsSearchedAgain(t *testing.T) {
+	topic := newTopic(t, 1, 2)
+	for name, scan := range map[string]Scan{
+		"hung bucket": scanSlowly(t, 1, time.Hour),
+		"failover": func(
+			context.Context, *metadata.Topic, *metadata.Range, storage.Offset, []storage.Position,
+			func([]byte, storage.End, bool) bool,
+		) error {
+			return storage.ErrUnavailable
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f, query := New(scan), queryMovedKey(topic)
+			if _, err := f.FindInherited(t.Context(), topic, query, false); !errors.Is(err, storage.ErrUnavailable) {
+				t.Errorf("during a %s: %v", name, err)
+			}
+			f.scan = scanSlowly(t, 1, time.Millisecond)
+			if found, err := f.FindInherited(t.Context(), topic, query, false); err != nil || !found.Complete {
+				t.Errorf("after a %s: %+v, %v", name, found, err)
+			}
+		})
+	}
+}
+
+func TestLargeHistoryDoesNotDelayEveryTombstone(t *testing.T) {
+	topic, scan := newTopic(t, 1, 2), scanSlowly(t, 100, 100*time.Millisecond)
+	query := queryMovedKey(topic)
 	synctest.Test(t, func(t *testing.T) {
 		f := New(scan)
 		expect := func(indexed, searches bool) {
 			t.Helper()
-			if found := f.FindInherited(t.Context(), topic, query, indexed); found.Complete ||
+			if found, err := f.FindInherited(t.Context(), topic, query, indexed); err != nil || found.Complete ||
 				found.Scanned > 0 != searches {
-				t.Errorf("found %+v", found)
+				t.Errorf("found %+v, %v", found, err)
 			}
 		}
 		expect(false, true)

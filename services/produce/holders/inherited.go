@@ -18,7 +18,7 @@ const giveUpFor = time.Minute
 type Inherited struct {
 	// Values has, by key and partition, the append time of each value that was found.
 	Values map[string]map[int32]storage.Time
-	// Complete is false if the time limit has passed, or if a range could not be read.
+	// Complete is false if the topic is too large for the time limit, or has damaged records.
 	Complete bool
 	// Scanned is the number of bytes that were decoded.
 	Scanned int
@@ -26,19 +26,20 @@ type Inherited struct {
 
 // FindInherited finds the values that are older than their key's home, and are still its last
 // record in another partition. Native consumers read them before the home, but Kafka consumers in
-// any order. indexed says whether the topic has a key index.
-func (f *Finder) FindInherited(ctx context.Context, t *metadata.Topic, q Query, indexed bool) Inherited {
+// any order. indexed says whether the topic has a key index. It fails as Find does.
+func (f *Finder) FindInherited(ctx context.Context, t *metadata.Topic, q Query, indexed bool) (Inherited, error) {
 	if !indexed && f.update(t, func(w *watched) bool { return time.Since(w.gaveUp) < giveUpFor }) {
-		return Inherited{}
+		return Inherited{}, nil
 	}
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
 	s := &inheritedSearch{search: f.newSearch(t, q), values: map[string]map[int32]storage.Time{}}
 	err := s.eachPartition(limited, s.findValues)
-	if err != nil && limited.Err() != nil && ctx.Err() == nil {
+	out := Inherited{Values: s.values, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	if err = s.keepRetryable(ctx, limited, err); err == nil && !out.Complete && limited.Err() != nil {
 		f.update(t, func(w *watched) bool { return renew(&w.gaveUp, 0) })
 	}
-	return Inherited{Values: s.values, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	return out, err
 }
 
 // inheritedSearch is the state of one call of FindInherited.
@@ -75,9 +76,10 @@ func (s *inheritedSearch) findValues(ctx context.Context, r *metadata.Range) err
 	}, func(storage.End, bool) bool { return true })
 }
 
-// isInherited reports whether r can hold a key, and is an ancestor of its home in another
-// partition.
+// isInherited reports whether r can hold a key, and is an ancestor of its home in a partition
+// that did not get the tombstone.
 func (s *inheritedSearch) isInherited(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
-	return r.Partition.Number != home && s.precedes(r, home) && r.KeySlice().Holds(storage.PositionOfKey(key))
+	missed := r.Partition.Number != home || s.NotAtHome[string(key)] && r.State == metadata.RangeSealed
+	return missed && s.precedes(r, home) && r.KeySlice().Holds(storage.PositionOfKey(key))
 }
