@@ -97,7 +97,7 @@ func TestForeignRaftDirIsRejectedBeforeAdmission(t *testing.T) {
 	for name, refuse := range map[string]func() error{
 		"check": func() error { return cfg.Check(t.Context()) },
 		"start": func() error {
-			_, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+			_, err := Open(t.Context(), cfg, Deps{})
 			return err
 		},
 	} {
@@ -124,7 +124,7 @@ func TestStartupWaitsForOwnDNSName(t *testing.T) {
 		Data: t.TempDir(), API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
 		Gossip: "127.0.0.1:0", Bootstrap: true, Advertise: "no..name", JournalFileBytes: 16 << 20,
 		JournalMaxBytes: 64 << 20,
-	}, log)
+	}, Deps{Logger: log})
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("the start ended with %v", err)
 	}
