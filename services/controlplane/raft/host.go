@@ -51,6 +51,7 @@ type Host struct {
 	deleted  sync.Map   // the shards of DeleteGroups
 
 	readTimes sync.Map // by shard, the duration of the last read of Membership
+	detached  detachedCalls
 }
 
 // Events are callbacks that run on dragonboat's goroutines. They must not block.
@@ -358,6 +359,7 @@ func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch vote
 func (h *Host) Close() {
 	closed := make(chan struct{})
 	go func() {
+		h.detached.stop()
 		h.nh.Close()
 		close(closed)
 	}()

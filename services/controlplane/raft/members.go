@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/lni/dragonboat/v4"
+
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/storage"
 )
@@ -20,9 +22,7 @@ func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, er
 	defer cancel()
 	var members voters.Members
 	done, began := make(chan error, 1), time.Now()
-	go func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), h.attemptTimeout())
-		defer cancel()
+	started := h.detached.start(h.attemptTimeout(), func(ctx context.Context) {
 		var err error
 		if members, err = h.readMembership(ctx, shard); err == nil {
 			h.readTimes.Store(shard, time.Since(began))
@@ -30,7 +30,10 @@ func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, er
 			h.readTimes.Delete(shard)
 		}
 		done <- err
-	}()
+	})
+	if !started {
+		return voters.Members{}, dragonboat.ErrClosed
+	}
 	select {
 	case err := <-done:
 		return members, err
