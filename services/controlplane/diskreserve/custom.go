@@ -10,7 +10,7 @@ func (r *Reserve) Protect(files raftfs.FS) raftfs.FS {
 		return nil
 	}
 	// Dragonboat accepts only its own types, of which ErrorFS can wrap any other.
-	return raftfs.Wrap(raftFiles{files, func(string) *Reserve { return r }}, noErrors{})
+	return raftfs.Wrap(raftFiles{files, r}, noErrors{})
 }
 
 // noErrors is a raftfs.Injector that injects nothing.

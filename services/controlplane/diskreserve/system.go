@@ -24,7 +24,7 @@ var libraryFS raftfs.FS
 
 func install() {
 	installOnce.Do(func() {
-		libraryFS = raftFiles{raftfs.Default, reserveFor}
+		libraryFS = raftFiles{FS: raftfs.Default}
 		logfs.Default = logFiles{logfs.Default}
 	})
 }
@@ -106,10 +106,18 @@ func (f *file) WriteString(s string) (int, error) { return f.Write([]byte(s)) }
 // ReadFrom implements io.ReaderFrom. The embedded method would bypass Write.
 func (f *file) ReadFrom(r io.Reader) (int64, error) { return io.Copy(struct{ io.Writer }{f}, r) }
 
-// raftFiles is the file system for snapshots and dragonboat's own files.
+// raftFiles is the file system for snapshots and dragonboat's own files. Dragonboat compares file
+// systems with ==, so all fields must be comparable.
 type raftFiles struct {
 	raftfs.FS
-	reserveFor func(name string) *Reserve
+	only *Reserve // nil: the path decides
+}
+
+func (s raftFiles) reserveFor(name string) *Reserve {
+	if s.only != nil {
+		return s.only
+	}
+	return reserveFor(name)
 }
 
 // Open implements raftfs.FS.
