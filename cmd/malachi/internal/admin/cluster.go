@@ -63,7 +63,8 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 		if !secure && cmd.Flags().Changed("tls-ca") {
 			return exit.Usage("the rpc port requires mTLS: pass a broker's certificate with --tls-cert and --tls-key")
 		}
-		peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, &http.Transport{DialContext: dial})
+		noAddress := func(storage.BrokerID) (string, bool) { return "", false }
+		peers := rpc.NewPeers(noAddress, &http.Transport{DialContext: dial})
 		if secure {
 			files.CA, _ = session.FlagOrEnv(cmd, "tls-ca", session.CAVariable)
 			source, err := transport.Open(files, transport.Deps{Dial: dial})
@@ -73,7 +74,7 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 			if !source.Mutual() {
 				return exit.Usage("--tls-cert and --tls-key require --tls-ca")
 			}
-			peers = rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, source.Transport())
+			peers = rpc.NewPeers(noAddress, source.Transport())
 		}
 		defer peers.Close()
 		ctx, cancel := context.WithTimeout(cmd.Context(), initTimeout)

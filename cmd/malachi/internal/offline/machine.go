@@ -254,7 +254,9 @@ const maxResponseBytes = 4 << 10
 
 // httpGet requests a path with the broker's TLS identity. A dial would not be enough, because a
 // hung process still accepts connections.
-func (m *hostCheck) httpGet(ctx context.Context, secure bool, address, path string) (status int, text string, err error) {
+func (m *hostCheck) httpGet(
+	ctx context.Context, secure bool, address, path string,
+) (status int, text string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
 	scheme, way := "http", &http.Transport{}
