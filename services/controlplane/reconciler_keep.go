@@ -40,13 +40,48 @@ func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) erro
 	if !c.host.HasApplied(shard, log, c.listReplicas()) {
 		return fmt.Errorf("its log is not applied yet: %w", storage.ErrUnavailable)
 	}
-	state := Omitted{Name: fmt.Sprintf("%d-%d-%d", shard, log.Term, log.Entry)}
+	state := Omitted{Name: nameOmitted(shard, log)}
 	if shard == raft.RootShard {
 		state.Root = c.CachedState()
 	} else {
 		state.Vnode = c.cachedVnode(uint32(shard - raft.VnodeShard))
 	}
 	return c.deps.KeepOmitted(state)
+}
+
+func nameOmitted(shard uint64, log raft.Committed) string {
+	return fmt.Sprintf("%d-%d-%d", shard, log.Term, log.Entry)
+}
+
+// keepOmittedSplit saves the topics of a local replica whose vnode is not in the ring. It has some
+// only if a recovery has left out its split. It may be deleted only if this returns nil (INV-F4).
+func (rc *Reconciler) keepOmittedSplit(ctx context.Context, shard uint64) error {
+	c := rc.core
+	if c.deps.KeepOmitted == nil || c.host.IsDeleted(shard) || !c.host.HasReplica(shard) {
+		return nil
+	}
+	if recoveries, err := c.host.ReadRecoveries(); err != nil || len(recoveries) == 0 {
+		return err
+	}
+	if err := rc.startReplica(shard); err != nil {
+		return err
+	}
+	log, err := c.host.Committed(shard)
+	if err != nil || log.Entry == 0 {
+		return err
+	}
+	ctx, cancel := c.host.WithCommandTimeout(ctx)
+	defer cancel()
+	r := c.replicaOf(uint32(shard - raft.VnodeShard))
+	for !c.host.HasApplied(shard, log, []raft.LocalReplica{{Shard: shard, Applied: r.Applied.Load()}}) {
+		if err := pause.For(ctx, stepPause); err != nil {
+			return fmt.Errorf("apply the log of group %s: %w", raft.GroupName(shard), err)
+		}
+	}
+	if view := r.view.Load(); view.Initialized() {
+		return c.deps.KeepOmitted(Omitted{Name: nameOmitted(shard, log), Vnode: view})
+	}
+	return nil
 }
 
 // storeRecoveries durably stores the recoveries that the peers have reported.

@@ -175,6 +175,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		}
 		if err := rc.storeRecoveries(assignment); err != nil {
 			rc.core.log.WarnContext(ctx, "failed to store the list of cluster recoveries; will retry", "err", err)
+			assignment.Numbers = nil // keepOmittedSplit needs the list once the root replica is replaced
 		}
 		for _, shard := range groups {
 			n := assignment.Numbers[shard]

@@ -35,7 +35,8 @@ func (r *rootReplica) publish(st *root.State) {
 	if old == st {
 		return
 	}
-	if old == nil || old.Ring.Version != st.Ring.Version {
+	// A recovered ring can reach the version of one that the recovery left out.
+	if old == nil || old.Ring.Version != st.Ring.Version || old.Ring.NextID() != st.Ring.NextID() {
 		r.c.routes.Store(r.c.newRouting(st))
 		r.c.notifyRerouted()
 	}

@@ -2,6 +2,7 @@ package controlplane
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -50,13 +51,27 @@ func (c *Core) followRing(ctx context.Context) {
 			continue
 		}
 		err := c.startGroups()
-		if ring := c.root.state.Load().Ring; err == nil {
-			err = c.host.DeleteGroups(ctx, func(shard uint64) bool {
-				return shard >= raft.VnodeShard && ring.WasCanceled(uint32(shard-raft.VnodeShard))
-			})
+		if err == nil {
+			err = c.deleteCanceledGroups(ctx)
 		}
 		if err != nil && ctx.Err() == nil && c.checkRunning() == nil {
 			c.log.WarnContext(ctx, "failed to start or delete a metadata replica; will retry", "err", err)
 		}
 	}
+}
+
+// deleteCanceledGroups deletes the replicas of the splits that were canceled, or that a recovery
+// has left out.
+func (c *Core) deleteCanceledGroups(ctx context.Context) error {
+	ring := c.root.state.Load().Ring
+	var unsaved error
+	err := c.host.DeleteGroups(ctx, func(shard uint64) bool {
+		if shard < raft.VnodeShard || !ring.WasCanceled(uint32(shard-raft.VnodeShard)) {
+			return false
+		}
+		err := c.Reconciler.keepOmittedSplit(ctx, shard)
+		unsaved = errors.Join(unsaved, err)
+		return err == nil
+	})
+	return errors.Join(err, unsaved)
 }

@@ -12,6 +12,7 @@
 package recovery
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -209,6 +210,9 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.rebuildState(order); err != nil {
 		return s.out, err
 	}
+	if err := s.skipNumbers(ctx); err != nil {
+		return s.out, err
+	}
 	if err := s.restartFromExports(ctx, out.Recovered); err != nil {
 		return s.out, err
 	}
@@ -308,6 +312,8 @@ func (s *survivor) rebuildState(order Request) error {
 	}
 	if !s.out.recovers(raft.RootShard) {
 		next.Root = nil
+	} else if s.out.Uncompared {
+		next.Root = cmp.Or(next.Root, s.node.CachedState()).SkipVnodeIDs(skippedVnodeIDs)
 	}
 	s.node.OverrideSnapshots(next)
 	return nil

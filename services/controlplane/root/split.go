@@ -82,7 +82,19 @@ func (r Ring) AddedBy(nonce metadata.Nonce) *Vnode {
 // NextID returns the ID of the vnode that the next split adds.
 func (r Ring) NextID() uint32 { return max(r.lastSplit+1, uint32(len(r.Vnodes))) }
 
-// WasCanceled reports whether a canceled split had added the vnode. That is permanent.
+// SkipVnodeIDs returns a state in which the next n vnode IDs count as those of canceled splits.
+// Only a cluster recovery may use it.
+func (s *State) SkipVnodeIDs(n uint32) *State {
+	if s.Level < metadata.LevelSplit { // older versions would refuse the snapshot
+		return s
+	}
+	next := *s
+	next.Ring.lastSplit = s.Ring.NextID() + n - 1
+	return &next
+}
+
+// WasCanceled reports whether a canceled split had added the vnode, or a cluster recovery has
+// skipped its ID. That is permanent.
 func (r Ring) WasCanceled(id uint32) bool {
 	return r.lastSplit > 0 && id <= r.lastSplit && r.Vnode(id) == nil
 }

@@ -1,0 +1,57 @@
+package recovery
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/storage"
+)
+
+// A survivor that was not compared may have replicas whose numbers or vnode IDs were assigned after
+// the end of the recovered logs. If the cluster assigned them again, that survivor would take its
+// replicas for current ones, and the two histories would mix (INV-F4). The recovery cannot know how
+// many were used, so it skips far more than is plausible.
+const (
+	skippedNumbers  = 256
+	skippedVnodeIDs = 1000
+)
+
+// skipNumbers raises the next replica numbers of the other survivors in the recovered groups, if
+// they were not compared.
+func (s *survivor) skipNumbers(ctx context.Context) error {
+	for _, b := range s.out.Left {
+		if !s.out.Uncompared || b.ID == s.cfg.ID.Broker {
+			continue
+		}
+		for _, shard := range s.out.Recovered {
+			if err := s.skipNumbersOf(ctx, shard, b.ID); err != nil {
+				return fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
+			}
+		}
+	}
+	return nil
+}
+
+// skipNumbersOf removes a replica that never existed, because a broker's next number follows its
+// highest removed one.
+func (s *survivor) skipNumbersOf(ctx context.Context, shard uint64, b storage.BrokerID) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	for {
+		ms, err := s.node.Host().AwaitMembership(ctx, shard)
+		if err == nil {
+			last := voters.Replica{Broker: b, Number: min(ms.Number(b, 0)+skippedNumbers, voters.MaxNumber-1)}
+			err = s.node.Host().ChangeMembers(ctx, shard, ms.Version, voters.Change{Kind: voters.Remove, Replica: last})
+		}
+		if err == nil {
+			return nil
+		}
+		if !raft.Pause(ctx, err) {
+			return fmt.Errorf("skip replica numbers: %w: %w", storage.ErrUnavailable, errors.Join(err, ctx.Err()))
+		}
+	}
+}
