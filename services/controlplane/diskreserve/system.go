@@ -24,7 +24,7 @@ var libraryFS raftfs.FS
 
 func install() {
 	installOnce.Do(func() {
-		libraryFS = raftFiles{raftfs.Default, reserveFor}
+		libraryFS = &raftFiles{raftfs.Default, reserveFor} // a pointer, because dragonboat compares it
 		logfs.Default = logFiles{logfs.Default}
 	})
 }
