@@ -23,8 +23,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// machine is the common interface of both state machines.
-type machine interface {
+// applier is the common interface of both state machines.
+type applier interface {
 	apply(entry []byte) (answer []byte, ok bool, err error)
 	snapshot(io.Writer) error
 	Restore(io.Reader) error
@@ -52,16 +52,16 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O8", "INV-M1", "INV-M17")
 	for name, c := range map[string]struct {
-		fresh   func() machine
+		fresh   func() applier
 		command proto.Message
 		without []protoreflect.Name // commands that the build did not have, or that changed nothing there
 	}{
-		"0.1.0-root": {func() machine {
+		"0.1.0-root": {func() applier {
 			return rootMachine{root.New(storage.CurrentLevel)}
 		}, &intrav1.RootCommand{},
 			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split",
 				"change_access"}},
-		"0.1.0-metadata": {func() machine {
+		"0.1.0-metadata": {func() applier {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",
@@ -80,7 +80,7 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 }
 
 // replayReleased replays one file and counts the commands that had an effect.
-func replayReleased(t *testing.T, path string, fresh func() machine, command proto.Message) map[protoreflect.Name]int {
+func replayReleased(t *testing.T, path string, fresh func() applier, command proto.Message) map[protoreflect.Name]int {
 	t.Helper()
 	f, err := os.Open(path)
 	if err != nil {
@@ -92,14 +92,14 @@ func replayReleased(t *testing.T, path string, fresh func() machine, command pro
 		t.Fatal(err)
 	}
 	applied := map[protoreflect.Name]int{}
-	var machines []machine // the first has applied all since the beginning, each other one began with a snapshot
+	var machines []applier // the first has applied all since the beginning, each other one began with a snapshot
 	lines := bufio.NewScanner(z)
 	lines.Buffer(nil, 16<<20)
 	n := 0
 	for ; lines.Scan(); n++ {
 		words := strings.Fields(lines.Text())
 		if words[0] == "begin" {
-			machines = []machine{fresh()}
+			machines = []applier{fresh()}
 			continue
 		}
 		bytesOf, err := hex.DecodeString(words[1])
