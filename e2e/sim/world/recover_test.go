@@ -9,12 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/broker"
 )
 
 // The recovered groups must not give the survivor a replica number that it has already used.
 func TestSurvivorSavesReplicasThatItGotAfterTheRecoveredLog(t *testing.T) {
+	inv.Covers(t, "INV-F4")
 	cfg := ClusterConfig{Configure: func(c *broker.Config) { c.ReplaceAfter = 5 * time.Second }}
 	withCluster(t, cfg, func(f *fixture) {
 		stale, lost := f.Brokers()[0], f.Brokers()[1:]
@@ -40,6 +42,7 @@ func TestSurvivorSavesReplicasThatItGotAfterTheRecoveredLog(t *testing.T) {
 
 // The recovered cluster splits too, which must not reuse the ID of the survivor's shard.
 func TestSurvivorSavesTheShardOfAnOmittedSplit(t *testing.T) {
+	inv.Covers(t, "INV-F4")
 	withCluster(t, ClusterConfig{}, func(f *fixture) {
 		stale, lost, survivor := f.Brokers()[0], f.Brokers()[1:], f.AddBroker("")
 		f.check(f.AwaitSettled())
