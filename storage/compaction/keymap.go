@@ -6,13 +6,15 @@ import (
 	"math/bits"
 )
 
-// A slot holds 96 bits of a key's salted SHA-256, and a number that is 0 if the slot is free.
-// Writers do not know the salt, so they cannot make keys collide. The chance that one of a billion
-// records collides with one of 10 million keys is about 10^-13.
+// A slot holds 95 bits of a key's salted SHA-256, tombstoneBit, and a number that is 0 if the slot
+// is free. Writers do not know the salt, so they cannot make keys collide. The chance that one of a
+// billion records collides with one of 10 million keys is below 10^-12.
 const (
 	slotBytes = 16
 	sumBytes  = 12
 	saltBytes = 16
+	// tombstoneBit, in the last byte of the sum, means that the numbered record is a tombstone.
+	tombstoneBit = 1
 )
 
 // MapBytes returns the memory that a Pass needs for a number of keys.
@@ -29,14 +31,14 @@ type keyMap struct {
 // put gives a key a number, which must not be 0, in place of the first that it replaces. It reports
 // false if there is no room.
 func (m *keyMap) put(key []byte, n uint32, replaces func(uint32) bool) bool {
-	slot, sum := m.findSlot(key, replaces)
+	slot, sum := m.findSlot(key, replaces, tombstoneBit)
 	if numberIn(slot) == 0 {
 		if m.used == len(m.slots)/slotBytes/8*7 {
 			return false
 		}
 		m.used++
-		copy(slot, sum[:])
 	}
+	copy(slot, sum[:])
 	binary.LittleEndian.PutUint32(slot[sumBytes:], n)
 	return true
 }
@@ -46,20 +48,37 @@ func (m *keyMap) contains(key []byte, matches func(uint32) bool) bool {
 	if m.used == 0 {
 		return false
 	}
-	slot, _ := m.findSlot(key, matches)
+	slot, _ := m.findSlot(key, matches, tombstoneBit)
 	return numberIn(slot) != 0
 }
 
-func (m *keyMap) findSlot(key []byte, matches func(uint32) bool) ([]byte, [sumBytes]byte) {
+// markTombstone notes that a number of a key, if it has it, is that of a tombstone.
+func (m *keyMap) markTombstone(key []byte, n uint32) {
+	if slot, _ := m.findSlot(key, func(other uint32) bool { return other == n }, 0); numberIn(slot) != 0 {
+		slot[sumBytes-1] |= tombstoneBit
+	}
+}
+
+// containsValue is contains without the tombstones.
+func (m *keyMap) containsValue(key []byte, matches func(uint32) bool) bool {
+	slot, _ := m.findSlot(key, matches, 0)
+	return numberIn(slot) != 0
+}
+
+// findSlot passes over tombstones, unless ignored is tombstoneBit.
+func (m *keyMap) findSlot(key []byte, matches func(uint32) bool, ignored byte) ([]byte, [sumBytes]byte) {
 	m.salted = append(m.salted[:saltBytes], key...)
 	whole := sha256.Sum256(m.salted)
+	whole[sumBytes-1] &^= tombstoneBit
 	sum, count := [sumBytes]byte(whole[:]), uint64(len(m.slots)/slotBytes)
 	for i, _ := bits.Mul64(binary.LittleEndian.Uint64(sum[:]), count); ; i++ {
 		if i == count {
 			i = 0
 		}
 		slot := m.slots[i*slotBytes:][:slotBytes]
-		if n := numberIn(slot); n == 0 || [sumBytes]byte(slot) == sum && matches(n) {
+		stored := [sumBytes]byte(slot)
+		stored[sumBytes-1] &^= ignored
+		if n := numberIn(slot); n == 0 || stored == sum && matches(n) {
 			return slot, sum
 		}
 	}

@@ -107,6 +107,18 @@ func (r *RangePass) Scan(key []byte, o storage.Offset) {
 	r.to++
 }
 
+// NoteTombstone says that a record that was passed to Scan is a tombstone.
+func (r *RangePass) NoteTombstone(key []byte, o storage.Offset) {
+	if key != nil && r.from <= o && o < r.to {
+		r.pass.newest.markTombstone(key, uint32(r.numberOf(o)))
+	}
+}
+
+// hasValueElsewhere reports whether a key's last scanned record in another partition is a value.
+func (r *RangePass) hasValueElsewhere(key []byte) bool {
+	return r.pass.newest.containsValue(key, func(n uint32) bool { return !r.isRelatedTo(n) })
+}
+
 // SkipTo notes that the range has no further records before an offset.
 func (r *RangePass) SkipTo(o storage.Offset) {
 	if !r.pass.full {
@@ -147,6 +159,8 @@ func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) 
 		return Erased
 	case o >= r.to:
 		return Keep
+	case h.IsShadow() && r.hasValueElsewhere(rec.Key): // a Kafka consumer could read it last, and lose the row
+		return Superseded
 	}
 	// A clean record is older than every scanned one of its key, because the ancestors of its range
 	// are clean as well.

@@ -120,6 +120,9 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 				if w.rules.Scan(rec.Key, p.decoder.Offset()); rules.Full() {
 					return errMapFull
 				}
+				if rec.Tombstone {
+					w.rules.NoteTombstone(rec.Key, p.decoder.Offset())
+				}
 				return nil
 			})
 		})
@@ -132,7 +135,7 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 }
 
 // limitWork decides how far each range is rewritten. Scanned records can supersede only those of
-// their own range and its ancestors.
+// their own range and its ancestors, and the shadow tombstones of any range.
 func (p *pass) limitWork(work map[storage.RangeID]*rangeWork) {
 	total := p.doneBytes.Load()
 	for _, r := range slices.Backward(p.plan.ranges) {
@@ -142,7 +145,8 @@ func (p *pass) limitWork(work map[storage.RangeID]*rangeWork) {
 			work[from.Range].compacts = work[from.Range].compacts || superseded
 		}
 		w.at, w.end = r.Start, r.repair
-		if w.compacts = superseded || r.purge > 0; w.compacts {
+		hasShadows := p.plan.mayHaveMovedKeys(r) && r.Compaction.Aging.Before > r.Start && r.FirstDirty() <= r.horizon
+		if w.compacts = superseded || r.purge > 0 || hasShadows && p.plan.compacts; w.compacts {
 			w.end = max(w.end, w.rules.Scanned())
 		}
 		total += 2 * CountBytes(r.Range, w.at, w.end)

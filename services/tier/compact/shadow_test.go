@@ -124,3 +124,22 @@ func TestErasureRemovesOnlyTheShadowTombstonesOfItsKey(t *testing.T) {
 		}
 	})
 }
+
+func TestNextValueOfAKeySupersedesItsShadowTombstone(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.recreate(1)
+		f.StartAll()
+		f.put(0, "k", "old")
+		f.repartition(2)
+		f.put(1, "k", "newer")
+		f.put(1, "k", "")
+		f.putShadow("k")
+		f.compact()
+		f.expectInPartition(0, "k", "")
+		f.put(1, "k", "again")
+		f.compact()
+		f.expectInPartition(0, "k")
+		f.expectInPartition(1, "k", "again")
+	})
+}
