@@ -17,26 +17,13 @@ probes at \`/livez\` and [\`/readyz\`](troubleshooting.md#readiness), and a heal
 
 ## Health
 
-\`malachi cluster status\`, \`malachi top\` and the [console](console.md) show the same assessment,
-which needs neither Prometheus nor a metadata quorum. It is the view of the responding broker, so
-ask another if that one may be cut off. In the API, call \`GetClusterStatus\` with \`include_health\`.
-It names topics and consumer groups, and needs the cluster role \`view\`.
+\`malachi cluster status\`, \`malachi top\` and the [console](console.md) show the cluster's health,
+with a runbook for each cause. This needs neither Prometheus nor a metadata quorum. It is the view
+of the responding broker, so ask another if that one may be cut off.
 
-The cluster is *down* if no topic accepts writes, and *degraded* if it has another problem. Its
-health is *unknown* if no problem was found but a check is missing, as in a rolling upgrade. The
-summary says first whether writes work, judging by the cluster's state: no test record is written.
-The causes follow, each with its runbook. A problem that follows from another, such as
-under-replication while a broker is offline, is not listed as a cause.
-
-The assessment covers the [alerts](#alerts) at their default thresholds, with these differences:
-
-- A problem shows immediately, except that failed and slow writes must occur in three minutes,
-  unless all writes fail.
-- A bucket is failing if its last upload or check failed, or its last read in the past five minutes.
-- Draining and decommissioning brokers, paused tiering, and disks with less than 5% free count too.
-  The time until a disk is full needs about 40 minutes of scrapes or assessments.
-- Compaction lag is not assessed.
-- An open cluster can be healthy. The console and \`cluster status\` show the access mode separately.
+The cluster is *down* if no topic accepts writes, *degraded* if it has another problem, and
+*unknown* if a check is missing, as in a rolling upgrade. The checks follow the [alerts](#alerts),
+but most report a problem immediately. They do not cover compaction lag or the access mode.
 
 ## Key metrics
 
@@ -93,28 +80,15 @@ If one Prometheus scrapes several clusters, give the targets of each a \`malachi
 in \`labels: {malachi_cluster: staging}\`. Otherwise a healthy cluster hides the outage of another.
 The chart sets the label to \`NAMESPACE/RELEASE\`. Alerts carry it, and dashboards select by it.
 
-Import the dashboards in [deploy/grafana](../deploy/grafana): overview, durability, tiered storage
-(with a cost estimate at adjustable prices), consumer groups, and broker. The tiles at the top show
-current values, and turn red without data.
-
-The rules and the tiles' queries are tested on Prometheus, and the dashboards are validated against
-Grafana's schema. They have not been run in Grafana or with the Prometheus operator.
+Import the dashboards in [deploy/grafana](../deploy/grafana): overview, durability, tiered storage,
+consumer groups, and broker.
 
 ## OpenTelemetry
 
 To export metrics, traces and logs over OTLP, set \`otlp_endpoint\` or \`OTEL_EXPORTER_OTLP_ENDPOINT\`,
-for example to \`http://collector:4318\`. The other standard variables apply too. In the Helm chart,
-put them under \`env\`.
-
-| variable | example |
-| --- | --- |
-| \`OTEL_EXPORTER_OTLP_PROTOCOL\` | \`grpc\`; the default is \`http/protobuf\` |
-| \`OTEL_EXPORTER_OTLP_HEADERS\` | \`api-key=…\` |
-| \`OTEL_METRICS_EXPORTER\`, \`OTEL_TRACES_EXPORTER\`, \`OTEL_LOGS_EXPORTER\` | \`none\` turns one of them off |
-| \`OTEL_METRIC_EXPORT_INTERVAL\` | \`15000\` (milliseconds); the default is one minute |
-| \`OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE\` | \`delta\` or \`lowmemory\`; the default is \`cumulative\` |
-| \`OTEL_TRACES_SAMPLER\`, \`OTEL_TRACES_SAMPLER_ARG\` | \`traceidratio\` and \`0.1\`; the default follows the record's sampled flag |
-| \`OTEL_RESOURCE_ATTRIBUTES\` | \`deployment.environment.name=test\` |
+for example to \`http://collector:4318\`. The standard \`OTEL_\` variables for the protocol, headers,
+exporters, export interval, temporality, sampler and resource attributes apply too. In the Helm
+chart, put them under \`env\`.
 
 OTLP metric names use dots, as in \`malachi.disk.free\`. Go runtime and process metrics are available
 only at \`/metrics\`. An unreachable collector is logged once and does not block the broker.
