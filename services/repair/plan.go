@@ -175,7 +175,7 @@ func (s *Service) planReplicaChange(
 		}
 	}
 	for _, b := range seg.Incoming() {
-		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout {
+		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout || seg.DeleteTime() != 0 {
 			return step(metadata.ReplicaDrop, b) // it will not complete
 		}
 	}

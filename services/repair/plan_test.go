@@ -260,6 +260,21 @@ func TestFailedHealIsRetriedUnlessExpired(t *testing.T) {
 	}
 }
 
+func TestIncomingReplicaOfAnExpiredSegmentIsCanceled(t *testing.T) {
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c, topic := w.service(), w.AddTopic("t")
+	seg := w.AddSealed(topic, brokerB, brokerC, brokerD)
+	w.Absent[brokerD] = replaceAfter + time.Second
+	w.step(c, seg.ID) // to A
+	delete(w.Absent, brokerD)
+	w.MustApply(&metadata.AdvanceStart{
+		TopicName: "t", Topic: topic.UID, Range: seg.ID.Range, Start: seg.End.Next(), Time: 9,
+	})
+	if cmd := w.step(c, seg.ID); cmd == nil || len(w.Segment(seg.ID).Incoming()) > 0 {
+		t.Errorf("after %+v, a replica that no broker builds is still incoming", cmd)
+	}
+}
+
 func TestIncomingReplicaIsNotDeleted(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
