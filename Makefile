@@ -82,7 +82,7 @@ precompile: ## compile all packages and their tests
 	go list -export -test -deps ./... >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|sim$$|sim/world|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
 check: ## vet, and the tests that take seconds; unchanged packages are cached
@@ -183,6 +183,13 @@ STEPS ?= 500
 .PHONY: sim
 sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
+
+.PHONY: sim-cluster
+sim-cluster: STEPS = 60
+sim-cluster: ## simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true
+	go test -count=1 -vet=off -timeout 0 -run '^Test$(if $(SCRIPT),Scripts,Seeds)$$' -v ./e2e/sim -args -sim.seed=$(SEED) \
+	  -sim.seeds=$(or $(SEEDS),1) -sim.steps=$(STEPS) -sim.scripts=$(abspath $(SCRIPT)) -sim.shrink=5m \
+	  -sim.logs=$(or $(LOGS),false)
 
 .PHONY: zone-traffic
 zone-traffic: build ## count the bytes on the links between three zones (root, tc)

@@ -133,7 +133,7 @@ stage_chaos_long() {
 # other programs.
 stage_race() {
   local no_races='gen/.*|storage/(group|producers|replication)|controlplane/(root|voters)|manifest'
-  no_races+='|e2e/(arch|drill|kill|oidc|upgrade)|terraform/.*'
+  no_races+='|e2e/(arch|drill|kill|oidc|sim|upgrade)|terraform/.*'
   make test RACE=1 PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
 }
 

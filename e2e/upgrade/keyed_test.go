@@ -182,7 +182,11 @@ func TestFormerPartitionGetsAnOrdinaryTombstoneBelowLevel17(t *testing.T) {
 	for _, at := range []struct{ level, records int32 }{{16, 3}, {17, 2}} {
 		name := fmt.Sprint("level", at.level)
 		testcluster.Call(t, c.Admin().RaiseLevel, &v1.RaiseLevelRequest{Level: at.level})
-		testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: name, KafkaPartitions: 1, Partitioner: "murmur2"})
+		testcluster.Call(
+			t,
+			c.Admin().CreateTopic,
+			&v1.CreateTopicRequest{Name: name, KafkaPartitions: 1, Partitioner: "murmur2"},
+		)
 		err := c.Produce(t.Context(), name, client.Record{Key: key})
 		testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: name, KafkaPartitions: new(int32(2))})
 		err = errors.Join(err, c.Produce(t.Context(), name, client.Record{Key: key, Tombstone: true}))

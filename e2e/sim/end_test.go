@@ -1,0 +1,140 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"iter"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// healLimit is how long background work may take in a healthy cluster.
+const healLimit = 5 * time.Minute
+
+// checkEnd reads everything while the last fault lasts, and again once the cluster has healed.
+func (r *run) checkEnd() {
+	for _, t := range r.model.Topics {
+		r.consume(t)
+	}
+	r.heal(nil)
+	r.awaitRedundancy()
+	fmt.Println("checked that redundancy returns")
+	r.checkErasures()
+	for _, t := range r.model.Topics {
+		r.checkTopic(t)
+		if all := (step{"", t.Name, "all"}); t.Name != "busy" {
+			r.resumeCursor(all)
+			r.consumeInGroup(all)
+			r.consumeInKafkaGroup(all)
+		}
+	}
+	r.checkExpiry()
+	r.checkSources()
+	r.checkLogs()
+	for _, reader := range slices.Sorted(maps.Keys(r.checked)) {
+		fmt.Printf("checked %d records from the %s\n", r.checked[reader], reader)
+	}
+}
+
+// await polls until background work is done.
+func (r *run) await(what string, check func(context.Context) error) {
+	for began := time.Now(); ; r.world.Sleep(time.Second) {
+		err := check(r.newContext())
+		if r.must(r.world.Err()); err == nil {
+			return
+		} else if time.Since(began) > healLimit {
+			r.violate("stuck", "waited %v for %s: %v", healLimit, what, err)
+		}
+	}
+}
+
+func (r *run) awaitRedundancy() {
+	r.must(r.cluster.AwaitSettled())
+	r.await("redundancy", func(ctx context.Context) error {
+		status, err := r.admin.GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
+		if c := status.GetCopies(); c.GetShortSegments()+c.GetShortOpen()+c.GetComing() > 0 {
+			return fmt.Errorf("replicas are missing: %v", c)
+		}
+		return err
+	})
+}
+
+// checkErasures requires that no disk and no object has an erased value.
+func (r *run) checkErasures() {
+	for _, t := range r.model.Topics {
+		r.awaitRewrites(t)
+	}
+	erased := map[string]int{}
+	for _, e := range r.erasures {
+		if r.model.Topic(e.topic.Name) != e.topic { // a deletion ends the topic's erasures
+			continue
+		}
+		for _, record := range e.records {
+			if record.MarkErased(); record.Value != "" {
+				erased[record.Value[:tokenBytes]] = record.ID
+			}
+		}
+	}
+	if len(erased) == 0 {
+		return
+	}
+	stores := []iter.Seq2[string, []byte]{maps.All(r.readObjects(r.bucket))}
+	for _, b := range r.cluster.Running() {
+		stores = append(stores, b.Data.Files(), b.Raft.Files())
+	}
+	for _, files := range stores {
+		for name, data := range files {
+			for token, id := range erased {
+				if bytes.Contains(data, []byte(token)) {
+					r.violate("erasure", "%s still holds the erased record %d", name, id)
+				}
+			}
+		}
+	}
+	fmt.Printf("checked that %d erased values are on no disk and in no object\n", len(erased))
+}
+
+// checkExpiry requires that topics with a retention become empty.
+func (r *run) checkExpiry() {
+	expiring := slices.DeleteFunc(slices.Clone(r.model.Topics), func(t *model.Topic) bool {
+		return t.Effective().Age == model.Unlimited
+	})
+	if len(expiring) == 0 {
+		return
+	}
+	r.flush(nil)
+	r.skipDay(nil)
+	for _, t := range expiring {
+		r.await("the expiry of "+t.Name, func(context.Context) error {
+			if n := r.consume(t); n > 0 {
+				return fmt.Errorf("%d records remain", n)
+			}
+			return nil
+		})
+		fmt.Println("checked that the records of", t.Name, "expire")
+	}
+	for _, t := range r.model.Topics {
+		r.consume(t)
+	}
+}
+
+func (r *run) checkLogs() {
+	for _, e := range r.world.Logs(slog.LevelError) {
+		if e.Source != world.RaftLibrary &&
+			!slices.ContainsFunc(
+				r.expectedErrors,
+				func(text string) bool { return strings.Contains(e.String(), text) },
+			) {
+			r.violate("logged", "%v", e)
+		}
+	}
+	fmt.Println("checked that no broker has exited or logged an unexpected error")
+}

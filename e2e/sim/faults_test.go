@@ -1,0 +1,219 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+// A fault of a broker lasts until the next one, so that a quorum remains.
+
+const maxBrokers = 6
+
+// pickBroker counts the running brokers in a circle.
+func (r *run) pickBroker(argument string) *world.Broker {
+	all := r.cluster.Running()
+	return all[max(number(argument)-1, 0)%len(all)]
+}
+
+// strikeSoon injects a fault during one of the next steps.
+func (r *run) strikeSoon(fault func()) {
+	delay := time.Duration(r.rng.Int64N(int64(15 * time.Millisecond)))
+	r.faults.Go(func() {
+		r.world.Sleep(delay)
+		fault()
+	})
+}
+
+func (r *run) heal(step) string {
+	r.faults.Wait()
+	r.world.Net.Heal()
+	r.bucket.Heal()
+	for _, b := range r.cluster.Brokers() {
+		b.Data.SetFull(false)
+		b.Raft.SetFull(false)
+	}
+	if b := r.failedDisk; b != nil {
+		r.failedDisk = nil
+		b.SetDiskFailing(false)
+		b.Restart()
+		_, err := try(r, r.admin.ClearFailed, &v1.ClearFailedRequest{Broker: b.ID().String()})
+		if err != nil && client.AsError("", err).Reason != v1.Reason_CONFLICT { // it may not have noticed
+			r.must(err)
+		}
+	}
+	r.cluster.Start()
+	r.must(r.cluster.AwaitReady())
+	return ""
+}
+
+// losePower strikes during a sync. After a loss of all brokers, the power returns immediately.
+func (r *run) losePower(s step) string {
+	r.heal(nil)
+	b := r.pickBroker(s[1])
+	disk := map[string]*world.Disk{"data": b.Data, "raft": b.Raft}[s[2]]
+	r.strikeSoon(func() {
+		if s[1] != "all" {
+			r.world.PowerLossDuringSync(disk, time.Second, b)
+			return
+		}
+		r.world.PowerLossDuringSync(disk, time.Second, r.cluster.Running()...)
+		r.cluster.Start()
+	})
+	return ""
+}
+
+func (r *run) kill(s step) string {
+	r.heal(nil)
+	b := r.pickBroker(s[1])
+	r.strikeSoon(func() { r.world.Kill(b) })
+	return ""
+}
+
+func (r *run) restart(s step) string {
+	r.heal(nil)
+	r.strikeSoon(r.pickBroker(s[1]).Restart)
+	return ""
+}
+
+func (r *run) cut(s step) string {
+	r.heal(nil)
+	b, next := r.pickBroker(s[1]), r.pickBroker(fmt.Sprint(number(s[1])+1))
+	r.strikeSoon(func() {
+		r.world.Net.CutOneWay(b.Host, next.Host)
+		for _, other := range r.cluster.Running() {
+			if s[2] == "link" && other == next || s[2] == "all" && other != b {
+				r.world.Net.Cut(b.Host, other.Host)
+			}
+		}
+	})
+	return ""
+}
+
+func (r *run) resetConnections(s step) string {
+	r.faults.Wait()
+	host := r.world.ClientHost
+	if s[1] != "client" {
+		host = r.pickBroker(s[1]).Host
+	}
+	r.strikeSoon(func() { r.world.Net.Reset(host) })
+	return ""
+}
+
+func (r *run) breakDisk(s step) string {
+	r.heal(nil)
+	switch b := r.pickBroker(s[1]); s[2] {
+	case "full":
+		r.strikeSoon(func() { b.Data.SetFull(true) })
+	case "raft-full":
+		r.expectedErrors = append(r.expectedErrors, "the disk of the Raft log is full")
+		r.strikeSoon(func() { b.Raft.SetFull(true) })
+	case "failing":
+		r.failedDisk = b
+		r.expectedErrors = append(r.expectedErrors, "simulated disk failure")
+		r.strikeSoon(func() { b.SetDiskFailing(true) })
+	}
+	return ""
+}
+
+// corruptReplica damages the first record of each uploaded segment on one broker.
+func (r *run) corruptReplica(s step) string {
+	if r.corrupted {
+		return "another broker may still have damaged replicas"
+	}
+	r.heal(nil)
+	r.flush(nil)
+	disk := r.pickBroker(s[1]).Data
+	r.expectedErrors = append(r.expectedErrors, "replica is damaged")
+	for path, data := range disk.Files() {
+		at := bytes.Index(data, []byte(idHeader))
+		if !strings.HasSuffix(path, ".seg") || at < 0 {
+			continue
+		}
+		if f, err := disk.FS().OpenWrite(path[strings.Index(path, "segments/"):]); err == nil { // or it was evicted
+			_, err = f.WriteAt([]byte("?"), int64(at))
+			r.must(errors.Join(err, f.Sync(), f.Close()))
+			r.corrupted = true
+		}
+	}
+	if !r.corrupted {
+		return "the broker has no records"
+	}
+	return ""
+}
+
+func (r *run) breakBucket(s step) string {
+	r.bucket.Inject(memstore.Fault{Times: 8, Kind: map[string]memstore.FaultKind{
+		"throttled": memstore.Throttle503, "failing": memstore.Internal500,
+		"lost-replies": memstore.LostReply, "short-bodies": memstore.ShortBody,
+	}[s[1]]})
+	return ""
+}
+
+func (r *run) blankDisks(s step) string {
+	r.heal(nil)
+	r.awaitRedundancy()
+	b := r.pickBroker(s[1])
+	b.BlankDisks()
+	b.Start()
+	r.awaitRedundancy()
+	return ""
+}
+
+func (r *run) addBroker(step) string {
+	if r.heal(nil); len(r.cluster.Running()) == maxBrokers {
+		return "the cluster is large enough"
+	}
+	r.cluster.AddBroker(zoneNames[len(r.cluster.Brokers())%len(zoneNames)])
+	return ""
+}
+
+func (r *run) removeBroker(s step) string {
+	r.heal(nil)
+	b := r.pickBroker(s[1])
+	if len(r.cluster.Running()) == 3 {
+		r.cluster.AddBroker(b.Zone)
+		r.must(r.cluster.AwaitReady())
+	}
+	call(r, r.admin.SetBrokerState, &v1.SetBrokerStateRequest{Broker: b.ID().String(), State: "decommissioning"})
+	r.await("the removal of "+b.Name, func(context.Context) error {
+		if b.IsRunning() {
+			return errNotYet
+		}
+		return nil
+	})
+	return ""
+}
+
+func (r *run) splitShard(step) string {
+	_, err := try(r, r.admin.AddVnode, &v1.AddVnodeRequest{Nonce: r.uniqueName("nonce")})
+	if err != nil && client.AsError("", err).Reason == v1.Reason_SPLIT_IN_PROGRESS {
+		return "another split is in progress"
+	}
+	r.must(err)
+	return ""
+}
+
+func (r *run) wait(s step) string {
+	d, _ := time.ParseDuration(s[1])
+	r.world.Sleep(d)
+	return ""
+}
+
+// skipDay lets a hold end while all brokers are down, which costs no CPU time.
+func (r *run) skipDay(step) string {
+	r.faults.Wait()
+	r.world.PowerLoss(r.cluster.Running()...)
+	r.world.Sleep(model.HoldTime + time.Hour)
+	r.cluster.Start()
+	return r.heal(nil)
+}

@@ -1,0 +1,223 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/sim/model"
+)
+
+// The timestamps with which ListOffsets asks for the ends of a partition.
+const earliest, latest = -2, -1
+
+const adminTimeoutMillis = 15_000
+
+// newKafka returns a client that refreshes its metadata often, as the manual advises.
+func (r *run) newKafka(options ...kgo.Opt) *kgo.Client {
+	k, err := r.cluster.NewKafkaClient(append(options, kgo.MetadataMinAge(time.Second),
+		kgo.MetadataMaxAge(10*time.Second), kgo.FetchMaxWait(time.Second), kgo.DisableClientMetrics())...)
+	r.must(err)
+	return k
+}
+
+func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
+	k := r.newKafka(kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.UnknownTopicRetries(-1),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()))
+	defer k.Close()
+	ctx, java := r.newContext(), kgo.StickyKeyPartitioner(nil).ForTopic(t.Name)
+	defer context.AfterFunc(ctx, k.Close)() // an idempotent write outlasts its context
+	// The client fetches its ID under a mutex. A second partition that waited there would stop the
+	// clock.
+	r.must(r.retry("InitProducerID", func(ctx context.Context) error {
+		_, _, err := k.ProducerID(ctx)
+		return err
+	}))
+	var all []*kgo.Record
+	for _, record := range records {
+		next := &kgo.Record{
+			Topic: t.Name, Key: []byte(record.Key),
+			Headers: []kgo.RecordHeader{{Key: idHeader, Value: []byte(strconv.Itoa(record.ID))}},
+		}
+		if next.Partition = int32(java.Partition(next, max(t.Partitions, 1))); record.Value != "" {
+			next.Value = []byte(record.Value)
+		}
+		all = append(all, next)
+	}
+	r.must(k.ProduceSync(ctx, all...).FirstErr())
+	for i := 0; i < len(all) && t.Partitions > 0; i++ {
+		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
+	}
+}
+
+// request sends a request until the codes that it returns are final.
+func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
+	return r.retry(kmsg.NameForKey(req.Key()), func(ctx context.Context) error {
+		k := r.newKafka()
+		defer k.Close()
+		res, err := k.Request(ctx, req)
+		if err != nil {
+			return fmt.Errorf("%w: %w", errNotYet, err)
+		}
+		for _, code := range codes(res.(R)) {
+			err = errors.Join(err, kerr.ErrorForCode(code))
+		}
+		return err
+	})
+}
+
+// unless accepts the code that the retry of a successful request gets.
+func unless(code int16, accepted *kerr.Error) []int16 {
+	if code == accepted.Code {
+		return nil
+	}
+	return []int16{code}
+}
+
+func (r *run) listOffsets(t *model.Topic, at int64) []int64 {
+	req, offsets := kmsg.NewPtrListOffsetsRequest(), make([]int64, t.Partitions)
+	req.Topics = []kmsg.ListOffsetsRequestTopic{{Topic: t.Name}}
+	for n := range int32(t.Partitions) {
+		req.Topics[0].Partitions = append(req.Topics[0].Partitions,
+			kmsg.ListOffsetsRequestTopicPartition{Partition: n, CurrentLeaderEpoch: -1, Timestamp: at})
+	}
+	r.must(request(r, req, func(res *kmsg.ListOffsetsResponse) (codes []int16) {
+		for _, p := range res.Topics[0].Partitions {
+			offsets[p.Partition], codes = p.Offset, append(codes, p.ErrorCode)
+		}
+		return codes
+	}))
+	return offsets
+}
+
+// pollToEnd passes records to receive until the consumer is at the present end of each partition.
+func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, receive func([]model.Seen)) {
+	ends, reached := r.listOffsets(t, latest), r.listOffsets(t, earliest)
+	isBehind := func() bool {
+		for n, end := range ends {
+			if max(reached[n], k.CommittedOffsets()[t.Name][int32(n)].Offset) < end {
+				return true
+			}
+		}
+		return false
+	}
+	for ctx := r.newContext(); isBehind(); {
+		if ctx.Err() != nil {
+			r.violate("slow", "a Kafka consumer of %s is at %v, and does not reach %v", t.Name, reached, ends)
+		}
+		poll, cancel := context.WithTimeout(ctx, 2*time.Second)
+		records := k.PollFetches(poll).Records()
+		if cancel(); len(records) == 0 { // the rest may have expired
+			for n, start := range r.listOffsets(t, earliest) {
+				reached[n] = max(reached[n], start)
+			}
+		}
+		var seen []model.Seen
+		for _, record := range records {
+			s := model.Seen{
+				Key: string(record.Key), Value: string(record.Value),
+				Place: &model.Place{Partition: record.Partition, Offset: record.Offset},
+			}
+			if len(record.Headers) > 0 {
+				s.ID = number(string(record.Headers[0].Value))
+			}
+			if reached[record.Partition] = record.Offset + 1; !record.Attrs.IsControl() {
+				seen = append(seen, s)
+			}
+		}
+		receive(seen)
+	}
+}
+
+func (r *run) consumeWithKafka(t *model.Topic) {
+	k, read := r.newKafka(kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords()), model.Read{Reader: model.Kafka}
+	defer k.Close()
+	r.pollToEnd(t, k, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })
+	r.compare(t, read)
+}
+
+func (r *run) consumeInKafkaGroup(s step) string {
+	t := r.model.Topic(s[1])
+	if t.Partitions == 0 {
+		return "the topic is elastic"
+	}
+	k := r.newKafka(kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords(), kgo.ConsumerGroup("kafka-"+t.Name),
+		kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(), kgo.SessionTimeout(10*time.Second),
+		kgo.RebalanceTimeout(10*time.Second))
+	defer k.CloseAllowingRebalance()
+	r.pollToEnd(t, k, func(seen []model.Seen) {
+		read := model.Read{Reader: model.KafkaGroup, Records: seen, Partial: true}
+		r.compare(t, read)
+		t.Commit(read, k.CommitUncommittedOffsets(r.newContext()) == nil)
+		k.AllowRebalance()
+	})
+	r.compare(t, model.Read{Reader: model.KafkaGroup})
+	return ""
+}
+
+func (r *run) trimWithKafka(t *model.Topic) error {
+	topic := kmsg.DeleteRecordsRequestTopic{Topic: t.Name}
+	for n, end := range r.listOffsets(t, latest) {
+		topic.Partitions = append(
+			topic.Partitions,
+			kmsg.DeleteRecordsRequestTopicPartition{Partition: int32(n), Offset: end},
+		)
+	}
+	req := &kmsg.DeleteRecordsRequest{
+		Topics:        []kmsg.DeleteRecordsRequestTopic{topic},
+		TimeoutMillis: adminTimeoutMillis,
+	}
+	return request(r, req, func(res *kmsg.DeleteRecordsResponse) (codes []int16) {
+		for _, p := range res.Topics[0].Partitions {
+			codes = append(codes, p.ErrorCode)
+		}
+		return codes
+	})
+}
+
+func (r *run) deleteWithKafka(name string) error {
+	req := &kmsg.DeleteTopicsRequest{TopicNames: []string{name}, TimeoutMillis: adminTimeoutMillis}
+	return request(r, req, func(res *kmsg.DeleteTopicsResponse) []int16 {
+		return unless(res.Topics[0].ErrorCode, kerr.UnknownTopicOrPartition)
+	})
+}
+
+func (r *run) createWithKafka(name string) {
+	req := &kmsg.CreateTopicsRequest{
+		Topics:        []kmsg.CreateTopicsRequestTopic{{Topic: name, NumPartitions: 2, ReplicationFactor: -1}},
+		TimeoutMillis: adminTimeoutMillis,
+	}
+	r.must(request(r, req, func(res *kmsg.CreateTopicsResponse) []int16 {
+		return unless(res.Topics[0].ErrorCode, kerr.TopicAlreadyExists)
+	}))
+	r.model.Create(model.Topic{Name: name, Policy: "default", Partitions: 2})
+}
+
+func (r *run) addPartitionsWithKafka(name string, n int32) {
+	req := &kmsg.CreatePartitionsRequest{
+		Topics: []kmsg.CreatePartitionsRequestTopic{{Topic: name, Count: n}}, TimeoutMillis: adminTimeoutMillis,
+	}
+	r.must(request(r, req, func(res *kmsg.CreatePartitionsResponse) []int16 {
+		return unless(res.Topics[0].ErrorCode, kerr.InvalidPartitions)
+	}))
+}
+
+func (r *run) overrideWithKafka(topic, name, value string) error {
+	config := kmsg.IncrementalAlterConfigsRequestResourceConfig{Name: name, Value: &value}
+	if value == "inherit" {
+		config.Op, config.Value = kmsg.IncrementalAlterConfigOpDelete, nil
+	}
+	req := &kmsg.IncrementalAlterConfigsRequest{Resources: []kmsg.IncrementalAlterConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: topic,
+		Configs: []kmsg.IncrementalAlterConfigsRequestResourceConfig{config},
+	}}}
+	return request(r, req, func(res *kmsg.IncrementalAlterConfigsResponse) []int16 {
+		return []int16{res.Resources[0].ErrorCode}
+	})
+}

@@ -1,0 +1,159 @@
+package sim
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
+)
+
+// kind is a kind of step.
+type kind struct {
+	// usage is its name, and the choices for each argument. A repeated choice is more likely.
+	usage  string
+	weight int
+	// do returns why the step does not apply to the cluster as it is, or "".
+	do func(*run, step) (skipped string)
+	// calls are the RPCs and Kafka calls with which it changes state.
+	calls string
+}
+
+// always is the weight from which no seed omits a kind.
+const always = 12
+
+// The topic busy keeps all records, and is written to during most steps.
+var choiceNames = strings.NewReplacer(
+	"TOPIC", "t0|t1|t2", "ANY", "t0|t1|t2|busy", "PARTITIONED", "t0|t1|t2|t2|t2|t2", "KEY", "k0|k1|k2|k3",
+	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|unconfirmed", "BROKER", "1|2|3|4|5|6",
+)
+
+var kinds = []kind{
+	{"produce TOPIC KEY 1|4|4|8", 24, (*run).produce, "Produce"},
+	{"produce-large TOPIC KEY", 3, (*run).produceLarge, ""},
+	{"produce-if t0|t1|t1|t2|t2 KEY", 6, (*run).produceIf, "ProduceIf"},
+	{"kafka-produce PARTITIONED KEY 1|4|4|8", 10, (*run).produceWithKafka, "kafka/Produce kafka/InitProducerID"},
+	{"tombstone TOPIC KEY native|native|kafka", 10, (*run).writeTombstone, ""},
+	{"erase TOPIC KEY", 4, (*run).erase, "EraseKey"},
+	{"trim TOPIC native|kafka", 2, (*run).trim, "TrimTopic kafka/DeleteRecords"},
+	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
+
+	{"check TOPIC", always, (*run).checkStep, ""},
+	{"resume TOPIC 2|all", 5, (*run).resumeCursor, ""},
+	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
+	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
+		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
+	{"rewind TOPIC reset|delete", 2, (*run).rewindGroups, "ResetGroup DeleteGroup"},
+
+	{"recreate TOPIC native|kafka", 3, (*run).recreate,
+		"CreateTopic DeleteTopic kafka/CreateTopics kafka/DeleteTopics"},
+	{"protect TOPIC on|on|off", 5, (*run).protect, "UpdateTopic"},
+	{"bind TOPIC POLICY CONSENT", 4, (*run).bind, ""},
+	{"retention POLICY 15s|1h|off|inherit CONSENT", 4, (*run).updatePolicy, "CreatePolicy UpdatePolicy"},
+	{"size-limit POLICY 196608|off|inherit CONSENT", 2, (*run).updatePolicy, ""},
+	{"compaction POLICY on|on|off|inherit CONSENT", 4, (*run).updatePolicy, ""},
+	{"tombstone-retention POLICY 5s|5s|off CONSENT", 3, (*run).updatePolicy, ""},
+	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
+		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override, "kafka/IncrementalAlterConfigs"},
+	{"ranges t0|t0|t1|t1|t2|busy 1|2|4", 6, (*run).setRanges, ""},
+	{"partitions ANY 0|2|3|4 native|kafka", 6, (*run).setPartitions, "kafka/CreatePartitions"},
+	{"partitioner TOPIC murmur2|xxhash", 2, (*run).setPartitioner, ""},
+
+	{"roll ANY", 6, (*run).roll, "RollTopic"},
+	{"flush", 4, (*run).flush, "FlushTopic FlushMetadata"},
+	{"evict POLICY", 3, (*run).evict, ""},
+	{"sweep", 2, (*run).sweep, "SweepBuckets"},
+	{"move-bucket", 1, (*run).moveBucket, "SetTieringPaused MoveBucket"},
+	{"restore empty|used|compacting|expiring", 2, (*run).restore, "PlanRestore RestorePolicies RestoreTopic"},
+	{"adopt", 3, (*run).adopt, "AdoptTopic"},
+	{"recover BROKER", 1, (*run).recoverCluster, ""},
+	{"split-shard", 1, (*run).splitShard, "AddVnode"},
+	{"add-broker", 1, (*run).addBroker, ""},
+	{"remove-broker BROKER", 1, (*run).removeBroker, "SetBrokerState"},
+	{"wait 1s|6s|20s", 5, (*run).wait, ""},
+	{"day", 2, (*run).skipDay, ""},
+
+	{"power-loss BROKER|all|all data|raft", always, (*run).losePower, ""},
+	{"kill BROKER", 2, (*run).kill, ""},
+	{"restart BROKER", 2, (*run).restart, ""},
+	{"blank-disk BROKER", 1, (*run).blankDisks, ""},
+	{"cut BROKER one-way|link|all", 4, (*run).cut, ""},
+	{"reset-connections BROKER|client", 3, (*run).resetConnections, ""},
+	{"disk BROKER full|raft-full|failing", 2, (*run).breakDisk, "ClearFailed"},
+	{"corrupt-replica BROKER", 1, (*run).corruptReplica, ""},
+	{"bucket throttled|failing|lost-replies|short-bodies", 3, (*run).breakBucket, ""},
+	{"heal", 4, (*run).heal, ""},
+}
+
+// omittedCalls gives the reason for each call that no step makes.
+var omittedCalls = map[string]string{
+	"Subscribe kafka/Metadata kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
+		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
+	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
+	"SplitRange MergeRanges":       "the step `ranges` makes the same changes",
+	"SplitVnode CancelVnodeSplit":  "the step `split-shard` starts the same split, and has no say in its timing",
+	"Join Heartbeat Reconcile":     "a member that polls needs none of them",
+	"ProduceMany":                  "it bundles Produce requests of several topics, and a step writes to one",
+	"kafka/DeleteGroups":           "the step `rewind` deletes the same offsets",
+	"RaiseLevel":                   "all brokers have one version; see e2e/upgrade",
+	"ResolveSegment ReclaimBucket": "no fault destroys all copies of a record, or clones the cluster",
+	"DeletePolicy":                 "the model has no topics without a policy",
+}
+
+func (k kind) name() string { return strings.Fields(k.usage)[0] }
+
+func (k kind) listChoices() (all [][]string) {
+	for _, argument := range strings.Fields(choiceNames.Replace(k.usage))[1:] {
+		all = append(all, strings.Split(argument, "|"))
+	}
+	return all
+}
+
+func findKind(name string) *kind {
+	if i := slices.IndexFunc(kinds, func(k kind) bool { return k.name() == name }); i >= 0 {
+		return &kinds[i]
+	}
+	return nil
+}
+
+// listChangingCalls returns the RPCs that can have side effects, and all Kafka calls.
+func listChangingCalls(t *testing.T) (calls []string) {
+	protoregistry.GlobalFiles.RangeFilesByPackage("malachi.v1", func(f protoreflect.FileDescriptor) bool {
+		for i := range f.Services().Len() {
+			for methods, j := f.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
+				options := methods.Get(j).Options().(*descriptorpb.MethodOptions)
+				if options.GetIdempotencyLevel() != descriptorpb.MethodOptions_NO_SIDE_EFFECTS {
+					calls = append(calls, string(methods.Get(j).Name()))
+				}
+			}
+		}
+		return true
+	})
+	rules, err := os.ReadFile("../../services/gate/rules.go") // no call is served without a rule
+	if err != nil {
+		t.Fatal(err)
+	}
+	return append(calls, regexp.MustCompile(`kafka/[A-Z]\w+`).FindAllString(string(rules), -1)...)
+}
+
+func TestEveryCallThatChangesStateIsAStep(t *testing.T) {
+	var listed []string
+	for _, k := range kinds {
+		listed = append(listed, strings.Fields(k.calls)...)
+	}
+	for calls := range omittedCalls {
+		listed = append(listed, strings.Fields(calls)...)
+	}
+	calls := listChangingCalls(t)
+	for _, name := range slices.Concat(calls, listed) {
+		if !slices.Contains(listed, name) {
+			t.Errorf("add a step that calls %s to kinds, or a reason to omittedCalls", name)
+		} else if !slices.Contains(calls, name) {
+			t.Errorf("%s is listed, but is no such call", name)
+		}
+	}
+}

@@ -1,0 +1,222 @@
+package model
+
+import (
+	"maps"
+	"slices"
+)
+
+// Reader is a way to read records.
+type Reader string
+
+// These readers start at the beginning of a topic.
+const (
+	Consumer Reader = "consumer"
+	Search   Reader = "search"
+	History  Reader = "history"
+	Export   Reader = "export"
+	Kafka    Reader = "Kafka consumer"
+)
+
+// These readers continue at their last commit.
+const (
+	Cursor     Reader = "cursor"
+	Group      Reader = "group"
+	KafkaGroup Reader = "Kafka group"
+)
+
+func (r Reader) isKafka() bool { return r == Kafka || r == KafkaGroup }
+
+// Seen is a record that a reader has returned.
+type Seen struct {
+	// ID is 0 for a tombstone that a broker has made.
+	ID         int
+	Key, Value string
+	Place      *Place // only from Kafka clients
+}
+
+// Read is the result of a reader, oldest first.
+type Read struct {
+	Reader  Reader
+	Records []Seen
+	// Key, if set, is the only one that was read.
+	Key string
+	// Partial means that the reader has stopped before the end.
+	Partial bool
+}
+
+// position has the IDs that a reader has received. They are true if they must not come again.
+type position map[int]bool
+
+func (p position) allowRedelivery() {
+	for id := range p {
+		p[id] = false
+	}
+}
+
+// Commit records that a reader has committed its records, or may have.
+func (t *Topic) Commit(read Read, certain bool) {
+	if t.positions[read.Reader] == nil {
+		t.positions[read.Reader] = position{}
+	}
+	for _, s := range read.Records {
+		t.positions[read.Reader][s.ID] = certain
+	}
+}
+
+// Rewind records that a reader starts again at the beginning, or may.
+func (t *Topic) Rewind(reader Reader, certain bool) {
+	if t.positions[reader].allowRedelivery(); certain {
+		delete(t.positions, reader)
+	}
+}
+
+// areOrdered reports whether a reader gets two records of a key in the order of their writes.
+func areOrdered(a, b *Record, reader Reader) bool {
+	return a.murmur2 == b.murmur2 && (a.layout == b.layout || !a.murmur2 && !reader.isKafka())
+}
+
+// HasOnePlace reports whether a reader gets all records of a key in order.
+func (t *Topic) HasOnePlace(key string, reader Reader) bool {
+	all := t.listKey(key)
+	return !slices.ContainsFunc(all, func(r *Record) bool { return !areOrdered(all[0], r, reader) })
+}
+
+// Check compares the result of a reader that has just ended. Errors: *Violation.
+func (t *Topic) Check(read Read) error {
+	t.permitRemovals()
+	returned, err := t.checkReturned(read)
+	if err != nil || read.Partial {
+		return err
+	}
+	if read.Reader == Consumer {
+		t.records = slices.DeleteFunc(t.records, func(r *Record) bool { return r.atRisk && !returned[r.ID] })
+	}
+	keys := map[string]bool{}
+	for _, r := range t.records {
+		_, earlier := t.positions[read.Reader][r.ID]
+		switch r.atRisk, keys[r.Key] = false, true; {
+		case returned[r.ID] || earlier || r.marker || read.Key != "" && r.Key != read.Key:
+		case r.fate == must:
+			return Violate("lost", "the %s of %s lacks record %d (key %s), and nothing permits that: it keeps %+v",
+				read.Reader, t.Name, r.ID, r.Key, t.Keeps())
+		case read.Reader == Consumer:
+			r.fate = gone
+		}
+	}
+	if len(t.positions[read.Reader]) > 0 { // it has only a part of the table
+		return nil
+	}
+	for _, key := range slices.Sorted(maps.Keys(keys)) {
+		if err := t.checkRow(read, key); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkReturned checks each record and their order, and returns their IDs.
+func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
+	returned, byKey := map[int]bool{}, map[string][]*Record{}
+	for _, s := range read.Records {
+		r, err := t.identify(s, string(read.Reader))
+		if err != nil {
+			return nil, err
+		}
+		repeated := returned[s.ID] || t.positions[read.Reader][s.ID]
+		switch returned[s.ID] = true; {
+		case r == nil, r.Value == "" && !r.kafka && !t.HasOnePlace(r.Key, Consumer):
+			continue // such a tombstone goes to each partition that holds its key
+		case repeated:
+			return nil, Violate("duplicate", "the %s of %s repeats record %d", read.Reader, t.Name, r.ID)
+		case slices.ContainsFunc(byKey[r.Key], func(o *Record) bool { return o.ID > r.ID && areOrdered(o, r, read.Reader) }):
+			return nil, Violate("order", "the %s of %s returns record %d after a later one of key %s",
+				read.Reader, t.Name, r.ID, r.Key)
+		case s.Place != nil:
+			if err := t.CheckPlace(r, *s.Place); err != nil {
+				return nil, err
+			}
+		}
+		byKey[r.Key] = append(byKey[r.Key], r)
+	}
+	return returned, nil
+}
+
+// identify returns the record that a reader has seen, or nil for a tombstone of a broker.
+func (t *Topic) identify(s Seen, reader string) (*Record, error) {
+	i := slices.IndexFunc(t.records, func(r *Record) bool {
+		return (r.ID == s.ID || s.ID == 0 && s.Value == "") && r.Key == s.Key && r.Value == s.Value
+	})
+	switch {
+	case i < 0:
+		return nil, Violate("unwritten", "the %s of %s returns record %d (%s=%.20q), which was not stored there",
+			reader, t.Name, s.ID, s.Key, s.Value)
+	case s.ID == 0:
+		return nil, nil
+	case t.records[i].fate == gone:
+		return nil, Violate("returned", "the %s of %s returns record %d, which was gone", reader, t.Name, s.ID)
+	}
+	return t.records[i], nil
+}
+
+// CheckPlace checks that a record keeps its Kafka offset, and that no other has had it.
+func (t *Topic) CheckPlace(r *Record, at Place) error {
+	if other := t.offsets[at]; other != 0 && other != r.ID || r.place != nil && *r.place != at {
+		return Violate("offset", "record %d of %s is at %v; it was at %v, and record %d was there",
+			r.ID, t.Name, at, r.place, other)
+	}
+	r.place, t.offsets[at] = &at, r.ID
+	return nil
+}
+
+// checkRow checks a key in a table that is built from a complete read.
+func (t *Topic) checkRow(read Read, key string) error {
+	all, rows := t.listKey(key), map[int32]Seen{}
+	last := all[len(all)-1]
+	deletesEverywhere := last.Value == "" && !last.kafka && !last.marker && last.layout == t.layout
+	if last.expires || !deletesEverywhere && !t.HasOnePlace(key, read.Reader) {
+		return nil // retention can overtake a reader, and partitions have no mutual order
+	}
+	for _, s := range read.Records {
+		if s.Key == key && s.Place != nil {
+			rows[s.Place.Partition] = s // a consumer can read any partition last
+		} else if s.Key == key {
+			rows[0] = s
+		}
+	}
+	for _, s := range rows {
+		if s.Value != last.Value {
+			return Violate("table", "in the %s of %s, key %s ends with record %d, but its last one is %d",
+				read.Reader, t.Name, key, s.ID, last.ID)
+		}
+	}
+	return nil
+}
+
+// CheckLookup compares the result of a read by key, which is nil if it has found nothing.
+func (t *Topic) CheckLookup(key string, got *Seen) error {
+	t.permitRemovals()
+	if got != nil {
+		if _, err := t.identify(*got, "lookup"); err != nil {
+			return err
+		}
+	}
+	all := t.listKey(key)
+	if len(all) == 0 {
+		return nil
+	}
+	switch last := all[len(all)-1]; {
+	case got == nil && last.fate == must:
+		return Violate("lost", "the lookup of %s in %s lacks record %d", key, t.Name, last.ID)
+	case got == nil, got.Value == last.Value:
+	case t.HasOnePlace(key, Consumer) || !last.expires && (!last.kafka || last.fate == must):
+		return Violate("table", "the lookup of %s in %s returns record %d, not %d", key, t.Name, got.ID, last.ID)
+	}
+	return nil
+}
+
+// IsStable reports whether a key's last record can change only by a write.
+func (t *Topic) IsStable(key string) bool {
+	t.permitRemovals()
+	all, keeps := t.listKey(key), t.Keeps()
+	return keeps.Age == Unlimited && keeps.Bytes == Unlimited && (len(all) == 0 || all[len(all)-1].fate != may)
+}

@@ -1,0 +1,77 @@
+package model
+
+import (
+	"errors"
+	"testing"
+	"time"
+)
+
+// fixture has a protected topic with the records 1 (a=x), 2 (a=y), 3 (b=z) and 4 (b deleted).
+type fixture struct {
+	*Topic
+	now time.Time
+}
+
+func (f *fixture) read(reader Reader, ids ...int) Read {
+	all := []Seen{{Key: "b"}, {1, "a", "x", nil}, {2, "a", "y", nil}, {3, "b", "z", nil}, {4, "b", "", nil}}
+	read := Read{Reader: reader}
+	for _, id := range ids {
+		read.Records = append(read.Records, all[id])
+	}
+	return read
+}
+
+func (f *fixture) consume(ids ...int) error { return f.Check(f.read(Consumer, ids...)) }
+
+// set changes the policy without a confirmation, and lets time pass.
+func (f *fixture) set(p Policy, then time.Duration, shown ...string) error {
+	err := f.cluster.Apply(Change{Sent: f.now, Shown: shown}, func() { f.cluster.Policies["default"] = p })
+	f.now = f.now.Add(then)
+	return err
+}
+
+func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
+	short, table := Policy{Age: time.Second}, Policy{Compaction: new(true), TombstoneAge: time.Second}
+	for name, c := range map[string]struct {
+		kind string
+		run  func(*fixture) error
+	}{
+		"everything":       {"", func(f *fixture) error { return f.consume(3, 1, 4, 2) }},
+		"a missing record": {"lost", func(f *fixture) error { return f.consume(2, 3, 4) }},
+		"a repeated one":   {"duplicate", func(f *fixture) error { return f.consume(1, 2, 2, 3, 4) }},
+		"swapped ones":     {"order", func(f *fixture) error { return f.consume(2, 1, 3, 4) }},
+		"a refused one":    {"unwritten", func(f *fixture) error { f.Refuse(f.records[0]); return f.consume(1) }},
+		"an unnamed topic": {"surprise", func(f *fixture) error { return f.set(short, 0) }},
+		"during a hold":    {"lost", func(f *fixture) error { f.set(short, time.Hour, "t"); return f.consume() }},
+		"after a hold":     {"", func(f *fixture) error { f.set(short, HoldTime, "t"); return f.consume() }},
+		"compaction":       {"", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2) }},
+		"a deleted row":    {"table", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2, 3) }},
+		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
+		"a trimmed record": {"returned", func(f *fixture) error { f.Trim(); f.consume(); return f.consume(1) }},
+		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", &Seen{1, "a", "x", nil}) }},
+		"a disaster":       {"", func(f *fixture) error { f.cluster.LoseDisks(); return f.consume(1) }},
+		"one after a flush": {"lost", func(f *fixture) error {
+			f.cluster.Flush()
+			f.cluster.LoseDisks()
+			return f.consume(1)
+		}},
+		"a lost commit": {"duplicate", func(f *fixture) error {
+			f.Commit(f.read(Group, 1), true)
+			return f.Check(f.read(Group, 1, 2, 3, 4))
+		}},
+		"a reused offset": {"offset", func(f *fixture) error {
+			f.CheckPlace(f.records[0], Place{})
+			return f.CheckPlace(f.records[1], Place{})
+		}},
+	} {
+		f := &fixture{}
+		f.Topic = New(func() time.Time { return f.now }).Create(Topic{Name: "t", Protected: true})
+		for _, s := range f.read(Consumer, 1, 2, 3, 4).Records {
+			f.Write(s.Key, s.Value, false)
+		}
+		err := c.run(f)
+		if v, failed := errors.AsType[*Violation](err); failed != (c.kind != "") || failed && v.Kind != c.kind {
+			t.Errorf("%s: got %v, want %q", name, err, c.kind)
+		}
+	}
+}

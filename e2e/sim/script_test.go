@@ -1,0 +1,124 @@
+package sim
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// step is the name of a kind, followed by its arguments. It never refers to another step, so every
+// subset of a script is a script.
+type step []string
+
+func (s step) String() string { return strings.Join(s, " ") }
+
+// script is one run. Its seed decides network delays and torn writes.
+type script struct {
+	seed    uint64
+	brokers int
+	steps   []step
+}
+
+const scriptHeader = "seed %d brokers %d\n"
+
+func (s script) String() string {
+	var text strings.Builder
+	fmt.Fprintf(&text, scriptHeader, s.seed, s.brokers)
+	for _, step := range s.steps {
+		fmt.Fprintln(&text, step)
+	}
+	return text.String()
+}
+
+func parseScript(text string) (s script, _ error) {
+	for line := range strings.Lines(text) {
+		line, _, _ = strings.Cut(line, "#")
+		switch fields := step(strings.Fields(line)); {
+		case len(fields) == 0:
+		case s.brokers == 0:
+			if _, err := fmt.Sscanf(fields.String(), scriptHeader, &s.seed, &s.brokers); err != nil {
+				return s, fmt.Errorf("the first line is %q, not like %q", fields, "seed 1 brokers 3")
+			}
+		default:
+			k := findKind(fields[0])
+			if k == nil {
+				return s, fmt.Errorf("%q is no step: see kinds_test.go", fields)
+			}
+			if !slices.EqualFunc(k.listChoices(), fields[1:], slices.Contains) {
+				return s, fmt.Errorf("%q does not match %q", fields, k.usage)
+			}
+			s.steps = append(s.steps, fields)
+		}
+	}
+	return s, nil
+}
+
+// generate omits a third of the kinds, and prefers one topic, so that the rest meet more often.
+func generate(seed uint64, steps int) script {
+	rng := rand.New(rand.NewPCG(seed, 1))
+	s := script{seed: seed, brokers: []int{3, 3, 3, 3, 3, 4, 5, 6}[seed%8]}
+	var pool []kind
+	for _, k := range kinds {
+		if rng.IntN(3) > 0 || k.weight >= always {
+			pool = append(pool, slices.Repeat([]kind{k}, k.weight)...)
+		}
+	}
+	favorite := fmt.Sprint("t", rng.IntN(3))
+	for range steps {
+		k := pool[rng.IntN(len(pool))]
+		next := step{k.name()}
+		for _, choices := range k.listChoices() {
+			if slices.Contains(choices, favorite) && rng.IntN(3) == 0 {
+				choices = []string{favorite}
+			}
+			next = append(next, choices[rng.IntN(len(choices))])
+		}
+		s.steps = append(s.steps, next)
+	}
+	return s
+}
+
+// shrink removes ever smaller runs of steps for as long as the script still fails.
+func shrink(s script, fails func(script) bool) script {
+	if fewer := (script{s.seed, 3, s.steps}); s.brokers > 3 && fails(fewer) {
+		s = fewer
+	}
+	for size := (len(s.steps) + 1) / 2; size > 0; {
+		before := len(s.steps)
+		for from := 0; from < len(s.steps); {
+			shorter := script{s.seed, s.brokers, slices.Concat(s.steps[:from], s.steps[min(from+size, len(s.steps)):])}
+			if fails(shorter) {
+				s = shorter
+			} else {
+				from += size
+			}
+		}
+		if size > 1 || len(s.steps) == before {
+			size /= 2
+		}
+	}
+	return s
+}
+
+func TestScriptsAreReadBack(t *testing.T) {
+	want := generate(7, 500).String()
+	if got, err := parseScript("# a comment\n" + want); err != nil || got.String() != want {
+		t.Errorf("got %v, %v", got, err)
+	}
+	for _, bad := range []string{"roll t0", want + "dance", want + "roll", want + "roll t9"} {
+		if _, err := parseScript(bad); err == nil {
+			t.Errorf("accepted %q", strings.TrimPrefix(bad, want))
+		}
+	}
+}
+
+func TestShrinkingKeepsOnlyTheCause(t *testing.T) {
+	s := generate(7, 60)
+	s.steps[3], s.steps[30], s.steps[58] = step{"cause"}, step{"cause"}, step{"cause"}
+	got := shrink(s, func(s script) bool { return strings.Count(s.String(), "cause") == 3 })
+	if got.String() != "seed 7 brokers 3\ncause\ncause\ncause\n" {
+		t.Error(got)
+	}
+}

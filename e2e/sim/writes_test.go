@@ -1,0 +1,199 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+var keys = []string{"k0", "k1", "k2", "k3"}
+
+// idHeader holds the model's ID of a record, because a tombstone has no value.
+const idHeader = "model-id"
+
+// tokenBytes is the length of the random text with which a value starts.
+const tokenBytes = 16
+
+func (r *run) newValue() string { return fmt.Sprintf("%0*x", tokenBytes, r.rng.Uint64()) }
+
+// newRecords adds n values to the model, for the keys from first on.
+func (r *run) newRecords(t *model.Topic, first string, n int, kafka bool) (all []*model.Record) {
+	for i := range n {
+		all = append(all, t.Write(keys[(slices.Index(keys, first)+i)%len(keys)], r.newValue(), kafka))
+	}
+	return all
+}
+
+func toNative(records ...*model.Record) (out []client.Record) {
+	for _, r := range records {
+		out = append(out, client.Record{
+			Key: []byte(r.Key), Value: []byte(r.Value), Tombstone: r.Value == "",
+			Headers: []client.Header{{Key: idHeader, Value: []byte(strconv.Itoa(r.ID))}},
+		})
+	}
+	return out
+}
+
+func (r *run) send(t *model.Topic, records ...*model.Record) {
+	r.must(r.client.Produce(r.newContext(), t.Name, toNative(records...)...))
+}
+
+// startWriter writes to the topic busy while a step runs.
+func (r *run) startWriter() (await func()) {
+	records := toNative(r.newRecords(r.model.Topic("busy"), "k0", 6, false)...)
+	var writer errgroup.Group
+	writer.Go(func() error {
+		for pair := range slices.Chunk(records, 2) {
+			if err := r.client.Produce(r.t.Context(), "busy", pair...); err != nil {
+				return fmt.Errorf("write in the background: %w", err)
+			}
+		}
+		return nil
+	})
+	return func() { r.must(writer.Wait()) }
+}
+
+func (r *run) produce(s step) string {
+	t := r.model.Topic(s[1])
+	r.send(t, r.newRecords(t, s[2], number(s[3]), false)...)
+	return ""
+}
+
+// produceLarge fills a segment.
+func (r *run) produceLarge(s step) string {
+	t := r.model.Topic(s[1])
+	r.send(t, t.Write(s[2], r.newValue()+strings.Repeat(".", 70<<10), false))
+	return ""
+}
+
+func (r *run) produceWithKafka(s step) string {
+	t := r.model.Topic(s[1])
+	r.sendWithKafka(t, r.newRecords(t, s[2], number(s[3]), true)...)
+	return ""
+}
+
+func (r *run) writeTombstone(s step) string {
+	if t := r.model.Topic(s[1]); s[3] == "kafka" {
+		r.sendWithKafka(t, t.Write(s[2], "", true))
+	} else {
+		r.send(t, t.Write(s[2], "", false))
+	}
+	return ""
+}
+
+// produceIf lets three writers compete with the same condition.
+func (r *run) produceIf(s step) string {
+	t, key := r.model.Topic(s[1]), s[2]
+	if t.Policy == "default" {
+		return "the topic has no key index"
+	}
+	condition, stable := client.IfLast(r.lookUp(t, key)), t.IsStable(key)
+	var writers sync.WaitGroup
+	records, errs := make([]*model.Record, 3), make([]error, 3)
+	for i := range records {
+		records[i] = t.Write(key, r.newValue(), false)
+		writers.Go(
+			func() { _, errs[i] = r.client.ProduceIf(r.newContext(), t.Name, condition, toNative(records[i])...) },
+		)
+	}
+	writers.Wait()
+	winners, onePlace := 0, t.HasOnePlace(key, model.Consumer)
+	for i, err := range errs {
+		_, lost := errors.AsType[*client.ConditionError](err)
+		switch {
+		case err == nil:
+			winners++
+		case lost, !onePlace && client.AsError("", err).Reason == v1.Reason_CONFLICT:
+			t.Refuse(records[i])
+		default:
+			r.must(err)
+		}
+	}
+	if winners > 1 && t.IsStable(key) || winners == 0 && stable && onePlace {
+		r.violate("condition", "%d writers of %s in %s have won: %v", winners, key, t.Name, errs)
+	}
+	if winners == 0 {
+		return "the key has moved or expired"
+	}
+	return ""
+}
+
+// isProtected checks that a request to delete records is refused exactly in a protected topic.
+func (r *run) isProtected(t *model.Topic, err error) bool {
+	if !t.Protected {
+		r.must(err)
+	} else if err == nil {
+		r.violate("protection", "the protected topic %s has accepted a deletion", t.Name)
+	}
+	return t.Protected
+}
+
+const protected = "the topic is protected"
+
+// erasure is one that the present cluster has accepted.
+type erasure struct {
+	topic   *model.Topic
+	records []*model.Record
+}
+
+func (r *run) erase(s step) string {
+	t := r.model.Topic(s[1])
+	_, err := try(r, r.client.Compaction().EraseKey,
+		&v1.EraseKeyRequest{Topic: t.Name, Key: &v1.Payload{Form: &v1.Payload_Text{Text: s[2]}}})
+	if r.isProtected(t, err) {
+		return protected
+	}
+	r.erasures = append(r.erasures, erasure{t, t.Erase(s[2])})
+	return ""
+}
+
+func (r *run) trim(s step) string {
+	t := r.model.Topic(s[1])
+	var err error
+	if s[2] == "kafka" && t.Partitions > 0 {
+		err = r.trimWithKafka(t)
+	} else {
+		_, err = try(r, r.admin.TrimTopic, &v1.TrimTopicRequest{Topic: t.Name, All: true})
+	}
+	if r.isProtected(t, err) {
+		return protected
+	}
+	t.Trim()
+	return ""
+}
+
+// compact does not wait, so the pass overlaps the next steps.
+func (r *run) compact(s step) string {
+	t := r.model.Topic(s[1])
+	_, err := try(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
+	if err != nil && (!t.Effective().Compacts || t.Protected) {
+		return "compaction is off or held"
+	}
+	r.must(err)
+	return ""
+}
+
+// awaitRewrites waits for the requested passes and the erasures of a topic.
+func (r *run) awaitRewrites(t *model.Topic) {
+	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
+		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
+		if state.GetPassRequested() && state.GetEnabled() ||
+			slices.ContainsFunc(
+				state.GetErasures(),
+				func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE },
+			) {
+			return fmt.Errorf("%v", state)
+		}
+		return err
+	})
+}
