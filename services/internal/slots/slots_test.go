@@ -12,10 +12,10 @@ func TestOneAccountCannotTakeAllSlots(t *testing.T) {
 		slots := New()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		for range maxLastCalls {
+		for range maxScans {
 			_, _ = slots.Acquire(ctx, "tenant")
 		}
-		if len(slots.all) != maxAccountLastCalls {
+		if len(slots.all) != maxAccountScans {
 			t.Errorf("it holds %d slots", len(slots.all))
 		}
 	})
