@@ -178,6 +178,9 @@ func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
 	for _, l := range strings.Split(string(out), "\n") {
 		pkg, imports, _ := strings.Cut(l, " ")
 		own := pkg == self || strings.HasPrefix(pkg, self+"/")
+		if strings.HasSuffix(pkg, "/services/machine") || strings.HasSuffix(pkg, "/e2e/sim/memdisk") {
+			imports = strings.ReplaceAll(imports, "github.com/lni/vfs", "") // they provide its file system
+		}
 		if uses := strings.Contains(imports, "github.com/lni/"); uses && !own || !uses && pkg == self {
 			t.Errorf("%s: imports of the Raft library belong to %s alone", pkg, self)
 		}
