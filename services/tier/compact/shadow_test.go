@@ -76,7 +76,7 @@ func TestShadowTombstoneOutlivesItsValueAndIsThenRemoved(t *testing.T) {
 }
 
 func TestShadowTombstoneWaitsForATombstoneInAnOpenSegment(t *testing.T) {
-	bubble(t, func(t *testing.T, f *fixture) {
+	bubble(t, func(_ *testing.T, f *fixture) {
 		f.recreate(1)
 		f.StartAll()
 		f.put(0, "k", "old")
