@@ -76,6 +76,10 @@ func (p *plans) Plans(
 	return nil, want.Allow("dir:/etc")
 }
 
+func (*plans) Summarize(context.Context, string, storage.ClusterID, restore.Options, bool) (restore.Summary, error) {
+	return restore.Summary{}, nil
+}
+
 func (p *plans) Topic(
 	ctx context.Context, _ string, _ storage.ClusterID, _ storage.TopicUID, want restore.Options,
 ) (restore.Restorable, error) {

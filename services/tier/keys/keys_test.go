@@ -160,6 +160,9 @@ func TestStalePolicyDropsNoRun(t *testing.T) {
 		before, current := w.rng().Keys.Version, w.CachedState().Policies
 		w.Do(func() { w.CatchUp = func() { w.Root.Policies = current } })
 		w.setIndex(false)
+		for _, b := range brokers { // before another job refreshes the cache
+			w.service(b).changeRuns(t.Context(), w.rng().ID)
+		}
 		if tiertest.Pass(time.Minute); w.rng().Keys.Version != before {
 			t.Fatal("the runs have changed")
 		}
