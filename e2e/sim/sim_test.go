@@ -2,15 +2,10 @@ package sim
 
 import (
 	"flag"
-	"fmt"
-	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"runtime"
-	"runtime/debug"
-	"runtime/metrics"
 	"strings"
 	"sync"
 	"testing"
@@ -27,75 +22,12 @@ var (
 	stepCount  = flag.Int("sim.steps", 60, "the steps of each seed")
 	scripts    = flag.String("sim.scripts", "testdata/*.sim", "the files of TestScripts")
 	shrinkTime = flag.Duration("sim.shrink", 0, "how long to shrink the first failure of each kind")
-	showLogs   = flag.Bool("sim.logs", false, "print the brokers' logs")
 )
 
-const (
-	// scriptVariable passes a script to the process that runs it.
-	scriptVariable = "SIMULATION_SCRIPT"
-	// minSweepSteps is the size from which a sweep must have done every kind of step.
-	minSweepSteps = 3000
-)
+// minSweepSteps is the size from which a sweep must have done every kind of step.
+const minSweepSteps = 3000
 
-var (
-	stepLine      = regexp.MustCompile(`(?m)^step +\d+ +\S+ +(\S+).*?(: skipped.*)?$`)
-	violationLine = regexp.MustCompile(`(?m)^\s*VIOLATION (\w+)`)
-)
-
-// outcome is the result of a script.
-type outcome struct {
-	output  string
-	failure string // the kind of violation, or ""
-	cpu     time.Duration
-}
-
-// execute runs a script in a process of its own, so that a panic, a leaked goroutine or a stopped
-// clock is a failure like any other.
-func execute(s script) outcome {
-	cmd := exec.Command(os.Args[0], "-test.run=^TestChild$", "-test.timeout=10m", fmt.Sprint("-sim.logs=", *showLogs))
-	cmd.Env = append(os.Environ(), scriptVariable+"="+s.String(), "GOMAXPROCS=1")
-	out, err := cmd.CombinedOutput()
-	o := outcome{output: string(out)}
-	if cmd.ProcessState != nil {
-		o.cpu = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
-	}
-	if m := violationLine.FindStringSubmatch(o.output); m != nil {
-		o.failure = m[1]
-	} else if err != nil {
-		o.failure, o.output = "crash", o.output+err.Error()
-	}
-	return o
-}
-
-func TestChild(t *testing.T) {
-	s, err := parseScript(os.Getenv(scriptVariable))
-	if err == nil && s.brokers == 0 {
-		t.Skip("only execute runs this")
-	}
-	if err == nil {
-		go watchClock()
-		err = world.Run(t, s.seed, func(t *testing.T, w *world.World) { runScript(t, w, s) })
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// watchClock ends the process once nothing in the bubble can run, as when a goroutine waits for a
-// mutex whose holder waits for the clock.
-func watchClock() {
-	samples := []metrics.Sample{
-		{Name: "/sched/goroutines/runnable:goroutines"}, {Name: "/sched/goroutines-created:goroutines"},
-	}
-	for idle, created := 0, uint64(0); idle < 10; idle++ {
-		<-time.After(time.Second)
-		if metrics.Read(samples); samples[0].Value.Uint64() > 0 || samples[1].Value.Uint64() != created {
-			idle, created = 0, samples[1].Value.Uint64()
-		}
-	}
-	debug.SetTraceback("all")
-	panic("\nVIOLATION clock: the simulated clock has stopped; look for a goroutine that is not durably blocked")
-}
+var stepLine = regexp.MustCompile(`(?m)^step +\d+ +\S+ +(\S+).*?(: skipped.*)?$`)
 
 func TestScripts(t *testing.T) {
 	paths, _ := filepath.Glob(*scripts)
@@ -121,14 +53,18 @@ func TestScripts(t *testing.T) {
 	}
 }
 
+func chooseFirstSeed() uint64 {
+	if *firstSeed != 0 {
+		return *firstSeed
+	}
+	return 1 + uint64(time.Now().UnixMicro())%1e9 // the exact toolchain has no random numbers
+}
+
 func TestSeeds(t *testing.T) {
 	if *seeds == 0 {
 		t.Skip("run `make sim-cluster`")
 	}
-	first := *firstSeed
-	if first == 0 {
-		first = 1 + rand.Uint64N(1e9)
-	}
+	first := chooseFirstSeed()
 	var runs errgroup.Group
 	var failures sync.Map
 	runs.SetLimit(runtime.GOMAXPROCS(0))
@@ -153,6 +89,16 @@ func TestSeeds(t *testing.T) {
 	}
 	runs.Wait()
 	summarize(t, outcomes)
+}
+
+func TestSeedRepeatsExactly(t *testing.T) {
+	if !world.IsExact() {
+		t.Skip("it needs the toolchain of e2e/sim/exactgo")
+	}
+	s := generate(chooseFirstSeed(), *stepCount)
+	if first, second := execute(s), execute(s); first.digest == "" || first.digest != second.digest {
+		t.Errorf("seed %d gives different runs:\n%s\n%s", s.seed, first.output, second.output)
+	}
 }
 
 func printShrunk(t *testing.T, s script, o outcome) {

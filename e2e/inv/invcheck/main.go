@@ -5,6 +5,7 @@
 //	go run ./e2e/inv/invcheck              check, then mutate
 //	go run ./e2e/inv/invcheck -write       update the test column of docs/invariants.md
 //	go run ./e2e/inv/invcheck -regenerate  port the patches to renamed or reformatted code
+//	go run ./e2e/inv/invcheck -overlay DIR write DIR/overlay.json, for a build with the switches
 package main
 
 import (
@@ -31,12 +32,15 @@ func main() {
 	write := flag.Bool("write", false, "update the test column of "+page)
 	regenerate := flag.Bool("regenerate", false, "port every "+patchName+" to the current code")
 	only := flag.String("only", "", "run only the mutations whose name matches this regular expression")
+	overlay := flag.String("overlay", "", "only write the code with all switches into this absolute directory")
 	flag.Parse()
 	scratch, err := os.MkdirTemp("", "invcheck")
 	switch {
 	case err != nil:
 	case *regenerate:
 		err = regeneratePatches(scratch)
+	case *overlay != "":
+		_, err = writeOverlay(*overlay)
 	case *write:
 		err = checkPage(true)
 	case *only != "":

@@ -111,6 +111,7 @@ func (c *conn) send(s segment) {
 	if c.err != nil || c.peer.err != nil {
 		return
 	}
+	c.net.addToDigest(s.data)
 	s.arrives = time.Now().Add(c.net.drawDelay())
 	if c.peer.inbox = append(c.peer.inbox, s); len(c.peer.inbox) == 1 {
 		c.peer.readable.Broadcast()

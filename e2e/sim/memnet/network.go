@@ -14,6 +14,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 )
 
 const (
@@ -31,6 +33,7 @@ type Network struct {
 	cuts    map[link]bool
 	conns   map[*conn]bool // the ends that are not closed
 	changed chan struct{}  // closed when a link may have come up, or a process has ended
+	digest  uint64
 }
 
 type link struct{ from, to *Host }
@@ -140,4 +143,15 @@ func (n *Network) carries(from, to *Host) bool {
 
 func (n *Network) drawDelay() time.Duration {
 	return minDelay + time.Duration(n.rng.Int64N(int64(maxDelay-minDelay)))
+}
+
+// Digest summarizes the content, order and times of all messages so far.
+func (n *Network) Digest() uint64 {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.digest
+}
+
+func (n *Network) addToDigest(message []byte) {
+	n.digest = n.digest*31 + xxhash.Sum64(message) + uint64(time.Now().UnixNano())
 }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/sim/memdisk"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -29,7 +30,7 @@ const (
 
 var errDiskFailed = fmt.Errorf("simulated disk failure: %w", syscall.EIO)
 
-// Disk is one disk of a broker. Its faults last through crashes and restarts.
+// Disk is one disk of a broker. Its faults last through crashes and restarts, except for a delay.
 type Disk struct {
 	world      *World
 	point      string // the mount point
@@ -45,6 +46,13 @@ type Disk struct {
 type volume struct {
 	files  *memfs.FS
 	faulty *faultfs.FS // what the broker sees
+	delay  atomic.Pointer[delay]
+}
+
+// delay is the time that each sync of a slow disk takes.
+type delay struct {
+	duration time.Duration
+	ended    chan struct{}
 }
 
 func (w *World) newDisk(point string) *Disk {
@@ -68,12 +76,12 @@ func (d *Disk) format() {
 func (d *Disk) mount(files *memfs.FS) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	v := &volume{files, faultfs.New(files)}
+	v := &volume{files: files, faulty: faultfs.New(files)}
 	if spare, _ := files.Stat(spareFile); spare.Size > 0 { // a crash clone forgets preallocated space
 		d.check(v.allocate(spareFile, spare.Size))
 	}
 	d.check(v.setFull(d.full))
-	files.OnOp(d.observe)
+	files.OnOp(func(op memfs.Op) { d.observe(v, op) })
 	v.faulty.InjectWith(func(op faultfs.Op) *faultfs.Fault {
 		if !d.failing.Load() || op.Kind.Reads() || op.Kind == faultfs.Close {
 			return nil
@@ -82,14 +90,22 @@ func (d *Disk) mount(files *memfs.FS) {
 	})
 	if old := d.volume.Swap(v); old != nil {
 		d.check(old.setFull(false)) // the old process cannot stop while its Raft log waits for space
+		old.setDelay(0)
 	}
 }
 
 // observe runs after each change of the disk, and before a sync takes effect.
-func (d *Disk) observe(op memfs.Op) {
-	if (op.Kind == memfs.OpSync || op.Direct) && !op.Done && op.Name != probeFile {
+func (d *Disk) observe(v *volume, op memfs.Op) {
+	syncs := (op.Kind == memfs.OpSync || op.Direct) && !op.Done
+	if syncs && op.Name != probeFile {
 		if f := d.beforeSync.Swap(nil); f != nil {
 			(*f)()
+		}
+	}
+	if slow := v.delay.Load(); syncs && slow != nil {
+		select {
+		case <-time.After(slow.duration):
+		case <-slow.ended:
 		}
 	}
 	d.world.power.RLock()
@@ -99,6 +115,20 @@ func (d *Disk) observe(op memfs.Op) {
 func (d *Disk) check(err error) {
 	if err != nil {
 		d.world.addFailure(fmt.Errorf("simulate disk %s: %w", d.point, err))
+	}
+}
+
+// SetDelay makes each sync and direct write take a time, during which all other changes of the disk
+// wait. A long one hangs the disk. It also ends the present wait. Unless it is 0, it needs IsExact.
+func (d *Disk) SetDelay(duration time.Duration) { d.volume.Load().setDelay(duration) }
+
+func (v *volume) setDelay(duration time.Duration) {
+	var next *delay
+	if duration > 0 {
+		next = &delay{duration, make(chan struct{})}
+	}
+	if old := v.delay.Swap(next); old != nil {
+		close(old.ended)
 	}
 }
 

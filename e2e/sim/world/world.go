@@ -5,8 +5,8 @@
 // They are safe for concurrent use, except that calls which start or stop the same broker, or add a
 // broker to a cluster, must not overlap.
 //
-// A bubble has one clock, which stops while any goroutine waits for a mutex. So there are no slow
-// disks, paused processes or skewed clocks. The seed does not fix the order of goroutines.
+// A bubble has one clock, so there are no paused processes or skewed clocks. Slow disks and exact
+// repetition need the toolchain of e2e/sim/exactgo.
 package world
 
 import (
@@ -16,11 +16,14 @@ import (
 	"math/rand/v2"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/cryptotest"
 	"testing/synctest"
 	"time"
+
+	"github.com/lni/goutils/random"
 
 	"github.com/malachilog/malachi/e2e/sim/memnet"
 )
@@ -53,15 +56,23 @@ type World struct {
 	failures []error
 }
 
+// IsExact reports whether the program was built with the toolchain of e2e/sim/exactgo. The first
+// Run of a process then depends only on its seed, and the clock advances during waits for a mutex.
+func IsExact() bool { return strings.HasSuffix(runtime.Version(), " exact") }
+
 // Run calls f in a new bubble, stops all brokers and clients, and returns World.Err. A leaked
 // goroutine makes it panic. A process can run many worlds in turn, but not in parallel tests.
 func Run(t *testing.T, seed uint64, f func(*testing.T, *World)) error {
+	if IsExact() {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	}
 	emptyPools()
 	defer emptyPools()
 	cryptotest.SetGlobalRandom(t, seed)
 	w := &World{rng: rand.New(rand.NewPCG(seed, 0)), buckets: map[string]*Bucket{}}
 	synctest.Test(t, func(t *testing.T) {
 		w.Sleep(time.Until(time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC))) // a bubble starts in 2000
+		random.LockGuardedRand = random.NewLockedRand()                  // the Raft library has seeded it with the real time
 		w.t = t
 		w.Net = memnet.New(seed)
 		w.ClientHost = w.Net.AddHost("client")
