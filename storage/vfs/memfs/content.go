@@ -1,6 +1,10 @@
 package memfs
 
-import "github.com/malachilog/malachi/storage/vfs"
+import (
+	"bytes"
+
+	"github.com/malachilog/malachi/storage/vfs"
+)
 
 const (
 	pageSize    = vfs.BlockSize
@@ -72,6 +76,19 @@ func (c *content) writablePage(i int64) *page {
 	}
 	c.pages[i] = q
 	return q
+}
+
+// zeroPage is frozen. Sharing it makes blank journal files cheap.
+var zeroPage page
+
+// writeInPage copies as much of p as fits into page i from an offset, and returns that length.
+func (c *content) writeInPage(i int64, offset int, p []byte) int {
+	if offset == 0 && bytes.HasPrefix(p, zeroPage.data[:]) {
+		c.ensureSlot(i)
+		c.pages[i] = &zeroPage
+		return pageSize
+	}
+	return copy(c.writablePage(i).data[offset:], p)
 }
 
 // copySectors sets the sectors of mask in page i to those of src, which lives under the same lock.

@@ -107,8 +107,7 @@ func (f *FS) write(n *inode, p []byte, off int64) (int, error) {
 				break
 			}
 		}
-		w := n.vol.writablePage(i)
-		c := copy(w.data[in:], p[done:])
+		c := n.vol.writeInPage(i, in, p[done:])
 		first, last := in/sectorSize, (in+c-1)/sectorSize
 		n.markDirty(i, uint8(1<<(last+1)-1)&^uint8(1<<first-1))
 		done += c
