@@ -25,6 +25,7 @@ func (r *run) checkEnd() {
 		r.consume(t)
 	}
 	r.heal(nil)
+	r.createPolicies()
 	r.awaitRedundancy()
 	fmt.Println("checked that redundancy returns")
 	r.checkErasures()
@@ -33,7 +34,9 @@ func (r *run) checkEnd() {
 		if all := (step{"", t.Name, "all"}); t.Name != "busy" {
 			r.resumeCursor(all)
 			r.consumeInGroup(all)
-			r.consumeInKafkaGroup(all)
+			if isPartitioned(t) {
+				r.catchUpKafkaGroup(t)
+			}
 		}
 	}
 	r.checkExpiry()
@@ -86,14 +89,17 @@ func (r *run) checkErasures() {
 	if len(erased) == 0 {
 		return
 	}
-	stores := []iter.Seq2[string, []byte]{maps.All(r.readObjects(r.bucket))}
+	var stores []iter.Seq2[string, []byte]
+	for _, b := range r.listBuckets() {
+		stores = append(stores, maps.All(r.readObjects(b)))
+	}
 	for _, b := range r.cluster.Running() {
 		stores = append(stores, b.Data.Files(), b.Raft.Files())
 	}
 	for _, files := range stores {
 		for name, data := range files {
 			for token, id := range erased {
-				if bytes.Contains(data, []byte(token)) {
+				if bytes.Contains(data, []byte(token)) && !strings.Contains(name, salvageDir) {
 					r.violate("erasure", "%s still holds the erased record %d", name, id)
 				}
 			}
@@ -128,11 +134,8 @@ func (r *run) checkExpiry() {
 
 func (r *run) checkLogs() {
 	for _, e := range r.world.Logs(slog.LevelError) {
-		if e.Source != world.RaftLibrary &&
-			!slices.ContainsFunc(
-				r.expectedErrors,
-				func(text string) bool { return strings.Contains(e.String(), text) },
-			) {
+		explains := func(text string) bool { return strings.Contains(e.String(), text) }
+		if e.Source != world.RaftLibrary && !slices.ContainsFunc(r.expectedErrors, explains) {
 			r.violate("logged", "%v", e)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -37,7 +38,9 @@ func (r *run) strikeSoon(fault func()) {
 func (r *run) heal(step) string {
 	r.faults.Wait()
 	r.world.Net.Heal()
-	r.bucket.Heal()
+	for _, b := range r.listBuckets() {
+		b.Heal()
+	}
 	for _, b := range r.cluster.Brokers() {
 		b.Data.SetFull(false)
 		b.Raft.SetFull(false)
@@ -152,10 +155,12 @@ func (r *run) corruptReplica(s step) string {
 }
 
 func (r *run) breakBucket(s step) string {
-	r.bucket.Inject(memstore.Fault{Times: 8, Kind: map[string]memstore.FaultKind{
-		"throttled": memstore.Throttle503, "failing": memstore.Internal500,
-		"lost-replies": memstore.LostReply, "short-bodies": memstore.ShortBody,
-	}[s[1]]})
+	for _, b := range r.listBuckets() {
+		b.Inject(memstore.Fault{Times: 8, Kind: map[string]memstore.FaultKind{
+			"throttled": memstore.Throttle503, "failing": memstore.Internal500,
+			"lost-replies": memstore.LostReply, "short-bodies": memstore.ShortBody,
+		}[s[1]]})
+	}
 	return ""
 }
 
@@ -170,7 +175,7 @@ func (r *run) blankDisks(s step) string {
 }
 
 func (r *run) addBroker(step) string {
-	if r.heal(nil); len(r.cluster.Running()) == maxBrokers {
+	if r.heal(nil); len(r.cluster.Running()) >= maxBrokers {
 		return "the cluster is large enough"
 	}
 	r.cluster.AddBroker(zoneNames[len(r.cluster.Brokers())%len(zoneNames)])
@@ -201,6 +206,32 @@ func (r *run) splitShard(step) string {
 	}
 	r.must(err)
 	return ""
+}
+
+// cancelSplit races a split with its cancellation.
+func (r *run) cancelSplit(s step) string {
+	res, err := try(r, r.admin.SplitVnode, &v1.SplitVnodeRequest{Vnode: new(int32(0)), Nonce: r.uniqueName("nonce")})
+	if err != nil && client.AsError("", err).Reason == v1.Reason_SPLIT_IN_PROGRESS {
+		return "another split is in progress"
+	}
+	r.must(err)
+	r.wait(s)
+	_, err = try(r, r.admin.CancelVnodeSplit, &v1.CancelVnodeSplitRequest{Vnode: res.GetVnode().GetId()})
+	if err != nil && client.AsError("", err).Reason == v1.Reason_CONFLICT {
+		return "the split has gone too far"
+	}
+	r.must(err)
+	return ""
+}
+
+func (r *run) awaitShards() {
+	r.await("the end of a shard split", func(ctx context.Context) error {
+		list, err := r.admin.ListVnodes(ctx, &v1.ListVnodesRequest{})
+		if slices.ContainsFunc(list.GetVnodes(), func(v *v1.Vnode) bool { return v.State != v1.Vnode_ACTIVE }) {
+			return fmt.Errorf("%v", list)
+		}
+		return err
+	})
 }
 
 func (r *run) wait(s step) string {

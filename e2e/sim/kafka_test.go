@@ -35,7 +35,7 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 	defer context.AfterFunc(ctx, k.Close)() // an idempotent write outlasts its context
 	// The client fetches its ID under a mutex. A second partition that waited there would stop the
 	// clock.
-	r.must(r.retry("InitProducerID", func(ctx context.Context) error {
+	r.must(r.retry("InitProducerID", kafkaTime, func(ctx context.Context) error {
 		_, _, err := k.ProducerID(ctx)
 		return err
 	}))
@@ -50,7 +50,8 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 		}
 		all = append(all, next)
 	}
-	r.must(k.ProduceSync(ctx, all...).FirstErr())
+	began := time.Now()
+	r.must(checkTime("a Kafka write to "+t.Name, began, kafkaTime, k.ProduceSync(ctx, all...).FirstErr()))
 	for i := 0; i < len(all) && t.Partitions > 0; i++ {
 		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
 	}
@@ -58,7 +59,7 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 
 // request sends a request until the codes that it returns are final.
 func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
-	return r.retry(kmsg.NameForKey(req.Key()), func(ctx context.Context) error {
+	return r.retry(kmsg.NameForKey(req.Key()), kafkaTime, func(ctx context.Context) error {
 		k := r.newKafka()
 		defer k.Close()
 		res, err := k.Request(ctx, req)
@@ -97,7 +98,7 @@ func (r *run) listOffsets(t *model.Topic, at int64) []int64 {
 }
 
 // pollToEnd passes records to receive until the consumer is at the present end of each partition.
-func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, receive func([]model.Seen)) {
+func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, receive func([]model.Seen)) {
 	ends, reached := r.listOffsets(t, latest), r.listOffsets(t, earliest)
 	isBehind := func() bool {
 		for n, end := range ends {
@@ -107,67 +108,50 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, receive func([]model.Seen
 		}
 		return false
 	}
-	for ctx := r.newContext(); isBehind(); {
-		if ctx.Err() != nil {
-			r.violate("slow", "a Kafka consumer of %s is at %v, and does not reach %v", t.Name, reached, ends)
-		}
-		poll, cancel := context.WithTimeout(ctx, 2*time.Second)
+	for began := time.Now(); isBehind(); {
+		r.must(checkTime(fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends), began, limit, nil))
+		poll, cancel := context.WithTimeout(r.t.Context(), 2*time.Second)
 		records := k.PollFetches(poll).Records()
 		if cancel(); len(records) == 0 { // the rest may have expired
 			for n, start := range r.listOffsets(t, earliest) {
 				reached[n] = max(reached[n], start)
 			}
 		}
-		var seen []model.Seen
 		for _, record := range records {
-			s := model.Seen{
-				Key: string(record.Key), Value: string(record.Value),
-				Place: &model.Place{Partition: record.Partition, Offset: record.Offset},
-			}
-			if len(record.Headers) > 0 {
-				s.ID = number(string(record.Headers[0].Value))
-			}
-			if reached[record.Partition] = record.Offset + 1; !record.Attrs.IsControl() {
-				seen = append(seen, s)
-			}
+			reached[record.Partition] = record.Offset + 1
 		}
-		receive(seen)
+		receive(fromKafka(records))
 	}
+}
+
+func fromKafka(records []*kgo.Record) (seen []model.Seen) {
+	for _, record := range records {
+		s := model.Seen{
+			Key: string(record.Key), Value: string(record.Value),
+			Place: &model.Place{Partition: record.Partition, Offset: record.Offset},
+		}
+		if len(record.Headers) > 0 {
+			s.ID = number(string(record.Headers[0].Value))
+		}
+		if !record.Attrs.IsControl() {
+			seen = append(seen, s)
+		}
+	}
+	return seen
 }
 
 func (r *run) consumeWithKafka(t *model.Topic) {
 	k, read := r.newKafka(kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords()), model.Read{Reader: model.Kafka}
 	defer k.Close()
-	r.pollToEnd(t, k, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })
+	r.pollToEnd(t, k, kafkaTime, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })
 	r.compare(t, read)
-}
-
-func (r *run) consumeInKafkaGroup(s step) string {
-	t := r.model.Topic(s[1])
-	if t.Partitions == 0 {
-		return "the topic is elastic"
-	}
-	k := r.newKafka(kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords(), kgo.ConsumerGroup("kafka-"+t.Name),
-		kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(), kgo.SessionTimeout(10*time.Second),
-		kgo.RebalanceTimeout(10*time.Second))
-	defer k.CloseAllowingRebalance()
-	r.pollToEnd(t, k, func(seen []model.Seen) {
-		read := model.Read{Reader: model.KafkaGroup, Records: seen, Partial: true}
-		r.compare(t, read)
-		t.Commit(read, k.CommitUncommittedOffsets(r.newContext()) == nil)
-		k.AllowRebalance()
-	})
-	r.compare(t, model.Read{Reader: model.KafkaGroup})
-	return ""
 }
 
 func (r *run) trimWithKafka(t *model.Topic) error {
 	topic := kmsg.DeleteRecordsRequestTopic{Topic: t.Name}
 	for n, end := range r.listOffsets(t, latest) {
-		topic.Partitions = append(
-			topic.Partitions,
-			kmsg.DeleteRecordsRequestTopicPartition{Partition: int32(n), Offset: end},
-		)
+		before := kmsg.DeleteRecordsRequestTopicPartition{Partition: int32(n), Offset: end}
+		topic.Partitions = append(topic.Partitions, before)
 	}
 	req := &kmsg.DeleteRecordsRequest{
 		Topics:        []kmsg.DeleteRecordsRequestTopic{topic},

@@ -35,6 +35,8 @@ var choiceNames = strings.NewReplacer(
 var kinds = []kind{
 	{"produce TOPIC KEY 1|4|4|8", 24, (*run).produce, "Produce"},
 	{"produce-large TOPIC KEY", 3, (*run).produceLarge, ""},
+	{"produce-burst ANY", 1, (*run).produceBurst, "ProduceMany"},
+	{"produce-to PARTITIONED KEY 0|1|2|each value|value|tombstone", 4, (*run).produceTo, ""},
 	{"produce-if t0|t1|t1|t2|t2 KEY", 6, (*run).produceIf, "ProduceIf"},
 	{"kafka-produce PARTITIONED KEY 1|4|4|8", 10, (*run).produceWithKafka, "kafka/Produce kafka/InitProducerID"},
 	{"tombstone TOPIC KEY native|native|kafka", 10, (*run).writeTombstone, ""},
@@ -43,11 +45,15 @@ var kinds = []kind{
 	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
 
 	{"check TOPIC", always, (*run).checkStep, ""},
+	{"check-rewritten TOPIC", 2, (*run).checkRewritten, ""},
 	{"resume TOPIC 2|all", 5, (*run).resumeCursor, ""},
 	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
 	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
 		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
-	{"rewind TOPIC reset|delete", 2, (*run).rewindGroups, "ResetGroup DeleteGroup"},
+	{"members TOPIC leave|die", 2, (*run).shareGroup, "Heartbeat"},
+	{"kafka-members PARTITIONED leave|die", 2, (*run).shareKafkaGroup, ""},
+	{"late-commit PARTITIONED at-once|at-once|after-split", 1, (*run).commitLate, ""},
+	{"rewind TOPIC reset|delete|kafka", 2, (*run).rewindGroups, "ResetGroup DeleteGroup kafka/DeleteGroups"},
 
 	{"recreate TOPIC native|kafka", 3, (*run).recreate,
 		"CreateTopic DeleteTopic kafka/CreateTopics kafka/DeleteTopics"},
@@ -59,7 +65,9 @@ var kinds = []kind{
 	{"tombstone-retention POLICY 5s|5s|off CONSENT", 3, (*run).updatePolicy, ""},
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
 		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override, "kafka/IncrementalAlterConfigs"},
-	{"ranges t0|t0|t1|t1|t2|busy 1|2|4", 6, (*run).setRanges, ""},
+	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
+	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},
+	{"split TOPIC 0|1|2|3 stay|merge", 3, (*run).splitRange, "SplitRange MergeRanges"},
 	{"partitions ANY 0|2|3|4 native|kafka", 6, (*run).setPartitions, "kafka/CreatePartitions"},
 	{"partitioner TOPIC murmur2|xxhash", 2, (*run).setPartitioner, ""},
 
@@ -67,11 +75,16 @@ var kinds = []kind{
 	{"flush", 4, (*run).flush, "FlushTopic FlushMetadata"},
 	{"evict POLICY", 3, (*run).evict, ""},
 	{"sweep", 2, (*run).sweep, "SweepBuckets"},
+	{"policy-bucket table|events own|own|inherit", 2, (*run).setPolicyBucket, ""},
 	{"move-bucket", 1, (*run).moveBucket, "SetTieringPaused MoveBucket"},
-	{"restore empty|used|compacting|expiring", 2, (*run).restore, "PlanRestore RestorePolicies RestoreTopic"},
+	{"restore empty|empty|used|same-policies|unbound|used-names|compacting|expiring once|once|interrupted|power-loss",
+		2, (*run).restore, "PlanRestore RestorePolicies RestoreTopic"},
 	{"adopt", 3, (*run).adopt, "AdoptTopic"},
-	{"recover BROKER", 1, (*run).recoverCluster, ""},
+	{"recover BROKER", 1, (*run).recoverAlone, ""},
+	{"recover-several BROKER compared|uncompared records|records|split", 1, (*run).recoverSeveral, ""},
+	{"recover-early BROKER", 1, (*run).recoverEarly, ""},
 	{"split-shard", 1, (*run).splitShard, "AddVnode"},
+	{"cancel-split 0s|0s|20ms|200ms", 1, (*run).cancelSplit, "SplitVnode CancelVnodeSplit"},
 	{"add-broker", 1, (*run).addBroker, ""},
 	{"remove-broker BROKER", 1, (*run).removeBroker, "SetBrokerState"},
 	{"wait 1s|6s|20s", 5, (*run).wait, ""},
@@ -85,6 +98,8 @@ var kinds = []kind{
 	{"reset-connections BROKER|client", 3, (*run).resetConnections, ""},
 	{"disk BROKER full|raft-full|failing", 2, (*run).breakDisk, "ClearFailed"},
 	{"corrupt-replica BROKER", 1, (*run).corruptReplica, ""},
+	{"corrupt-objects TOPIC", 1, (*run).corruptObjects, ""},
+	{"lose-objects TOPIC", 1, (*run).loseObjects, ""},
 	{"bucket throttled|failing|lost-replies|short-bodies", 3, (*run).breakBucket, ""},
 	{"heal", 4, (*run).heal, ""},
 }
@@ -94,20 +109,16 @@ var omittedCalls = map[string]string{
 	"Subscribe kafka/Metadata kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
-	"SplitRange MergeRanges":       "the step `ranges` makes the same changes",
-	"SplitVnode CancelVnodeSplit":  "the step `split-shard` starts the same split, and has no say in its timing",
-	"Join Heartbeat Reconcile":     "a member that polls needs none of them",
-	"ProduceMany":                  "it bundles Produce requests of several topics, and a step writes to one",
-	"kafka/DeleteGroups":           "the step `rewind` deletes the same offsets",
+	"Join Reconcile":               "a member that polls needs neither",
 	"RaiseLevel":                   "all brokers have one version; see e2e/upgrade",
 	"ResolveSegment ReclaimBucket": "no fault destroys all copies of a record, or clones the cluster",
-	"DeletePolicy":                 "the model has no topics without a policy",
 }
 
 func (k kind) name() string { return strings.Fields(k.usage)[0] }
 
-func (k kind) listChoices() (all [][]string) {
-	for _, argument := range strings.Fields(choiceNames.Replace(k.usage))[1:] {
+// listChoices returns the choices for each argument of a usage.
+func listChoices(usage string) (all [][]string) {
+	for _, argument := range strings.Fields(choiceNames.Replace(usage))[1:] {
 		all = append(all, strings.Split(argument, "|"))
 	}
 	return all

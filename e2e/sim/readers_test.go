@@ -3,24 +3,16 @@ package sim
 import (
 	"bytes"
 	"cmp"
-	"context"
 	"encoding/json"
 	"fmt"
 	"iter"
 	"slices"
 	"strings"
-
-	"connectrpc.com/connect/v2"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
-
-const nativeGroup = "native"
-
-// exitGap is the exit code of an export that retention has overtaken.
-const exitGap = 8
 
 func toSeen(r client.Record) model.Seen {
 	s := model.Seen{Key: string(r.Key), Value: string(r.Value)}
@@ -31,16 +23,18 @@ func toSeen(r client.Record) model.Seen {
 }
 
 // collect adds records to read, up to a limit unless that is 0.
-func (r *run) collect(read *model.Read, records iter.Seq2[client.Record, error], limit int) {
+func collect(read *model.Read, records iter.Seq2[client.Record, error], limit int) error {
+	began := time.Now()
 	for record, err := range records {
 		if err != nil {
-			r.must(fmt.Errorf("%s: %w", read.Reader, err))
+			return fmt.Errorf("%s: %w", read.Reader, err)
 		}
 		read.Records = append(read.Records, toSeen(record))
 		if read.Partial = len(read.Records) == limit; read.Partial {
-			return
+			break
 		}
 	}
+	return checkTime("the "+string(read.Reader), began, callTime, nil)
 }
 
 func (r *run) compare(t *model.Topic, read model.Read) {
@@ -57,12 +51,12 @@ func (r *run) checkStep(s step) string {
 func (r *run) checkTopic(t *model.Topic) {
 	r.consume(t)
 	found := model.Read{Reader: model.Search}
-	r.collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0)
+	r.must(collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0))
 	slices.Reverse(found.Records)
 	r.compare(t, found)
 	for _, key := range keys {
 		history := model.Read{Reader: model.History, Key: key}
-		r.collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0)
+		r.must(collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0))
 		r.compare(t, history)
 		r.lookUp(t, key)
 	}
@@ -72,20 +66,29 @@ func (r *run) checkTopic(t *model.Topic) {
 	}
 }
 
-// consume checks a new consumer, and returns the number of records.
-func (r *run) consume(t *model.Topic) int {
-	consumer, err := r.client.Consume(t.Name, client.ConsumeConfig{ExitAtEnd: true})
+// readAll returns what a new consumer gets before any error.
+func (r *run) readAll(topic string) (model.Read, error) {
+	consumer, err := r.client.Consume(topic, client.ConsumeConfig{ExitAtEnd: true})
 	r.must(err)
 	read := model.Read{Reader: model.Consumer}
-	r.collect(&read, consumer.Records(r.newContext()), 0)
+	err = collect(&read, consumer.Records(r.newContext()), 0)
+	read.Partial = err != nil
+	return read, err
+}
+
+// consume checks a new consumer, and returns the number of records.
+func (r *run) consume(t *model.Topic) int {
+	read, err := r.readAll(t.Name)
+	r.must(err)
 	r.compare(t, read)
 	return len(read.Records)
 }
 
 // lookUp checks a read by key, and returns the broker's ID of the record, or "".
 func (r *run) lookUp(t *model.Topic, key string) string {
+	began := time.Now()
 	record, found, err := r.client.Get(r.newContext(), t.Name, []byte(key))
-	r.must(err)
+	r.must(checkTime("a lookup", began, callTime, err))
 	var seen *model.Seen
 	if found {
 		seen = new(toSeen(record))
@@ -102,7 +105,7 @@ func (r *run) export(t *model.Topic) model.Read {
 		Headers    []struct{ Value string }
 	}
 	to := r.world.Bucket(r.uniqueName("export"))
-	r.command([]string{"export", t.Name, "--format", "jsonl", "--to", to.URL}, exitGap)
+	r.command(commandTime, []string{"export", t.Name, "--format", "jsonl", "--to", to.URL}, exitGap)
 	var rows []row
 	for name, data := range r.readObjects(to) {
 		if !strings.HasPrefix(name, "date=") {
@@ -133,61 +136,9 @@ func (r *run) resumeCursor(s step) string {
 	consumer, err := r.client.Consume(t.Name, cfg)
 	r.must(err)
 	read := model.Read{Reader: model.Cursor}
-	r.collect(&read, consumer.Records(r.newContext()), number(s[2]))
+	r.must(collect(&read, consumer.Records(r.newContext()), number(s[2])))
 	r.compare(t, read)
 	t.Commit(read, true)
 	r.cursors[t] = consumer.Cursor()
 	return ""
-}
-
-// consumeInGroup commits each record.
-func (r *run) consumeInGroup(s step) string {
-	t, ctx, received := r.model.Topic(s[1]), r.newContext(), 0
-	member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
-		client.GroupConfig{Name: "member", ExitAtEnd: true, Commit: client.CommitManual})
-	r.must(err)
-	defer member.Leave(ctx) // if that fails, the next member replaces it
-	for record, err := range member.Records(ctx) {
-		r.must(err)
-		read := model.Read{Reader: model.Group, Records: []model.Seen{toSeen(record)}, Partial: true}
-		r.compare(t, read)
-		t.Commit(read, member.Commit(ctx) == nil)
-		if received++; received == number(s[2]) {
-			return ""
-		}
-	}
-	r.compare(t, model.Read{Reader: model.Group})
-	return ""
-}
-
-func (r *run) rewindGroups(s step) string {
-	t := r.model.Topic(s[1])
-	groups := call(r, r.client.Groups().ListGroups, &v1.ListGroupsRequest{Topic: t.Name}).GetGroups()
-	groups = slices.DeleteFunc(groups, func(g *v1.GroupSummary) bool {
-		return g.Kafka && (g.Members > 0 || t.Partitions == 0)
-	})
-	if len(groups) == 0 {
-		return "the topic has no idle group"
-	}
-	for _, g := range groups {
-		r.must(r.retry(s[2]+" group "+g.Name, func(ctx context.Context) (err error) {
-			if s[2] == "reset" {
-				_, err = r.client.ResetGroup(ctx, t.Name, g.Name, client.GroupReset{To: client.Earliest(), Force: true})
-				return err
-			}
-			_, err = r.client.Groups().
-				DeleteGroup(ctx, &v1.DeleteGroupRequest{Topic: t.Name, Group: g.Name, Force: true})
-			return ignoreNotFound(err)
-		}))
-		t.Rewind(map[bool]model.Reader{false: model.Group, true: model.KafkaGroup}[g.Kafka], true)
-	}
-	return ""
-}
-
-// ignoreNotFound accepts the retry of a deletion.
-func ignoreNotFound(err error) error {
-	if err != nil && client.AsError("", err).Code == connect.CodeNotFound {
-		return nil
-	}
-	return err
 }

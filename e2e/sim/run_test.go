@@ -1,30 +1,23 @@
 package sim
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kerr"
-
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/broker"
 )
-
-// callLimit is the SDKs' delivery timeout. A quorum is never down for long, so every operation must
-// succeed within it, retries included.
-const callLimit = 2 * time.Minute
 
 var zoneNames = []string{"a", "b", "c"}
 
@@ -42,22 +35,29 @@ type run struct {
 	cursors        map[*model.Topic]string
 	sources        []source
 	checked        map[model.Reader]int // records
+	members        sync.Mutex           // guards the model and checked while a group has several members
 }
 
 // site is the part of a run that a restore replaces.
 type site struct {
-	cluster  *world.Cluster
-	client   *client.Client
-	admin    malachiv1connect.AdminServiceClient
-	bucket   *world.Bucket
-	erasures []erasure
+	cluster *world.Cluster
+	client  *client.Client
+	admin   malachiv1connect.AdminServiceClient
+	bucket  *world.Bucket
+	// policyBucket is the bucket that policies can name, or nil until one does.
+	policyBucket *world.Bucket
+	erasures     []erasure
 	// failedDisk is the broker whose disk fails, or nil.
 	failedDisk *world.Broker
 	corrupted  bool
 }
 
 // withoutWriter lists the kinds that no write can outlast.
-var withoutWriter = []string{"restore", "recover", "day"}
+var withoutWriter = []string{"restore", "recover", "recover-several", "day"}
+
+// withoutPolicy lists the kinds that a deleted policy stays deleted for.
+var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep restore split-shard
+	wait day power-loss kill restart blank-disk cut reset-connections disk bucket heal`)
 
 func runScript(t *testing.T, w *world.World, s script) {
 	r := &run{
@@ -74,6 +74,9 @@ func runScript(t *testing.T, w *world.World, s script) {
 		awaitWriter := func() {}
 		if !slices.Contains(withoutWriter, step[0]) {
 			awaitWriter = r.startWriter()
+		}
+		if !slices.Contains(withoutPolicy, step[0]) {
+			r.createPolicies()
 		}
 		if skipped := findKind(step[0]).do(r, step); skipped != "" {
 			fmt.Print(": skipped, because ", skipped)
@@ -97,17 +100,7 @@ func (r *run) startCluster(brokers int) {
 }
 
 func (r *run) createFixtures() {
-	for _, p := range []*v1.CreatePolicyRequest{
-		{Name: "table", Settings: &v1.PolicySettings{KeyIndex: new(true), Compaction: new(true)}},
-		{Name: "events", Settings: &v1.PolicySettings{KeyIndex: new(true)}},
-		{Name: "forever", Settings: &v1.PolicySettings{
-			Compaction: new(false), RetentionMaxAge: parseAge("off"), RetentionMaxBytes: parseBytes("off"),
-		}},
-	} {
-		p.Nonce = p.Name
-		call(r, r.admin.CreatePolicy, p)
-		r.model.Policies[p.Name] = toModelPolicy(p.Settings)
-	}
+	r.createPolicies()
 	r.create(model.Topic{Name: "t0", Policy: "default"})
 	r.create(model.Topic{Name: "t1", Policy: "table"})
 	r.create(model.Topic{Name: "t2", Policy: "events", Partitions: 2, Murmur2: true})
@@ -146,68 +139,28 @@ func (r *run) uniqueName(prefix string) string {
 	return fmt.Sprint(prefix, r.names)
 }
 
-// newContext returns a context for one operation. Any goroutine may call it.
-func (r *run) newContext() context.Context {
-	ctx, cancel := context.WithTimeout(r.t.Context(), callLimit)
-	r.t.Cleanup(cancel)
-	return ctx
-}
+// topicNames lists the topics that steps can change.
+var topicNames = []string{"t0", "t1", "t2"}
 
-// errNotYet makes retry repeat an attempt.
-var errNotYet = errors.New("not yet")
-
-// retry repeats an attempt while its error is temporary, as a careful user would. It returns a
-// final error.
-func (r *run) retry(what string, attempt func(context.Context) error) error {
-	for ctx := r.newContext(); ; r.world.Sleep(500 * time.Millisecond) {
-		limited, cancel := context.WithTimeout(ctx, callLimit/3)
-		err := attempt(limited)
-		timedOut := limited.Err() != nil
-		switch cancel(); {
-		case err == nil:
-			return nil
-		case !timedOut && !isTemporary(err):
-			return fmt.Errorf("%s: %w", what, err)
-		}
-		if deadline, _ := ctx.Deadline(); time.Until(deadline) <= time.Second {
-			r.violate("slow", "%s has not succeeded within %v: %v", what, callLimit, err)
+// pickTopic returns the named topic if it suits a step, or else the next one that does, or nil.
+func (r *run) pickTopic(name string, suits func(*model.Topic) bool) *model.Topic {
+	next := slices.Index(topicNames, name) + 1
+	for _, candidate := range slices.Concat([]string{name}, topicNames[next:], topicNames[:next]) {
+		if t := r.model.Topic(candidate); suits(t) {
+			if candidate != name {
+				fmt.Printf(" (on %s)", candidate)
+			}
+			return t
 		}
 	}
+	return nil
 }
 
-func isTemporary(err error) bool {
-	if code, ok := errors.AsType[*kerr.Error](err); ok {
-		return code.Retriable
-	}
-	return errors.Is(err, errNotYet) || client.AsError("", err).Temporary()
-}
+func isPartitioned(t *model.Topic) bool { return t.Partitions > 0 }
 
-// try makes an RPC that may be refused.
-func try[Q, R any](r *run, method func(context.Context, Q) (R, error), request Q) (response R, err error) {
-	err = r.retry(fmt.Sprintf("%T", request), func(ctx context.Context) (err error) {
-		response, err = method(ctx, request)
-		return err
-	})
-	return response, err
-}
+func isElastic(t *model.Topic) bool { return t.Partitions == 0 }
 
-// call makes an RPC that must succeed.
-func call[Q, R any](r *run, method func(context.Context, Q) (R, error), request Q) R {
-	response, err := try(r, method, request)
-	r.must(err)
-	return response
-}
-
-// command repeats a CLI command until its exit code is 0 or one of the accepted.
-func (r *run) command(args []string, accepted ...int) {
-	r.must(r.retry(step(args).String(), func(ctx context.Context) error {
-		result := r.cluster.RunCommand(ctx, args...)
-		if result.Err() != nil && !slices.Contains(accepted, result.ExitCode) {
-			return fmt.Errorf("%w: %w\n%s", errNotYet, result.Err(), result.Stdout)
-		}
-		return ctx.Err() // an interrupted command can exit with 0
-	}))
-}
+const allElastic, allPartitioned = "all topics are elastic", "all topics are partitioned"
 
 // number returns 0 for an argument such as "all".
 func number(argument string) int {

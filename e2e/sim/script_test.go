@@ -2,7 +2,6 @@ package sim
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -46,38 +45,13 @@ func parseScript(text string) (s script, _ error) {
 			if k == nil {
 				return s, fmt.Errorf("%q is no step: see kinds_test.go", fields)
 			}
-			if !slices.EqualFunc(k.listChoices(), fields[1:], slices.Contains) {
+			if !slices.EqualFunc(listChoices(k.usage), fields[1:], slices.Contains) {
 				return s, fmt.Errorf("%q does not match %q", fields, k.usage)
 			}
 			s.steps = append(s.steps, fields)
 		}
 	}
 	return s, nil
-}
-
-// generate omits a third of the kinds, and prefers one topic, so that the rest meet more often.
-func generate(seed uint64, steps int) script {
-	rng := rand.New(rand.NewPCG(seed, 1))
-	s := script{seed: seed, brokers: []int{3, 3, 3, 3, 3, 4, 5, 6}[seed%8]}
-	var pool []kind
-	for _, k := range kinds {
-		if rng.IntN(3) > 0 || k.weight >= always {
-			pool = append(pool, slices.Repeat([]kind{k}, k.weight)...)
-		}
-	}
-	favorite := fmt.Sprint("t", rng.IntN(3))
-	for range steps {
-		k := pool[rng.IntN(len(pool))]
-		next := step{k.name()}
-		for _, choices := range k.listChoices() {
-			if slices.Contains(choices, favorite) && rng.IntN(3) == 0 {
-				choices = []string{favorite}
-			}
-			next = append(next, choices[rng.IntN(len(choices))])
-		}
-		s.steps = append(s.steps, next)
-	}
-	return s
 }
 
 // shrink removes ever smaller runs of steps for as long as the script still fails.

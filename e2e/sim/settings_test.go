@@ -2,6 +2,8 @@ package sim
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
@@ -22,44 +24,57 @@ func (r *run) create(t model.Topic) *model.Topic {
 	return r.model.Create(t)
 }
 
+func (r *run) createLike(t *model.Topic) *model.Topic {
+	murmur2 := t.Murmur2 && isPartitioned(t)
+	return r.create(model.Topic{Name: t.Name, Policy: t.Policy, Partitions: t.Partitions, Murmur2: murmur2})
+}
+
+func (r *run) delete(topic string) error {
+	_, err := try(r, r.admin.DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
+	return ignoreNotFound(err)
+}
+
 func (r *run) recreate(s step) string {
-	t := r.model.Topic(s[1])
-	if s[2] == "kafka" {
-		if r.isProtected(t, r.deleteWithKafka(t.Name)) {
-			return protected
-		}
+	switch t, kafka := r.model.Topic(s[1]), s[2] == "kafka"; {
+	case kafka && !r.isProtected(t, r.deleteWithKafka(t.Name)):
 		r.createWithKafka(t.Name)
-		return ""
-	}
-	if _, err := try(
-		r,
-		r.admin.DeleteTopic,
-		&v1.DeleteTopicRequest{Name: t.Name},
-	); r.isProtected(
-		t,
-		ignoreNotFound(err),
-	) {
+	case !kafka && !r.isProtected(t, r.delete(t.Name)):
+		r.createLike(t)
+	default:
 		return protected
 	}
-	r.create(
-		model.Topic{Name: t.Name, Policy: t.Policy, Partitions: t.Partitions, Murmur2: t.Murmur2 && t.Partitions > 0},
-	)
 	return ""
+}
+
+// apply changes the model's settings, and checks that the cluster shows the resulting holds.
+func (r *run) apply(change model.Change, edit func()) {
+	r.must(r.model.Apply(change, edit))
+	for _, t := range r.model.Topics {
+		// The response can come from a broker that has yet to apply the change.
+		for began := time.Now(); t.IsHeld() && r.describe(t).Topic.HoldEndTime == nil; r.world.Sleep(time.Second) {
+			if time.Since(began) > callTime {
+				r.violate("hold", "%s shows no hold, but must keep %+v instead of %+v", t.Name, t.Keeps(), t.Effective())
+			}
+		}
+	}
+}
+
+func (r *run) describe(t *model.Topic) *v1.DescribeTopicResponse {
+	return call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: t.Name})
 }
 
 func (r *run) protect(s step) string {
 	t, on := r.model.Topic(s[1]), s[2] == "on"
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, DeletionProtection: &on})
-	r.must(r.model.Apply(model.Change{}, func() { t.Protected = on }))
+	r.apply(model.Change{}, func() { t.Protected = on })
 	return ""
 }
 
-// preview returns the change as its author sees it. If it is confirmed, it can end the holds of the
-// topics that it concerns.
-func (r *run) preview(req *v1.PreviewPolicyRequest, concerns func(*model.Topic) bool) model.Change {
+// preview returns a change as its author sees it.
+func (r *run) preview(req *v1.PreviewPolicyRequest) model.Change {
 	req.OnlyReductions = true
-	change := model.Change{Sent: time.Now()}
-	r.must(r.retry("preview", func(ctx context.Context) error {
+	change := model.Change{Sent: time.Now(), Confirmed: req.ConfirmDeletion}
+	r.must(r.retry("preview", callTime, func(ctx context.Context) error {
 		res, err := r.admin.PreviewPolicy(ctx, req)
 		if res.GetReductions().GetIncomplete() {
 			return errNotYet
@@ -69,18 +84,58 @@ func (r *run) preview(req *v1.PreviewPolicyRequest, concerns func(*model.Topic) 
 		}
 		return err
 	}))
-	if req.ConfirmDeletion {
-		change.Confirms = concerns
-	}
 	return change
 }
 
 func (r *run) bind(s step) string {
 	t, policy, confirmed := r.model.Topic(s[1]), s[2], s[3] == "confirmed"
-	change := r.preview(&v1.PreviewPolicyRequest{Name: policy, Topic: t.Name, ConfirmDeletion: confirmed},
-		func(other *model.Topic) bool { return other == t })
+	r.createPolicy(policy)
+	change := r.preview(&v1.PreviewPolicyRequest{Name: policy, Topic: t.Name, ConfirmDeletion: confirmed})
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &policy, ConfirmDeletion: confirmed})
-	r.must(r.model.Apply(change, func() { t.Policy = policy }))
+	r.apply(change, func() { t.Policy = policy })
+	return ""
+}
+
+// initialPolicies has the settings with which policies are created, also after their deletion.
+var initialPolicies = map[string]*v1.PolicySettings{
+	"table":   {KeyIndex: new(true), Compaction: new(true)},
+	"events":  {KeyIndex: new(true)},
+	"forever": {Compaction: new(false), RetentionMaxAge: parseAge("off"), RetentionMaxBytes: parseBytes("off")},
+}
+
+func (r *run) createPolicies() {
+	for _, name := range slices.Sorted(maps.Keys(initialPolicies)) {
+		r.createPolicy(name)
+	}
+}
+
+// createPolicy does nothing if the policy exists.
+func (r *run) createPolicy(name string) {
+	if _, exists := r.model.Policies[name]; exists {
+		return
+	}
+	settings := initialPolicies[name]
+	change := r.preview(&v1.PreviewPolicyRequest{Name: name, Settings: settings, Create: true})
+	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: r.uniqueName("nonce")})
+	r.apply(change, func() { r.model.Policies[name] = toModelPolicy(settings) })
+}
+
+// deletePolicy flushes first, because the uploads of the policy's topics stop.
+func (r *run) deletePolicy(s step) string {
+	name, force := s[1], s[2] == "force"
+	used := slices.ContainsFunc(r.model.Topics, func(t *model.Topic) bool { return t.Policy == name })
+	if used && force {
+		r.flush(nil)
+	}
+	_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: force})
+	if err = ignoreNotFound(err); used && !force {
+		if err == nil {
+			r.violate("protection", "the policy %s was deleted although it is in use", name)
+		}
+		return "the policy is in use"
+	}
+	r.must(err)
+	r.apply(model.Change{}, func() { delete(r.model.Policies, name) })
 	return ""
 }
 
@@ -105,13 +160,12 @@ func (r *run) updatePolicy(s step) string {
 	if value == "inherit" {
 		unset = []string{field}
 	}
-	change := r.preview(
-		&v1.PreviewPolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed},
-		func(t *model.Topic) bool { return name == "default" || name == t.Policy },
-	)
+	req := &v1.PreviewPolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed}
+	change := r.preview(req)
+	change.OnlyLimits = s[0] != "compaction"
 	call(r, r.admin.UpdatePolicy,
 		&v1.UpdatePolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed})
-	r.must(r.model.Apply(change, func() { r.model.Policies[name] = policy }))
+	r.apply(change, func() { r.model.Policies[name] = policy })
 	return ""
 }
 
@@ -169,7 +223,7 @@ func (r *run) override(s step) string {
 		}
 	}
 	r.must(err)
-	r.must(r.model.Apply(change, func() { setOverride(t, name, value) }))
+	r.apply(change, func() { setOverride(t, name, value) })
 	return ""
 }
 
@@ -188,36 +242,4 @@ func setOverride(t *model.Topic, name, value string) {
 	case "retention.bytes":
 		t.Overrides.Bytes = limit(int64(max(t.Partitions, 1)))
 	}
-}
-
-func (r *run) setRanges(s step) string {
-	if r.model.Topic(s[1]).Partitions > 0 {
-		return "the topic is partitioned"
-	}
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: s[1], Ranges: new(int32(number(s[2])))})
-	return ""
-}
-
-func (r *run) setPartitions(s step) string {
-	t, n := r.model.Topic(s[1]), number(s[2])
-	switch {
-	case n == t.Partitions || n > 0 && n < t.Partitions:
-		return "the topic has that many"
-	case s[3] == "kafka" && n > 0 && t.Partitions > 0:
-		r.addPartitionsWithKafka(t.Name, int32(n))
-	default:
-		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
-	}
-	t.SetLayout(n, t.Murmur2)
-	return ""
-}
-
-func (r *run) setPartitioner(s step) string {
-	t := r.model.Topic(s[1])
-	if t.Partitions == 0 {
-		return "the topic is elastic"
-	}
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Partitioner: &s[2]})
-	t.SetLayout(t.Partitions, s[2] == "murmur2")
-	return ""
 }

@@ -2,10 +2,13 @@ package sim
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"maps"
+	"errors"
 	"slices"
+	"time"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -17,8 +20,13 @@ func (r *run) roll(s step) string {
 	return ""
 }
 
+// flush leaves out the topics whose policy is deleted.
 func (r *run) flush(step) string {
-	r.command([]string{"tiering", "flush"})
+	if slices.ContainsFunc(r.model.Topics, func(t *model.Topic) bool { return !t.HasPolicy() }) {
+		r.command(bucketTime, []string{"tiering", "flush"}, exitPartly)
+	} else {
+		r.command(bucketTime, []string{"tiering", "flush"})
+	}
 	return ""
 }
 
@@ -43,8 +51,8 @@ func (r *run) readObjects(b *world.Bucket) map[string][]byte {
 // moveBucket follows the manual, and then deletes the old bucket.
 func (r *run) moveBucket(step) string {
 	to := r.world.Bucket(r.uniqueName("moved"))
-	call(r, r.admin.SetTieringPaused, &v1.SetTieringPausedRequest{Paused: true})
-	r.must(r.retry("move the bucket", func(ctx context.Context) error {
+	r.pauseTiering(true)
+	r.must(r.retry("move the bucket", commandTime, func(ctx context.Context) error {
 		for key, data := range r.readObjects(r.bucket) {
 			_, err := to.Put(r.newContext(), key, objectstore.ContentOf(data), objectstore.PutOptions{})
 			r.must(err)
@@ -55,7 +63,7 @@ func (r *run) moveBucket(step) string {
 		}
 		return err
 	}))
-	call(r, r.admin.SetTieringPaused, &v1.SetTieringPausedRequest{})
+	r.pauseTiering(false)
 	r.bucket.Vanish()
 	r.bucket = to
 	for _, b := range r.cluster.Brokers() {
@@ -64,111 +72,96 @@ func (r *run) moveBucket(step) string {
 	return ""
 }
 
-// source is the bucket of a lost cluster, and its content when that was lost.
-type source struct {
-	bucket  *world.Bucket
-	objects map[string][]byte
+// listBuckets returns the buckets that the cluster writes to.
+func (r *run) listBuckets() []*world.Bucket {
+	if r.policyBucket == nil {
+		return []*world.Bucket{r.bucket}
+	}
+	return []*world.Bucket{r.bucket, r.policyBucket}
 }
 
-// loseCluster flushes, writes some more, and cuts the power of all brokers.
-func (r *run) loseCluster() {
-	r.faults.Wait()
-	r.flush(nil)
-	r.model.Flush()
-	for _, t := range r.model.Topics {
-		r.sendWithKafka(t, r.newRecords(t, "k0", 1, true)...) // Kafka's offsets must not be reused
+func (r *run) setPolicyBucket(s step) string {
+	req := &v1.UpdatePolicyRequest{Name: s[1], Unset: []string{"tiering_bucket"}}
+	if s[2] == "own" {
+		r.policyBucket = cmp.Or(r.policyBucket, r.world.Bucket(r.uniqueName("policy")))
+		req.Settings, req.Unset = &v1.PolicySettings{TieringBucket: &r.policyBucket.URL}, nil
 	}
-	r.world.PowerLoss(r.cluster.Running()...)
-	r.model.LoseDisks()
-}
-
-// restore continues the run in a new cluster. A fault of the old one lasts until it is lost.
-func (r *run) restore(s step) string {
-	r.loseCluster()
-	from := source{r.bucket, r.readObjects(r.bucket)}
-	r.sources = append(r.sources, from)
-	r.must(r.client.Close(r.newContext()))
-	r.startCluster(3)
-	switch s[1] {
-	case "used":
-		own := r.create(model.Topic{Name: r.uniqueName("own"), Policy: "default"})
-		own.Policy = "forever" // what the new cluster's default keeps
-		r.send(own, r.newRecords(own, "k0", 8, false)...)
-	case "compacting":
-		call(r, r.admin.UpdatePolicy,
-			&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{Compaction: new(true)}})
-	case "expiring":
-		call(r, r.admin.UpdatePolicy,
-			&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{RetentionMaxAge: parseAge("15s")}})
-	}
-	r.command([]string{"restore", "--yes", "--from", from.bucket.URL})
-	r.checkSurvivors()
+	call(r, r.admin.UpdatePolicy, req)
 	return ""
 }
 
-// checkSurvivors adopts the settings after a restore or a recovery, with which no topic may keep
-// less, and finds out which records have survived.
-func (r *run) checkSurvivors() {
-	topics := call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics()
-	if len(topics) != len(r.model.Topics) || slices.ContainsFunc(topics, func(got *v1.Topic) bool {
-		t := r.model.Topic(got.Name)
-		return t == nil || t.Protected != got.DeletionProtection || t.Partitions != int(got.KafkaPartitions)
-	}) {
-		r.violate("topics", "the cluster has other topics than before: %v", topics)
+// object is the stored copy of a segment.
+type object struct {
+	*world.Bucket
+	key     string
+	data    []byte
+	segment *v1.Segment
+}
+
+// freezeObjects flushes, pauses tiering so that nothing more is evicted, and lists a topic's objects.
+func (r *run) freezeObjects(t *model.Topic) (all []object) {
+	r.heal(nil)
+	r.flush(nil)
+	r.pauseTiering(true)
+	r.world.Sleep(time.Second)
+	r.expectedErrors = append(r.expectedErrors, "an object is damaged")
+	buckets := r.listBuckets()
+	for _, s := range r.sources {
+		buckets = append(buckets, s.bucket)
 	}
-	policies := call(r, r.admin.ListPolicies, &v1.ListPoliciesRequest{}).GetPolicies()
-	r.must(r.model.Apply(model.Change{}, func() {
-		for _, p := range policies {
-			r.model.Policies[p.Name] = toModelPolicy(p.Settings)
-		}
-		for _, got := range topics {
-			t := r.model.Topic(got.Name)
-			t.Policy, t.Overrides = got.Policy, model.Overrides{}
-			for name, value := range got.Overrides {
-				setOverride(t, name, value)
+	segments := call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments()
+	for _, b := range buckets {
+		objects := r.readObjects(b)
+		for _, s := range segments {
+			if data, found := objects[s.GetObject().GetKey()]; found && bytes.Contains(data, []byte(idHeader)) {
+				all = append(all, object{b, s.Object.Key, data, s})
 			}
 		}
-	}))
-	for _, t := range r.model.Topics {
-		r.consume(t)
 	}
+	return all
 }
 
-// adopt then deletes the source buckets, as the manual allows.
-func (r *run) adopt(step) string {
-	if len(r.sources) == 0 {
-		return "nothing is in another cluster's bucket"
+func (r *run) pauseTiering(paused bool) {
+	call(r, r.admin.SetTieringPaused, &v1.SetTieringPausedRequest{Paused: paused})
+}
+
+func (o object) isOnlyCopy() bool { return o.segment.CopiesWanted == 0 || len(o.segment.Replicas) == 0 }
+
+// corruptObjects changes a record in each object of a topic, unnoticed by the store. A consumer may
+// then fail only for lack of another copy. The step then copies the objects back.
+func (r *run) corruptObjects(s step) string {
+	t := r.model.Topic(s[1])
+	r.send(t, r.newRecords(t, "k0", 1, model.Native)...)
+	objects := r.freezeObjects(t)
+	flipBits := func() {
+		for _, o := range objects {
+			o.Damage(o.key, int64(bytes.Index(o.data, []byte(idHeader))+len(idHeader)+1)) // the ID
+		}
 	}
-	r.command([]string{"restore", "adopt"})
-	r.checkSources()
-	for _, s := range r.sources {
-		s.bucket.Vanish()
+	flipBits()
+	read, err := r.readAll(t.Name)
+	r.compare(t, read)
+	if err != nil && (client.AsError("", err).Reason != v1.Reason_DATA_CORRUPT ||
+		!slices.ContainsFunc(objects, object.isOnlyCopy)) {
+		r.must(err)
 	}
-	r.sources = nil
+	flipBits()
+	r.pauseTiering(false)
 	return ""
 }
 
-func (r *run) checkSources() {
-	for _, s := range r.sources {
-		if !maps.EqualFunc(s.objects, r.readObjects(s.bucket), bytes.Equal) {
-			r.violate("source", "the source bucket %s has changed", s.bucket.URL)
-		}
+// loseObjects deletes the objects that have local copies. A flush must replace them.
+func (r *run) loseObjects(s step) string {
+	t := r.model.Topic(s[1])
+	r.send(t, r.newRecords(t, "k0", 1, model.Native)...)
+	lost := slices.DeleteFunc(r.freezeObjects(t), object.isOnlyCopy)
+	for _, o := range lost {
+		r.must(errors.Join(o.Delete(r.newContext(), []string{o.key})...))
 	}
-}
-
-// recoverCluster loses the disks of all brokers but one.
-func (r *run) recoverCluster(s step) string {
-	r.heal(nil)
-	brokers, survivor := r.cluster.Running(), r.pickBroker(s[1])
-	r.loseCluster()
-	r.must(survivor.Recover(r.newContext(), "--yes").Err())
-	for _, b := range brokers {
-		if b != survivor {
-			b.BlankDisks()
-		}
+	r.pauseTiering(false)
+	r.command(commandTime, []string{"tiering", "flush"}) // an object is repaired at most once a minute
+	if len(lost) == 0 {
+		return "the records are only in the bucket"
 	}
-	r.cluster.Start()
-	r.awaitRedundancy()
-	r.checkSurvivors()
 	return ""
 }

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -27,9 +28,9 @@ const tokenBytes = 16
 func (r *run) newValue() string { return fmt.Sprintf("%0*x", tokenBytes, r.rng.Uint64()) }
 
 // newRecords adds n values to the model, for the keys from first on.
-func (r *run) newRecords(t *model.Topic, first string, n int, kafka bool) (all []*model.Record) {
+func (r *run) newRecords(t *model.Topic, first string, n int, route model.Route) (all []*model.Record) {
 	for i := range n {
-		all = append(all, t.Write(keys[(slices.Index(keys, first)+i)%len(keys)], r.newValue(), kafka))
+		all = append(all, t.Write(keys[(slices.Index(keys, first)+i)%len(keys)], r.newValue(), route))
 	}
 	return all
 }
@@ -44,17 +45,23 @@ func toNative(records ...*model.Record) (out []client.Record) {
 	return out
 }
 
+// write produces records. Any goroutine may call it.
+func (r *run) write(sdk *client.Client, topic string, records ...client.Record) error {
+	began := time.Now()
+	return checkTime("a write to "+topic, began, callTime, sdk.Produce(r.t.Context(), topic, records...))
+}
+
 func (r *run) send(t *model.Topic, records ...*model.Record) {
-	r.must(r.client.Produce(r.newContext(), t.Name, toNative(records...)...))
+	r.must(r.write(r.client, t.Name, toNative(records...)...))
 }
 
 // startWriter writes to the topic busy while a step runs.
 func (r *run) startWriter() (await func()) {
-	records := toNative(r.newRecords(r.model.Topic("busy"), "k0", 6, false)...)
+	records := toNative(r.newRecords(r.model.Topic("busy"), "k0", 6, model.Native)...)
 	var writer errgroup.Group
 	writer.Go(func() error {
 		for pair := range slices.Chunk(records, 2) {
-			if err := r.client.Produce(r.t.Context(), "busy", pair...); err != nil {
+			if err := r.write(r.client, "busy", pair...); err != nil {
 				return fmt.Errorf("write in the background: %w", err)
 			}
 		}
@@ -65,48 +72,84 @@ func (r *run) startWriter() (await func()) {
 
 func (r *run) produce(s step) string {
 	t := r.model.Topic(s[1])
-	r.send(t, r.newRecords(t, s[2], number(s[3]), false)...)
+	r.send(t, r.newRecords(t, s[2], number(s[3]), model.Native)...)
 	return ""
 }
 
 // produceLarge fills a segment.
 func (r *run) produceLarge(s step) string {
 	t := r.model.Topic(s[1])
-	r.send(t, t.Write(s[2], r.newValue()+strings.Repeat(".", 70<<10), false))
+	r.send(t, t.Write(s[2], r.newValue()+strings.Repeat(".", 70<<10), model.Native))
+	return ""
+}
+
+// produceBurst keeps so many batches in flight that the client bundles them.
+func (r *run) produceBurst(s step) string {
+	const lanes = 64
+	t := r.model.Topic(s[1])
+	sdk, err := r.cluster.NewClient(client.Config{Compression: "none", Lanes: lanes})
+	r.must(err)
+	for range 2 { // the first round finds out that the broker takes bundles
+		var records []*model.Record
+		for i := range lanes / 2 {
+			records = append(records, t.Write(fmt.Sprint("burst", i), r.newValue(), model.Native))
+		}
+		r.must(r.write(sdk, t.Name, toNative(records...)...))
+	}
+	r.must(sdk.Close(r.newContext()))
+	return ""
+}
+
+// produceTo writes a key to one partition by its number, or to each, as Kafka Streams does.
+func (r *run) produceTo(s step) string {
+	t := r.pickTopic(s[1], isPartitioned)
+	if t == nil {
+		return allElastic
+	}
+	for n := range t.Partitions {
+		if s[3] != "each" && n != number(s[3])%t.Partitions {
+			continue
+		}
+		value := map[string]string{"value": r.newValue()}[s[4]]
+		record := toNative(t.Write(s[2], value, model.Route(n)))[0]
+		record.ToPartition = new(int32(n))
+		r.must(r.write(r.client, t.Name, record))
+	}
 	return ""
 }
 
 func (r *run) produceWithKafka(s step) string {
 	t := r.model.Topic(s[1])
-	r.sendWithKafka(t, r.newRecords(t, s[2], number(s[3]), true)...)
+	r.sendWithKafka(t, r.newRecords(t, s[2], number(s[3]), model.Murmur2)...)
 	return ""
 }
 
 func (r *run) writeTombstone(s step) string {
 	if t := r.model.Topic(s[1]); s[3] == "kafka" {
-		r.sendWithKafka(t, t.Write(s[2], "", true))
+		r.sendWithKafka(t, t.Write(s[2], "", model.Murmur2))
 	} else {
-		r.send(t, t.Write(s[2], "", false))
+		r.send(t, t.Write(s[2], "", model.Native))
 	}
 	return ""
 }
 
 // produceIf lets three writers compete with the same condition.
 func (r *run) produceIf(s step) string {
-	t, key := r.model.Topic(s[1]), s[2]
-	if t.Policy == "default" {
-		return "the topic has no key index"
+	t, key := r.pickTopic(s[1], func(t *model.Topic) bool { return t.Policy != "default" }), s[2]
+	if t == nil {
+		return "no topic has a key index"
 	}
 	condition, stable := client.IfLast(r.lookUp(t, key)), t.IsStable(key)
+	scattered, began := t.HasSeveralPlaces(key), time.Now()
 	var writers sync.WaitGroup
 	records, errs := make([]*model.Record, 3), make([]error, 3)
 	for i := range records {
-		records[i] = t.Write(key, r.newValue(), false)
-		writers.Go(
-			func() { _, errs[i] = r.client.ProduceIf(r.newContext(), t.Name, condition, toNative(records[i])...) },
-		)
+		records[i] = t.Write(key, r.newValue(), model.Native)
+		record := toNative(records[i])[0]
+		writers.Go(func() { _, errs[i] = r.client.ProduceIf(r.newContext(), t.Name, condition, record) })
 	}
 	writers.Wait()
+	r.must(checkTime("a conditional append", began, callTime, nil))
 	winners, onePlace := 0, t.HasOnePlace(key, model.Consumer)
 	for i, err := range errs {
 		_, lost := errors.AsType[*client.ConditionError](err)
@@ -119,10 +162,10 @@ func (r *run) produceIf(s step) string {
 			r.must(err)
 		}
 	}
-	if winners > 1 && t.IsStable(key) || winners == 0 && stable && onePlace {
+	if winners > 1 && t.IsStable(key) || winners == 0 && stable && onePlace || winners > 0 && scattered {
 		r.violate("condition", "%d writers of %s in %s have won: %v", winners, key, t.Name, errs)
 	}
-	if winners == 0 {
+	if winners == 0 && !scattered {
 		return "the key has moved or expired"
 	}
 	return ""
@@ -174,24 +217,31 @@ func (r *run) trim(s step) string {
 
 // compact does not wait, so the pass overlaps the next steps.
 func (r *run) compact(s step) string {
-	t := r.model.Topic(s[1])
+	t := r.pickTopic(s[1], func(t *model.Topic) bool { return t.Effective().Compacts })
+	if t == nil {
+		return "no topic is compacted"
+	}
 	_, err := try(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
-	if err != nil && (!t.Effective().Compacts || t.Protected) {
-		return "compaction is off or held"
+	if err != nil && t.Protected {
+		return "compaction is held"
 	}
 	r.must(err)
 	return ""
+}
+
+// checkRewritten reads a topic after its passes and erasures, which wait for offline brokers.
+func (r *run) checkRewritten(s step) string {
+	r.heal(nil)
+	r.awaitRewrites(r.model.Topic(s[1]))
+	return r.checkStep(s)
 }
 
 // awaitRewrites waits for the requested passes and the erasures of a topic.
 func (r *run) awaitRewrites(t *model.Topic) {
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
-		if state.GetPassRequested() && state.GetEnabled() ||
-			slices.ContainsFunc(
-				state.GetErasures(),
-				func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE },
-			) {
+		isPending := func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE }
+		if state.GetPassRequested() && state.GetEnabled() || slices.ContainsFunc(state.GetErasures(), isPending) {
 			return fmt.Errorf("%v", state)
 		}
 		return err

@@ -72,7 +72,7 @@ func (t *Topic) Rewind(reader Reader, certain bool) {
 
 // areOrdered reports whether a reader gets two records of a key in the order of their writes.
 func areOrdered(a, b *Record, reader Reader) bool {
-	return a.murmur2 == b.murmur2 && (a.layout == b.layout || !a.murmur2 && !reader.isKafka())
+	return a.route == b.route && (a.layout == b.layout || a.route == xxhash && !reader.isKafka())
 }
 
 // HasOnePlace reports whether a reader gets all records of a key in order.
@@ -89,7 +89,7 @@ func (t *Topic) Check(read Read) error {
 		return err
 	}
 	if read.Reader == Consumer {
-		t.records = slices.DeleteFunc(t.records, func(r *Record) bool { return r.atRisk && !returned[r.ID] })
+		t.dropLost(returned)
 	}
 	keys := map[string]bool{}
 	for _, r := range t.records {
@@ -118,18 +118,27 @@ func (t *Topic) Check(read Read) error {
 func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
 	returned, byKey := map[int]bool{}, map[string][]*Record{}
 	for _, s := range read.Records {
-		r, err := t.identify(s, string(read.Reader))
+		r, err := t.identify(s, read.Reader)
 		if err != nil {
 			return nil, err
 		}
 		repeated := returned[s.ID] || t.positions[read.Reader][s.ID]
+		isLater := func(o *Record) bool { return o.ID > r.ID && areOrdered(o, r, read.Reader) }
+		isSkipped := func(o *Record) bool {
+			_, received := t.positions[read.Reader][o.ID]
+			return o.ID < r.ID && o.fate == must && o.Value != "" && areOrdered(o, r, read.Reader) &&
+				!received && !returned[o.ID]
+		}
 		switch returned[s.ID] = true; {
-		case r == nil, r.Value == "" && !r.kafka && !t.HasOnePlace(r.Key, Consumer):
-			continue // such a tombstone goes to each partition that holds its key
+		case r == nil, r.goesEverywhere() && !t.HasOnePlace(r.Key, Consumer):
+			continue
 		case repeated:
 			return nil, Violate("duplicate", "the %s of %s repeats record %d", read.Reader, t.Name, r.ID)
-		case slices.ContainsFunc(byKey[r.Key], func(o *Record) bool { return o.ID > r.ID && areOrdered(o, r, read.Reader) }):
+		case slices.ContainsFunc(byKey[r.Key], isLater):
 			return nil, Violate("order", "the %s of %s returns record %d after a later one of key %s",
+				read.Reader, t.Name, r.ID, r.Key)
+		case read.Partial && slices.ContainsFunc(t.listKey(r.Key), isSkipped):
+			return nil, Violate("order", "the %s of %s returns record %d before an earlier one of key %s",
 				read.Reader, t.Name, r.ID, r.Key)
 		case s.Place != nil:
 			if err := t.CheckPlace(r, *s.Place); err != nil {
@@ -142,9 +151,10 @@ func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
 }
 
 // identify returns the record that a reader has seen, or nil for a tombstone of a broker.
-func (t *Topic) identify(s Seen, reader string) (*Record, error) {
+func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 	i := slices.IndexFunc(t.records, func(r *Record) bool {
-		return (r.ID == s.ID || s.ID == 0 && s.Value == "") && r.Key == s.Key && r.Value == s.Value
+		made := s.ID == 0 && (r.marker || r.goesEverywhere() && reader.isKafka()) // or a shadow tombstone
+		return (r.ID == s.ID || made) && r.Key == s.Key && r.Value == s.Value
 	})
 	switch {
 	case i < 0:
@@ -164,6 +174,13 @@ func (t *Topic) CheckPlace(r *Record, at Place) error {
 		return Violate("offset", "record %d of %s is at %v; it was at %v, and record %d was there",
 			r.ID, t.Name, at, r.place, other)
 	}
+	if at.Offset < t.floor {
+		return Violate("offset", "record %d of %s is at %v, but a deleted topic of that name had reached %d",
+			r.ID, t.Name, at, t.floor)
+	}
+	if r.route >= 0 && r.layout == t.layout && at.Partition != int32(r.route) {
+		return Violate("partition", "record %d of %s is at %v, but belongs in partition %d", r.ID, t.Name, at, r.route)
+	}
 	r.place, t.offsets[at] = &at, r.ID
 	return nil
 }
@@ -172,7 +189,7 @@ func (t *Topic) CheckPlace(r *Record, at Place) error {
 func (t *Topic) checkRow(read Read, key string) error {
 	all, rows := t.listKey(key), map[int32]Seen{}
 	last := all[len(all)-1]
-	deletesEverywhere := last.Value == "" && !last.kafka && !last.marker && last.layout == t.layout
+	deletesEverywhere := last.goesEverywhere() && !last.marker && last.layout == t.layout
 	if last.expires || !deletesEverywhere && !t.HasOnePlace(key, read.Reader) {
 		return nil // retention can overtake a reader, and partitions have no mutual order
 	}
@@ -208,7 +225,7 @@ func (t *Topic) CheckLookup(key string, got *Seen) error {
 	case got == nil && last.fate == must:
 		return Violate("lost", "the lookup of %s in %s lacks record %d", key, t.Name, last.ID)
 	case got == nil, got.Value == last.Value:
-	case t.HasOnePlace(key, Consumer) || !last.expires && (!last.kafka || last.fate == must):
+	case t.HasOnePlace(key, Consumer) || !last.expires && (!last.pinned || last.fate == must):
 		return Violate("table", "the lookup of %s in %s returns record %d, not %d", key, t.Name, got.ID, last.ID)
 	}
 	return nil
@@ -217,6 +234,23 @@ func (t *Topic) CheckLookup(key string, got *Seen) error {
 // IsStable reports whether a key's last record can change only by a write.
 func (t *Topic) IsStable(key string) bool {
 	t.permitRemovals()
-	all, keeps := t.listKey(key), t.Keeps()
-	return keeps.Age == Unlimited && keeps.Bytes == Unlimited && (len(all) == 0 || all[len(all)-1].fate != may)
+	all := t.listKey(key)
+	return t.Keeps().hasNoLimit() && (len(all) == 0 || all[len(all)-1].fate != may)
+}
+
+// HasSeveralPlaces reports whether two partitions certainly hold a value of a key, so that a
+// conditional append must be refused.
+func (t *Topic) HasSeveralPlaces(key string) bool {
+	t.permitRemovals()
+	var values []*Record // since the last tombstone
+	for _, r := range t.listKey(key) {
+		if r.Value == "" {
+			values = nil
+		} else if r.fate == must && r.layout == t.layout {
+			values = append(values, r)
+		}
+	}
+	return t.Keeps().hasNoLimit() && slices.ContainsFunc(values, func(a *Record) bool {
+		return slices.ContainsFunc(values, func(b *Record) bool { return areApart(a, b) })
+	})
 }

@@ -35,7 +35,9 @@ type Cluster struct {
 }
 
 // New returns an empty cluster.
-func New(now func() time.Time) *Cluster { return &Cluster{Policies: map[string]Policy{}, now: now} }
+func New(now func() time.Time) *Cluster {
+	return &Cluster{Policies: map[string]Policy{"default": {}}, now: now}
+}
 
 // Topic is one topic, from its creation to its deletion.
 type Topic struct {
@@ -53,6 +55,8 @@ type Topic struct {
 	layout    int // counts the calls of SetLayout
 	positions map[Reader]position
 	offsets   map[Place]int // the record IDs that Kafka clients have seen
+	floor     int64         // above the offsets of the deleted topics with its name
+	leftOut   []*Record     // by a recovery, although a survivor has them
 }
 
 // Place is the location of a record for Kafka clients.
@@ -60,6 +64,17 @@ type Place struct {
 	Partition int32
 	Offset    int64
 }
+
+// Route is how a writer chooses a partition. A value from 0 up names one.
+type Route int32
+
+const (
+	// Native follows the topic's partitioner.
+	Native Route = -1 - iota
+	// Murmur2 is the choice of a Kafka producer.
+	Murmur2
+	xxhash
+)
 
 // fate says whether readers return a record. It only ever advances, except in a restore.
 type fate int
@@ -79,26 +94,28 @@ type Record struct {
 	fate    fate
 	written time.Time
 	layout  int
-	murmur2 bool // that partitioner has placed it
-	kafka   bool // a Kafka producer has written it
-	marker  bool // an erasure has written it, so readers cannot identify it
-	expires bool // retention or a trim can remove it
+	route   Route // never Native
+	pinned  bool  // its writer has chosen the partition
+	marker  bool  // an erasure has written it, so readers cannot identify it
+	expires bool  // retention or a trim can remove it
 	flushed bool
 	atRisk  bool // a disaster may have lost it
+	rescued bool // a disk that has survived the disaster has it
 	place   *Place
 }
 
 // Create adds a topic, in place of any with its name.
 func (c *Cluster) Create(t Topic) *Topic {
-	c.Delete(t.Name)
+	if old := c.Topic(t.Name); old != nil {
+		t.floor = old.floor
+		for at := range old.offsets {
+			t.floor = max(t.floor, at.Offset+1)
+		}
+	}
+	c.Topics = slices.DeleteFunc(c.Topics, func(old *Topic) bool { return old.Name == t.Name })
 	t.cluster, t.positions, t.offsets = c, map[Reader]position{}, map[Place]int{}
 	c.Topics = append(c.Topics, &t)
 	return &t
-}
-
-// Delete removes a topic.
-func (c *Cluster) Delete(name string) {
-	c.Topics = slices.DeleteFunc(c.Topics, func(t *Topic) bool { return t.Name == name })
 }
 
 // Topic returns the topic with a name, or nil.
@@ -109,17 +126,58 @@ func (c *Cluster) Topic(name string) *Topic {
 	return nil
 }
 
-// Write adds a record that is about to be sent, by a Kafka producer or a native one. The write must
-// be acknowledged or reported to Refuse before the topic is read.
-func (t *Topic) Write(key, value string, kafka bool) *Record {
+// Write adds a record that is about to be sent. The write must be acknowledged or reported to
+// Refuse before the topic is read.
+func (t *Topic) Write(key, value string, route Route) *Record {
 	t.cluster.written++
 	r := &Record{
 		ID: t.cluster.written, Key: key, Value: value, written: t.cluster.now(), layout: t.layout,
-		murmur2: t.Partitions > 1 && (kafka || t.Murmur2), kafka: kafka,
+		route: route, pinned: route != Native,
+	}
+	switch holder := t.findOnlyHolder(key); {
+	case t.Partitions == 0:
+		r.route = xxhash
+	case r.pinned:
+	case value == "" && holder != nil:
+		r.route = holder.route
+	case t.Murmur2:
+		r.route = Murmur2
+	default:
+		r.route = xxhash
 	}
 	t.records = append(t.records, r)
 	return r
 }
+
+// findOnlyHolder returns a key's value, if one partition certainly has it and no other has had any.
+func (t *Topic) findOnlyHolder(key string) *Record {
+	all := t.listKey(key)
+	if len(all) == 0 || !t.IsStable(key) || !t.HasOnePlace(key, Kafka) {
+		return nil
+	}
+	if last := all[len(all)-1]; last.Value != "" && last.fate == must && last.layout == t.layout {
+		return last
+	}
+	return nil
+}
+
+// findPartition returns the partition that a record is in, if that is known.
+func (r *Record) findPartition() (_ int32, known bool) {
+	if r.place != nil {
+		return r.place.Partition, true
+	}
+	return int32(r.route), r.route >= 0
+}
+
+// areApart reports whether two records were certainly written to different partitions only.
+func areApart(a, b *Record) bool {
+	first, knownA := a.findPartition()
+	second, knownB := b.findPartition()
+	return knownA && knownB && first != second && a.layout == b.layout && !a.goesEverywhere() && !b.goesEverywhere()
+}
+
+// goesEverywhere reports whether a record is written to each partition that holds its key.
+func (r *Record) goesEverywhere() bool { return r.Value == "" && !r.pinned }
 
 // Refuse takes back a record that was not stored.
 func (t *Topic) Refuse(r *Record) {
@@ -133,11 +191,16 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 	}
 	if t.layout++; partitions == 0 { // the next conversion assigns new offsets
 		t.positions[KafkaGroup].allowRedelivery()
-		for _, r := range t.records {
-			r.place = nil
-		}
+		t.Renumber()
 	}
 	t.Partitions, t.Murmur2 = partitions, murmur2
+}
+
+// Renumber permits new Kafka offsets for the present records.
+func (t *Topic) Renumber() {
+	for _, r := range t.records {
+		r.place = nil
+	}
 }
 
 // Trim permits the removal of all present records.
@@ -152,7 +215,7 @@ func (r *Record) expire() { r.fate, r.expires = max(r.fate, may), true }
 // Erase permits the removal of a key's records, and returns them.
 func (t *Topic) Erase(key string) []*Record {
 	erased := t.listKey(key)
-	marker := t.Write(key, "", false)
+	marker := t.Write(key, "", Native)
 	marker.marker, marker.fate = true, may
 	for _, r := range erased {
 		r.fate = max(r.fate, may)
@@ -162,26 +225,6 @@ func (t *Topic) Erase(key string) []*Record {
 
 // MarkErased requires the absence of a record, because its erasure is complete.
 func (r *Record) MarkErased() { r.fate = gone }
-
-// Flush records that the bucket has all records.
-func (c *Cluster) Flush() {
-	for _, t := range c.Topics {
-		for _, r := range t.records {
-			r.flushed = true
-		}
-	}
-}
-
-// LoseDisks permits the loss of the records since the last Flush. The next Consumer of each topic
-// decides which of them have survived.
-func (c *Cluster) LoseDisks() {
-	for _, t := range c.Topics {
-		t.permitRemovals()
-		for _, r := range t.records {
-			r.atRisk = !r.flushed
-		}
-	}
-}
 
 func (t *Topic) listKey(key string) []*Record {
 	return slices.DeleteFunc(slices.Clone(t.records), func(r *Record) bool { return r.Key != key })

@@ -21,6 +21,16 @@ func (f *fixture) read(reader Reader, ids ...int) Read {
 	return read
 }
 
+func (f *fixture) readPart(reader Reader, ids ...int) Read {
+	read := f.read(reader, ids...)
+	read.Partial = true
+	return read
+}
+
+func (f *fixture) loseDisks(survives bool) {
+	f.cluster.LoseDisks(func(*Record) bool { return survives })
+}
+
 func (f *fixture) consume(ids ...int) error { return f.Check(f.read(Consumer, ids...)) }
 
 // set changes the policy without a confirmation, and lets time pass.
@@ -49,10 +59,55 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
 		"a trimmed record": {"returned", func(f *fixture) error { f.Trim(); f.consume(); return f.consume(1) }},
 		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", &Seen{1, "a", "x", nil}) }},
-		"a disaster":       {"", func(f *fixture) error { f.cluster.LoseDisks(); return f.consume(1) }},
+		"a disaster":       {"", func(f *fixture) error { f.loseDisks(false); return f.consume(1) }},
+		"a skipped record": {"order", func(f *fixture) error { return f.Check(f.readPart(Group, 2)) }},
+		"a visible shadow": {"unwritten", func(f *fixture) error { return f.consume(1, 2, 3, 4, 0) }},
+		"a deleted policy": {"lost", func(f *fixture) error {
+			f.set(short, 0, "t")
+			f.cluster.Apply(Change{}, func() { f.Protected, f.Policy = false, "missing" })
+			f.now = f.now.Add(time.Hour)
+			return f.consume()
+		}},
+		"a confirmed limit beside held compaction": {"lost", func(f *fixture) error {
+			f.set(table, 0, "t")
+			f.cluster.Apply(Change{Shown: []string{"t"}, Confirmed: true, OnlyLimits: true}, func() {})
+			return f.consume(2, 4)
+		}},
+		"a tombstone that a group awaits": {"lost", func(f *fixture) error {
+			f.Commit(f.read(Group, 3), true)
+			f.set(table, HoldTime, "t")
+			return f.consume(2)
+		}},
+		"compaction across partitions": {"lost", func(f *fixture) error {
+			f.Trim()
+			f.SetLayout(2, false)
+			f.Write("c", "v", 0)
+			last := f.Write("c", "w", 1)
+			f.set(table, HoldTime, "t")
+			return f.Check(Read{Reader: Consumer, Records: []Seen{{last.ID, "c", "w", nil}}})
+		}},
+		"another partition": {"partition", func(f *fixture) error {
+			f.SetLayout(2, false)
+			return f.CheckPlace(f.Write("c", "v", 1), Place{})
+		}},
+		"an offset of a deleted topic": {"offset", func(f *fixture) error {
+			f.CheckPlace(f.records[0], Place{Offset: 7})
+			next := f.cluster.Create(Topic{Name: "t", Policy: "default"})
+			return next.CheckPlace(next.Write("a", "x", Native), Place{Offset: 3})
+		}},
+		"a discarded survivor": {"salvage", func(f *fixture) error {
+			f.loseDisks(true)
+			f.consume(1, 3, 4)
+			return f.CheckSalvaged(nil)
+		}},
+		"a salvaged one": {"", func(f *fixture) error {
+			f.loseDisks(true)
+			f.consume(1, 3, 4)
+			return f.CheckSalvaged(f.read(Consumer, 2).Records)
+		}},
 		"one after a flush": {"lost", func(f *fixture) error {
 			f.cluster.Flush()
-			f.cluster.LoseDisks()
+			f.loseDisks(false)
 			return f.consume(1)
 		}},
 		"a lost commit": {"duplicate", func(f *fixture) error {
@@ -65,9 +120,9 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		}},
 	} {
 		f := &fixture{}
-		f.Topic = New(func() time.Time { return f.now }).Create(Topic{Name: "t", Protected: true})
+		f.Topic = New(func() time.Time { return f.now }).Create(Topic{Name: "t", Policy: "default", Protected: true})
 		for _, s := range f.read(Consumer, 1, 2, 3, 4).Records {
-			f.Write(s.Key, s.Value, false)
+			f.Write(s.Key, s.Value, Native)
 		}
 		err := c.run(f)
 		if v, failed := errors.AsType[*Violation](err); failed != (c.kind != "") || failed && v.Kind != c.kind {

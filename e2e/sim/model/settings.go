@@ -2,6 +2,7 @@ package model
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -51,20 +52,34 @@ func (k Keeps) union(o Keeps) Keeps {
 // IsLess reports whether k can remove a record that before keeps.
 func (k Keeps) IsLess(before Keeps) bool { return k.union(before) != k }
 
+func (k Keeps) hasNoLimit() bool { return k.Age == Unlimited && k.Bytes == Unlimited }
+
 type hold struct {
 	keeps Keeps
 	until time.Time
 }
 
+// HasPolicy reports whether the topic's policy exists.
+func (t *Topic) HasPolicy() bool {
+	_, exists := t.cluster.Policies[t.Policy]
+	return exists
+}
+
+// IsHeld reports whether the topic keeps more than its settings say.
+func (t *Topic) IsHeld() bool { return t.Effective().IsLess(t.Keeps()) }
+
 // Effective returns what the topic keeps once its holds have ended.
 func (t *Topic) Effective() Keeps {
+	if !t.HasPolicy() {
+		return Keeps{Age: Unlimited, TombstoneAge: Unlimited, Bytes: Unlimited}
+	}
 	own, base, o := t.cluster.Policies[t.Policy], t.cluster.Policies["default"], t.Overrides
 	k := Keeps{
 		Age: cmp.Or(own.Age, base.Age, Unlimited), Bytes: cmp.Or(own.Bytes, base.Bytes, Unlimited),
 		TombstoneAge: cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited),
 		Compacts:     *cmp.Or(own.Compaction, base.Compaction, new(false)),
 	}
-	deletes := !k.Compacts || k.Age != Unlimited || k.Bytes != Unlimited
+	deletes := !k.Compacts || !k.hasNoLimit()
 	if o.Cleanup != "" {
 		k.Compacts, deletes = strings.Contains(o.Cleanup, "compact"), strings.Contains(o.Cleanup, "delete")
 	}
@@ -94,8 +109,10 @@ type Change struct {
 	Sent time.Time
 	// Shown lists the topics of which its author was told that they would keep less.
 	Shown []string
-	// Confirms, if not nil, says whose holds the request can end.
-	Confirms func(*Topic) bool
+	// Confirmed means that it can end the holds of those topics.
+	Confirmed bool
+	// OnlyLimits means that it names only a retention, so that it does not confirm compaction.
+	OnlyLimits bool
 }
 
 // Apply calls edit, which changes settings, and checks that no topic keeps less by surprise.
@@ -107,13 +124,17 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 	}
 	edit()
 	for _, t := range c.Topics {
-		less := t.Effective().IsLess(before[t])
-		switch {
-		case less && !slices.Contains(change.Shown, t.Name):
+		less, shown := t.Effective().IsLess(before[t]), slices.Contains(change.Shown, t.Name)
+		switch confirmed := change.Confirmed && shown; {
+		case less && !shown:
 			return Violate("surprise", "%s kept %+v, and now keeps %+v, but only %q were shown",
 				t.Name, before[t], t.Effective(), change.Shown)
-		case !t.Protected || change.Confirms != nil && change.Confirms(t):
+		case !t.Protected || confirmed && !change.OnlyLimits:
 			t.holds = nil
+		case confirmed:
+			for i, h := range t.holds {
+				t.holds[i].keeps = Keeps{Compacts: h.keeps.Compacts}
+			}
 		case less:
 			t.holds = append(t.holds, hold{before[t], change.Sent.Add(HoldTime)})
 		}
@@ -123,17 +144,22 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 
 // permitRemovals applies the settings to the records, as of now.
 func (t *Topic) permitRemovals() {
-	keeps, size, superseded := t.Keeps(), int64(0), map[string]bool{}
+	keeps, size, later := t.Keeps(), int64(0), map[string][]*Record{}
 	for _, r := range t.records {
 		size += int64(len(r.Value)) + recordOverhead
 	}
+	hasGroup := slices.Contains(slices.Collect(maps.Values(t.positions[Group])), true)
 	for _, r := range slices.Backward(t.records) {
+		supersedes := func(next *Record) bool { return !areApart(r, next) }
+		_, received := t.positions[Group][r.ID]
+		awaited := hasGroup && !received // a group holds tombstones back
 		switch age := t.cluster.now().Sub(r.written); {
 		case age >= keeps.Age || size > keeps.Bytes:
 			r.expire()
-		case keeps.Compacts && (superseded[r.Key] || r.Value == "" && age >= keeps.TombstoneAge):
+		case !keeps.Compacts:
+		case slices.ContainsFunc(later[r.Key], supersedes), r.Value == "" && age >= keeps.TombstoneAge && !awaited:
 			r.fate = max(r.fate, may)
 		}
-		superseded[r.Key] = true
+		later[r.Key] = append(later[r.Key], r)
 	}
 }

@@ -1,0 +1,125 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"connectrpc.com/connect/v2"
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// The times that the manual states. A quorum is never down for long, so they include all retries.
+const (
+	// failoverTime is the longest stall after a broker has become unresponsive (operations.md).
+	failoverTime = 14 * time.Second
+	// requestTimeout limits one attempt of the SDK, and deliveryTimeout all of them (producing.md).
+	requestTimeout  = 10 * time.Second
+	deliveryTimeout = 2 * time.Minute
+
+	// claimWait is how long a broker waits after its start before it uploads (disaster-recovery.md).
+	claimWait = 10 * time.Second
+
+	// callTime allows for an attempt that starts just before the end of a failover.
+	callTime = failoverTime + requestTimeout
+	// kafkaTime allows for a client that waits for an unresponsive broker for a minute (kafka.md).
+	kafkaTime = failoverTime + time.Minute
+	// bucketTime is for calls that first reach the metadata, and then a bucket.
+	bucketTime = 2*callTime + claimWait
+	// commandTime is for commands that make many calls. The manual states no time for them.
+	commandTime = deliveryTimeout
+)
+
+// checkTime returns err, or a violation if a call has succeeded too late.
+func checkTime(what string, began time.Time, limit time.Duration, err error) error {
+	if took := time.Since(began); err == nil && took > limit {
+		return model.Violate("slow", "%s took %v, and the manual allows %v", what, took, limit)
+	}
+	return err
+}
+
+// newContext returns a context for one operation. Any goroutine may call it.
+func (r *run) newContext() context.Context {
+	ctx, cancel := context.WithTimeout(r.t.Context(), deliveryTimeout)
+	r.t.Cleanup(cancel)
+	return ctx
+}
+
+// errNotYet makes retry repeat an attempt.
+var errNotYet = errors.New("not yet")
+
+// retry repeats an attempt while its error is temporary, as a careful user would. It returns a
+// final error, and ends the run if there is no result within the limit.
+func (r *run) retry(what string, limit time.Duration, attempt func(context.Context) error) error {
+	for began := time.Now(); ; r.world.Sleep(500 * time.Millisecond) {
+		limited, cancel := context.WithTimeout(r.t.Context(), max(limit/3, requestTimeout))
+		err := attempt(limited)
+		timedOut := limited.Err() != nil
+		if cancel(); err == nil || !timedOut && !isTemporary(err) {
+			if r.must(checkTime(what, began, limit, nil)); err != nil {
+				return fmt.Errorf("%s: %w", what, err)
+			}
+			return nil
+		}
+		if time.Since(began) >= limit {
+			r.violate("slow", "%s has not succeeded within %v: %v", what, limit, err)
+		}
+	}
+}
+
+func isTemporary(err error) bool {
+	if code, ok := errors.AsType[*kerr.Error](err); ok {
+		return code.Retriable
+	}
+	return errors.Is(err, errNotYet) || client.AsError("", err).Temporary()
+}
+
+// try makes an RPC that may be refused.
+func try[Q, R any](r *run, method func(context.Context, Q) (R, error), request Q) (response R, err error) {
+	limit := callTime
+	switch any(request).(type) {
+	case *v1.SweepBucketsRequest, *v1.TrimTopicRequest, *v1.PlanRestoreRequest:
+		limit = bucketTime
+	}
+	err = r.retry(fmt.Sprintf("%T", request), limit, func(ctx context.Context) (err error) {
+		response, err = method(ctx, request)
+		return err
+	})
+	return response, err
+}
+
+// call makes an RPC that must succeed.
+func call[Q, R any](r *run, method func(context.Context, Q) (R, error), request Q) R {
+	response, err := try(r, method, request)
+	r.must(err)
+	return response
+}
+
+// ignoreNotFound accepts the retry of a deletion.
+func ignoreNotFound(err error) error {
+	if err != nil && client.AsError("", err).Code == connect.CodeNotFound {
+		return nil
+	}
+	return err
+}
+
+// The exit codes of the CLI.
+const exitConflict, exitPartly, exitGap = 5, 7, 8
+
+// command repeats a CLI command until its exit code is 0 or one of the accepted, and returns that.
+func (r *run) command(limit time.Duration, args []string, accepted ...int) (code int) {
+	r.must(r.retry(step(args).String(), limit, func(ctx context.Context) error {
+		result := r.cluster.RunCommand(ctx, args...)
+		if code = result.ExitCode; code != 0 && !slices.Contains(accepted, code) {
+			return fmt.Errorf("%w: %w\n%s", errNotYet, result.Err(), result.Stdout)
+		}
+		return ctx.Err() // an interrupted command can exit with 0
+	}))
+	return code
+}

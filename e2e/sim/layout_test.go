@@ -1,0 +1,64 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+func (r *run) setRanges(s step) string {
+	t := r.pickTopic(s[1], isElastic)
+	if t == nil {
+		return allPartitioned
+	}
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Ranges: new(int32(number(s[2])))})
+	return ""
+}
+
+// splitRange splits one range, so that the ranges can differ in depth, and can merge it again.
+func (r *run) splitRange(s step) string {
+	t := r.pickTopic(s[1], isElastic)
+	if t == nil {
+		return allPartitioned
+	}
+	active := slices.DeleteFunc(r.describe(t).Ranges, func(g *v1.Range) bool { return g.State != v1.Range_ACTIVE })
+	if len(active) == 0 {
+		return "the ranges are changing"
+	}
+	parent := active[number(s[2])%len(active)].Id
+	children := call(r, r.admin.SplitRange, &v1.SplitRangeRequest{Topic: t.Name, Range: parent}).GetRanges()
+	if s[3] == "merge" {
+		r.send(t, r.newRecords(t, "k0", len(keys), model.Native)...)
+		call(r, r.admin.MergeRanges, &v1.MergeRangesRequest{Topic: t.Name, Ranges: []string{children[0].Id, children[1].Id}})
+	}
+	return ""
+}
+
+// setPartitions makes a topic elastic if it cannot grow to the number.
+func (r *run) setPartitions(s step) string {
+	t, n := r.model.Topic(s[1]), number(s[2])
+	if n <= t.Partitions {
+		n = 0
+	}
+	switch {
+	case n == t.Partitions:
+		return "the topic is elastic"
+	case s[3] == "kafka" && n > 0 && isPartitioned(t):
+		r.addPartitionsWithKafka(t.Name, int32(n))
+	default:
+		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
+	}
+	t.SetLayout(n, t.Murmur2)
+	return ""
+}
+
+func (r *run) setPartitioner(s step) string {
+	t := r.pickTopic(s[1], isPartitioned)
+	if t == nil {
+		return allElastic
+	}
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Partitioner: &s[2]})
+	t.SetLayout(t.Partitions, s[2] == "murmur2")
+	return ""
+}

@@ -1,0 +1,61 @@
+package model
+
+import "slices"
+
+// Flush records that the bucket has all records.
+func (c *Cluster) Flush() {
+	for _, t := range c.Topics {
+		for _, r := range t.records {
+			r.flushed = true
+		}
+	}
+}
+
+// LoseDisks permits the loss of the records since the last Flush. The next Consumer of each topic
+// decides which of them have survived. Those that a surviving disk holds must be there, or else be
+// passed to CheckSalvaged.
+func (c *Cluster) LoseDisks(survives func(*Record) bool) {
+	for _, t := range c.Topics {
+		if t.permitRemovals(); !t.HasPolicy() { // a flush leaves it out
+			t.positions[Group].allowRedelivery()
+			t.positions[KafkaGroup].allowRedelivery()
+		}
+		for _, r := range t.records {
+			r.atRisk = !r.flushed
+			r.rescued = r.atRisk && survives(r)
+		}
+	}
+}
+
+// Restore records that the topics are in a new cluster, which knows no deleted ones.
+func (c *Cluster) Restore() {
+	for _, t := range c.Topics {
+		t.floor = 0
+	}
+}
+
+// dropLost forgets the records at risk that a consumer has not returned.
+func (t *Topic) dropLost(returned map[int]bool) {
+	t.records = slices.DeleteFunc(t.records, func(r *Record) bool {
+		lost := r.atRisk && !returned[r.ID]
+		if lost && r.rescued && t.Keeps().hasNoLimit() {
+			t.leftOut = append(t.leftOut, r)
+		}
+		return lost
+	})
+}
+
+// LeftOut returns the records that a survivor must have saved.
+func (t *Topic) LeftOut() []*Record { return t.leftOut }
+
+// CheckSalvaged checks that a salvage has returned each record of LeftOut once.
+func (t *Topic) CheckSalvaged(salvaged []Seen) error {
+	for _, r := range t.leftOut {
+		copies := slices.DeleteFunc(slices.Clone(salvaged), func(s Seen) bool { return s.Value != r.Value })
+		if len(copies) != 1 {
+			return Violate("salvage", "record %d of %s was salvaged %d times", r.ID, t.Name, len(copies))
+		}
+	}
+	t.leftOut = nil
+	return nil
+}
