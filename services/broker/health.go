@@ -10,7 +10,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/health"
-	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
@@ -72,9 +71,8 @@ func (b *Broker) isDegraded(id storage.BrokerID) bool { return b.health.Reason(i
 // isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes
 // around a broken link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {
-	return slices.ContainsFunc(b.members.Members(), func(m membership.Member) bool {
-		return m.ID == id && (m.State == stateFull || m.State == stateFailed)
-	})
+	state := b.members.State(id)
+	return state == stateFull || state == stateFailed
 }
 
 // isImpaired reports whether a call to a broker is likely to fail.

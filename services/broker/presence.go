@@ -90,23 +90,21 @@ func (b *Broker) surveyor() redundancy.Surveyor {
 
 // listPlacementBrokers returns the registered brokers with their current health.
 func (b *Broker) listPlacementBrokers() []placement.Broker {
-	skewed, states := b.members.Skewed(maxSkew), map[storage.BrokerID]string{}
-	for _, m := range b.members.Members() {
-		states[m.ID] = m.State
-	}
+	skewed := b.members.Skewed(maxSkew)
 	var out []placement.Broker
 	for _, r := range b.cp.CachedState().Brokers {
 		if r.Boot == 0 {
 			continue // admitted, but never started
 		}
+		state := b.members.State(r.ID)
 		out = append(out, placement.Broker{
 			ID:         r.ID,
 			Attributes: r.Attributes,
 			Absent:     b.offlineFor(r.ID) > 0,
 			Draining:   r.State != root.BrokerActive,
 			Skewed:     skewed[r.ID],
-			Failed:     states[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:       states[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
+			Failed:     state == stateFailed || r.ID == b.self && b.store.Failed() != nil,
+			Full:       state == stateFull || r.ID == b.self && b.isAnyDiskFull(),
 			Degraded:   b.isDegraded(r.ID),
 		})
 	}

@@ -207,6 +207,16 @@ func findSkewed(clocks map[storage.BrokerID]time.Duration, limit time.Duration) 
 	return out
 }
 
+// State returns the Meta.State of a broker, or "" if gossip does not see it. It never blocks.
+func (m *Membership) State(id storage.BrokerID) string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if _, n := m.currentNode(id); n != nil {
+		return n.meta.State
+	}
+	return ""
+}
+
 // RaftAddress returns a broker's last known Raft address, even if it is down. It never blocks.
 func (m *Membership) RaftAddress(id storage.BrokerID) (string, bool) {
 	return m.address(id, func(e *entry) string { return e.Raft })

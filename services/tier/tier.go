@@ -116,8 +116,9 @@ type Deps struct {
 	Clock func() string
 	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
-	// Degraded, if not nil, reports whether a broker runs but has a broken link or a hung disk.
-	Degraded func(storage.BrokerID) bool
+	// Unfit, if not nil, reports whether a broker runs but has a broken link, or a hung, full or
+	// failed disk.
+	Unfit func(storage.BrokerID) bool
 	// SeeObject asks another broker: see audit.Service.SeeObject.
 	SeeObject func(
 		ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool,
@@ -172,7 +173,7 @@ func New(cfg Config, deps Deps) *Service {
 		PolicyOf:       deps.Policy,
 		ClockFault:     deps.Clock,
 		IsDown:         deps.Gone,
-		Degraded:       deps.Degraded,
+		Unfit:          deps.Unfit,
 	}
 	s.Buckets = buckets.New(cfg.Cluster, buckets.Deps{
 		Topics: s.Topics, ControlPlane: cp, Open: deps.Open, Examine: deps.Examine, Observe: deps.Observe, Logger: log,

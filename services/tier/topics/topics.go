@@ -49,11 +49,12 @@ type View struct {
 	PolicyOf func(*metadata.Topic) tiering.Policy
 	// ClockFault returns the reason to distrust this broker's clock, or "".
 	ClockFault func() string
-	// IsDown reports whether a broker is down. A degraded broker is not, so checks that protect
+	// IsDown reports whether a broker is down. An unfit broker is not, so checks that protect
 	// data still ask it. Use RankWorkers to assign a job.
 	IsDown func(storage.BrokerID) bool
-	// Degraded, if not nil, reports whether a broker runs but has a broken link or a hung disk.
-	Degraded func(storage.BrokerID) bool
+	// Unfit, if not nil, reports whether a broker runs but has a broken link, or a hung, full or
+	// failed disk.
+	Unfit func(storage.BrokerID) bool
 }
 
 // Now returns the current time as a metadata timestamp.
@@ -166,14 +167,14 @@ func (v *View) LeadsCluster() bool {
 }
 
 // RankWorkers yields the live brokers among candidates in the order in which they should take a
-// job. Degraded ones come last, because they may be unable to record the result in the metadata.
+// job. Unfit ones come last, because they may be unable to seal their replica or record the result.
 func (v *View) RankWorkers(candidates []storage.BrokerID) iter.Seq[storage.BrokerID] {
 	return func(yield func(storage.BrokerID) bool) {
 		var last []storage.BrokerID
 		for _, b := range candidates {
 			switch {
 			case b != v.Self && v.IsDown(b):
-			case v.Degraded != nil && v.Degraded(b):
+			case v.Unfit != nil && v.Unfit(b):
 				last = append(last, b)
 			case !yield(b):
 				return
