@@ -137,6 +137,9 @@ stage_race() {
   make test RACE=1 PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
 }
 
+# Each failure prints its seed, which `make sim-cluster SEED=n` repeats exactly.
+stage_sim() { compile make sim-cluster SEEDS=200; }
+
 stage_mutations() { make invariants; }
 
 stage_fuzz() { compile make fuzz FUZZTIME=5s; }

@@ -180,6 +180,8 @@ func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
 		own := pkg == self || strings.HasPrefix(pkg, self+"/")
 		if strings.HasSuffix(pkg, "/services/machine") || strings.HasSuffix(pkg, "/e2e/sim/memdisk") {
 			imports = strings.ReplaceAll(imports, "github.com/lni/vfs", "") // they provide its file system
+		} else if strings.HasSuffix(pkg, "/e2e/sim/world") {
+			imports = strings.ReplaceAll(imports, "github.com/lni/goutils/random", "") // it seeds the elections
 		}
 		if uses := strings.Contains(imports, "github.com/lni/"); uses && !own || !uses && pkg == self {
 			t.Errorf("%s: imports of the Raft library belong to %s alone", pkg, self)
