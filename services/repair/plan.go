@@ -186,10 +186,14 @@ func (s *Service) planReplicaChange(
 		return nil
 	}
 	wanted := seg.WantedReplicas(policy.ReplicationFactor)
+	quorum := min(wanted, int(seg.Quorum))
+	if len(stay) < wanted { // a degraded broker may never finish, so another competes, and the slower is dropped
+		wanted += len(placement.Select(seg.Incoming(), brokers, func(b placement.Broker) bool { return b.Degraded }))
+	}
 	// A producer's retry waits until a thin segment has an object or a quorum of healthy replicas.
 	urgent := seg.Thin && seg.Object == nil && isRecent(seg)
 	if urgent {
-		wanted = max(wanted, min(wanted, int(seg.Quorum))+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
+		wanted = max(wanted, quorum+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
 	}
 	choose := func(n int) []storage.BrokerID {
 		set, err := placement.Choose(
@@ -216,7 +220,7 @@ func (s *Service) planReplicaChange(
 			}
 		}
 	case have > wanted && len(seg.Incoming()) > 0:
-		incoming := placement.Select(seg.Incoming(), brokers, placement.Broker.Available)
+		incoming := placement.Select(seg.Incoming(), brokers, placement.Broker.Writable)
 		if _, ok := improveSpread(seg, policy, stay, brokers, slices.Values(incoming)); ok && have == wanted+1 {
 			return nil // the surplus case drops a replica once this one is confirmed
 		}

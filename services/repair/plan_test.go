@@ -420,6 +420,33 @@ func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
 	}
 }
 
+func TestRepairDoesNotWaitForADegradedBroker(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	const brokerE storage.BrokerID = 0xe5
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, brokerE)
+	c := w.service()
+	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+	w.SetIntact(true)
+	w.Absent[brokerC] = replaceAfter + time.Second
+	w.Brokers[w.step(c, seg.ID).Broker].Degraded = true
+	w.step(c, seg.ID)
+	incoming := w.Segment(seg.ID).Incoming()
+	if len(incoming) != 2 {
+		t.Fatalf("the incoming replicas are %v, want a second one", incoming)
+	}
+	if cmd := w.step(c, seg.ID); cmd != nil {
+		t.Fatalf("planned %+v while both replicas are being built", cmd)
+	}
+	w.Self = incoming[1]
+	w.service().Upkeep.Heal(t.Context())
+	w.step(c, seg.ID)
+	w.step(c, seg.ID)
+	if s := w.Segment(seg.ID); len(s.Incoming()) > 0 ||
+		!slices.Equal(s.Replicas, []storage.BrokerID{brokerA, brokerB, incoming[1]}) {
+		t.Errorf("replicas %v, incoming %v", s.Replicas, s.Incoming())
+	}
+}
+
 // heldCommands holds replica changes until release is closed.
 type heldCommands struct {
 	ControlPlane
