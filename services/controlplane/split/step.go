@@ -8,7 +8,7 @@
 //  2. root: ConfirmVnode, once that group has its voters. Until then CancelSplit undoes step 1.
 //  3. source: GiveArc freezes the arc's state. No vnode owns the arc now.
 //  4. target: TakeArc loads a snapshot of that state. The target owns the arc.
-//  5. source: DropArc discards the frozen state, once the online brokers have applied step 4.
+//  5. source: DropArc discards the frozen state, once the healthy brokers have applied step 4.
 //  6. root: FinishSplit.
 //
 // Each step follows from replicated state alone and is idempotent, so any broker can resume a split
@@ -32,7 +32,7 @@ type Observation struct {
 	// Source and Target come from linearizable reads, in that order.
 	Source, Target *metadata.View
 	// Unready returns what the target's Raft group lacks, or "" if it has as many voters as the
-	// source and every online broker has applied Target. It is not called while the arc is frozen.
+	// source and every healthy broker has applied Target. It is not called while the arc is frozen.
 	Unready func() string
 }
 
