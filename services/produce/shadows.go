@@ -39,7 +39,10 @@ func (s *Service) deleteInherited(
 		return "", nil
 	}
 	query := holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime, NotAtHome: notAtHome}
-	for key := range deleted {
+	for key, appended := range deleted {
+		if appended == 0 { // a conditional append has found it as the key's last record, so no value follows it
+			deleted[key] = storage.Time(s.deps.Now().UnixNano())
+		}
 		query.Keys = append(query.Keys, []byte(key))
 	}
 	policy, _ := state.PolicyOf(t)

@@ -1,11 +1,16 @@
 package produce
 
 import (
+	"context"
 	"maps"
 	"testing"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 func TestStoredPartOfAFailedBatchGetsShadowTombstones(t *testing.T) {
@@ -33,5 +38,53 @@ func TestStoredPartOfAFailedBatchGetsShadowTombstones(t *testing.T) {
 		if want := (map[string]storage.Time{"stored": 20, "resent": 10}); !maps.Equal(got, want) {
 			t.Errorf("with indexes %v: got %v, want %v", indexes, got, want)
 		}
+	}
+}
+
+// shadowCluster has the feature level of shadow tombstones, and the key index.
+type shadowCluster struct{ staleCluster }
+
+func (shadowCluster) CachedState() *root.State { return &root.State{Level: partition.LevelShadows} }
+
+// The first attempt has stored the tombstone, but failed before it wrote the shadow tombstone.
+func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
+	w := newWorld(t, 1)
+	seg := w.roll(w.rangeAt(0))
+	w.must(&metadata.SealSegment{
+		TopicName: "t", Topic: topicUID, Segment: seg.ID, Nonce: w.nonce(), End: storage.EndAfter(seg.Base, 1),
+		DataBytes: 100, Digest: 1, Votes: seg.Replicas, Time: 3, Reason: metadata.SealSize,
+	})
+	for _, n := range []uint32{1, 2} {
+		w.must(&metadata.ReplaceRanges{
+			TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{w.rangeAt(0)}, Partitions: &n,
+		})
+	}
+	key, shadows := w.keyIn(1), 0
+	old := w.batch("old", key)
+	batch.Stamp(old, 0, 5, storage.Slice{})
+	w.append = func(a appending) error { shadows++; a.done(nil); return nil }
+	s := New(Deps{
+		Self: self, Topics: w, Heads: w, Router: w,
+		Cluster: shadowCluster{staleCluster{partition.LevelShadows, true}},
+		Scan: func(
+			_ context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
+			visit func([]byte, storage.End, bool) bool,
+		) error {
+			if r.ID == seg.ID.Range {
+				visit(old, storage.EndAfter(0, 1), false)
+			}
+			return nil
+		},
+		AppendIf: func(
+			_ context.Context, _ *metadata.Segment, req *intrav1.AppendIfRequest,
+		) (*intrav1.AppendIfResponse, error) {
+			ids, err := listIDs(req.GetBatch(), nil, storage.Slice{})
+			return &intrav1.AppendIfResponse{Outcome: &intrav1.AppendIfResponse_LastId{LastId: ids[0]}}, err
+		},
+	})
+	req := newIfAbsent([]byte(key))
+	req.Producer, req.Records[0].Tombstone = "a-forgotten-producer", true
+	if res, err := s.ProduceIf(t.Context(), req); !res.GetDuplicate() || shadows != 1 {
+		t.Errorf("%d shadow tombstones were written, want 1: %v, %v", shadows, res, err)
 	}
 }
