@@ -53,6 +53,7 @@ type Host struct {
 	ip   netip.Addr
 
 	off       bool
+	latency   time.Duration
 	listeners map[uint16]*listener
 	processes []*Process
 	lastPort  uint16
@@ -85,6 +86,13 @@ func (h *Host) PowerOff() {
 		p.end()
 	}
 	h.processes = nil
+}
+
+// SetLatency adds a delay to each message between the host and another one.
+func (h *Host) SetLatency(d time.Duration) {
+	h.net.mu.Lock()
+	defer h.net.mu.Unlock()
+	h.latency = d
 }
 
 // pickPort returns an ephemeral port.
@@ -141,8 +149,12 @@ func (n *Network) carries(from, to *Host) bool {
 	return !from.off && !to.off && !n.cuts[link{from, to}]
 }
 
-func (n *Network) drawDelay() time.Duration {
-	return minDelay + time.Duration(n.rng.Int64N(int64(maxDelay-minDelay)))
+func (n *Network) drawDelay(from, to *Host) time.Duration {
+	delay := minDelay + time.Duration(n.rng.Int64N(int64(maxDelay-minDelay)))
+	if from != to {
+		delay += from.latency + to.latency
+	}
+	return delay
 }
 
 // Digest summarizes the content, order and times of all messages so far.
