@@ -118,30 +118,22 @@ func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.Hel
 	return hello
 }
 
-// FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group. Numbers
-// never decrease, so the highest wins.
-func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Assignment, error) {
+// FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group, and waits
+// up to patience for each. Numbers never decrease, so the highest wins.
+func (n *Node) FetchReplicaNumbers(ctx context.Context, patience time.Duration) (controlplane.Assignment, error) {
 	var mu sync.Mutex // guards the next two variables
 	assignment, answers := controlplane.Assignment{Numbers: map[uint64]uint32{}}, 0
-	n.callAllPeers(ctx, peerTimeout, func(ctx context.Context, _ string, c *connect.Client) {
-		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
-			return
-		}
-		res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx,
-			&intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
+	n.callAllPeers(ctx, patience, func(ctx context.Context, _ string, c *connect.Client) {
+		one, err := n.fetchAssignment(ctx, c)
 		if err != nil {
 			return
 		}
 		mu.Lock()
 		defer mu.Unlock()
 		answers++
-		assignment.Removed = assignment.Removed || res.GetRemoved()
-		for _, r := range res.GetRecoveries() {
-			assignment.Recoveries = append(assignment.Recoveries, controlplane.Recovery{
-				Shard: r.GetGroup(), Term: r.GetTerm(), Entry: r.GetEntry(), Replica: r.GetReplica(),
-			})
-		}
-		for group, number := range res.GetNumbers() {
+		assignment.Removed = assignment.Removed || one.Removed
+		assignment.Recoveries = append(assignment.Recoveries, one.Recoveries...)
+		for group, number := range one.Numbers {
 			assignment.Numbers[group] = max(assignment.Numbers[group], number)
 		}
 	})
@@ -149,6 +141,31 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Assignment
 		return assignment, fmt.Errorf("no other broker responded: %w", storage.ErrUnavailable)
 	}
 	return assignment, nil
+}
+
+// FetchAssignment is FetchReplicaNumbers for one peer.
+func (n *Node) FetchAssignment(ctx context.Context, peer storage.BrokerID) (controlplane.Assignment, error) {
+	c, err := n.deps.Peers.Client(peer)
+	if err != nil {
+		return controlplane.Assignment{}, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxVerifyTimeout)
+	defer cancel()
+	return n.fetchAssignment(ctx, c)
+}
+
+func (n *Node) fetchAssignment(ctx context.Context, c *connect.Client) (out controlplane.Assignment, _ error) {
+	if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
+		return out, fmt.Errorf("no other broker of this cluster responds: %w", storage.ErrUnavailable)
+	}
+	res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx, &intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
+	out.Removed, out.Numbers = res.GetRemoved(), res.GetNumbers()
+	for _, r := range res.GetRecoveries() {
+		out.Recoveries = append(out.Recoveries, controlplane.Recovery{
+			Shard: r.GetGroup(), Term: r.GetTerm(), Entry: r.GetEntry(), Replica: r.GetReplica(),
+		})
+	}
+	return out, err
 }
 
 // ProbeBroker checks by RPC that a broker is running. It fails if a different broker, such as one

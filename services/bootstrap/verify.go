@@ -185,7 +185,7 @@ func (n *Node) ExplainRejection(ctx context.Context, refusal error) error {
 	if refusal == nil {
 		return nil
 	}
-	if assignment, err := n.FetchReplicaNumbers(ctx); err == nil && assignment.Removed {
+	if assignment, err := n.FetchReplicaNumbers(ctx, peerTimeout); err == nil && assignment.Removed {
 		return controlplane.ErrRemoved
 	}
 	return refusal

@@ -285,7 +285,7 @@ func (b *Broker) saveStorageFailure(cause error) {
 }
 
 // ErrRestart means that the caller should open the broker again, with the same data directory and
-// addresses. That recovers failed storage, or rejoins after a long outage.
+// addresses. That recovers failed storage, or rejoins after a long outage or a cluster recovery.
 var ErrRestart = errors.New("the broker is restarting")
 
 // requestRestart makes Run end with ErrRestart.

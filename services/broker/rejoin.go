@@ -11,7 +11,9 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
@@ -35,6 +37,47 @@ func (b *Broker) whileMember(ctx context.Context, f func(context.Context) error)
 	err := f(ctx)
 	if cause := context.Cause(ctx); err != nil && errors.Is(cause, bootstrap.ErrUnknownMember) {
 		return cause
+	}
+	return err
+}
+
+// watchRecoveries asks each peer that comes online about cluster recoveries, and restarts this
+// broker if one has left out the history that it serves.
+func (b *Broker) watchRecoveries(ctx context.Context) {
+	type start struct {
+		id   storage.BrokerID
+		boot storage.Boot
+	}
+	for settled := map[start]bool{}; ; {
+		online := map[start]bool{}
+		for _, m := range b.members.Members() {
+			peer := start{m.ID, m.Boot}
+			if online[peer] = settled[peer] || m.Self || m.Level < root.LevelNumbers; online[peer] {
+				continue
+			}
+			err := b.compareHistory(ctx, m.ID)
+			if errors.Is(err, controlplane.ErrSuperseded) || errors.Is(err, bootstrap.ErrUnknownMember) {
+				b.log.WarnContext(ctx, "a cluster recovery has left out this broker's metadata; restarting to rejoin",
+					"reported_by", m.ID.String())
+				b.requestRestart()
+				return
+			}
+			online[peer] = err == nil
+		}
+		if settled = online; pause.For(ctx, memberCheckInterval) != nil {
+			return
+		}
+	}
+}
+
+// compareHistory returns nil unless a peer's recovery has left out this broker's history.
+func (b *Broker) compareHistory(ctx context.Context, peer storage.BrokerID) error {
+	assignment, err := b.node.FetchAssignment(ctx, peer)
+	if err == nil {
+		err = b.cp.Reconciler.LeaveOmittedHistory(ctx, assignment)
+	}
+	if errors.Is(err, controlplane.ErrOmitted) { // a broker that the recovery never knew gets no replica numbers
+		return errors.Join(err, b.node.CheckNotReplaced(ctx))
 	}
 	return err
 }

@@ -41,6 +41,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
 	loops.Go(func() error { b.router.Run(loopsCtx); return nil })
 	loops.Go(func() error { return b.refreshLoop(loopsCtx) })
+	loops.Go(func() error { b.watchRecoveries(loopsCtx); return nil })
 	loops.Go(func() error { b.decommission.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.slot.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })

@@ -217,7 +217,7 @@ func (p *peer) start() error {
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Brokers: history.Brokers, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
 		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level, manualSplits: p.cl.manualSplits,
-		Ask: func(ctx context.Context) (Assignment, error) { return p.cl.tell(ctx, p.id) },
+		Ask: func(ctx context.Context, _ time.Duration) (Assignment, error) { return p.cl.tell(ctx, p.id) },
 		KeepOmitted: func(state Omitted) error {
 			p.cl.set(func() { p.omitted = append(p.omitted, state) })
 			return nil

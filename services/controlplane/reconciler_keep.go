@@ -29,12 +29,8 @@ type Omitted struct {
 // The replica may be replaced only if it returns nil (INV-F4).
 func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) error {
 	c := rc.core
-	recoveries = slices.DeleteFunc(slices.Clone(recoveries), func(r raft.Recovery) bool { return r.Shard != shard })
-	if len(recoveries) == 0 || c.deps.KeepOmitted == nil || !c.host.Running(shard) {
-		return nil
-	}
-	log, err := c.host.Committed(shard)
-	if err != nil || !slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }) {
+	log, omitted, err := rc.checkOmitted(shard, recoveries)
+	if !omitted || c.deps.KeepOmitted == nil {
 		return err
 	}
 	if !c.host.HasApplied(shard, log, c.listReplicas()) {
@@ -47,6 +43,65 @@ func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) erro
 		state.Vnode = c.cachedVnode(uint32(shard - raft.VnodeShard))
 	}
 	return c.deps.KeepOmitted(state)
+}
+
+// checkOmitted reports whether a recovery has left out entries of a local replica, and then returns
+// its log.
+func (rc *Reconciler) checkOmitted(shard uint64, recoveries []raft.Recovery) (log raft.Committed, _ bool, err error) {
+	recoveries = slices.DeleteFunc(slices.Clone(recoveries), func(r raft.Recovery) bool { return r.Shard != shard })
+	if len(recoveries) == 0 || !rc.core.host.Running(shard) {
+		return log, false, nil
+	}
+	log, err = rc.core.host.Committed(shard)
+	return log, err == nil && slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }), err
+}
+
+// ErrSuperseded means that this broker has served a history that a cluster recovery left out, and
+// must restart.
+var ErrSuperseded = errors.New("a cluster recovery has replaced this broker's metadata")
+
+// ErrOmitted means that a recovery has left out entries of a local replica, and that the recovered
+// group has not assigned a successor to it.
+var ErrOmitted = errors.New("a cluster recovery has left out this broker's metadata")
+
+// LeaveOmittedHistory saves and replaces the local replicas that have a leader, although a peer's
+// recovery has left out their entries. Survivors can have a quorum of such a history, so they would
+// never rejoin (INV-F4). It returns nil if there are no such replicas.
+//
+// Errors: ErrSuperseded, after which the control plane is stopped. After ErrOmitted and others, the
+// peer must be asked again.
+func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) error {
+	if len(a.Recoveries) == 0 {
+		return nil
+	}
+	if !rc.seeking.CompareAndSwap(false, true) {
+		return fmt.Errorf("a replica is rejoining: %w", storage.ErrUnavailable)
+	}
+	defer rc.seeking.Store(false)
+	var pending error
+	next := map[uint64]raft.Numbered{}
+	for _, r := range rc.core.listReplicas() {
+		_, omitted, err := rc.checkOmitted(r.Shard, a.Recoveries)
+		switch n := a.Numbers[r.Shard]; {
+		case !omitted:
+		case r.Leader == 0 || n <= rc.core.host.Numbers.Number(r.Shard):
+			err = ErrOmitted
+		default:
+			if err = rc.keepOmitted(r.Shard, a.Recoveries); err == nil {
+				next[r.Shard] = raft.Numbered{Number: n, Joining: true}
+			}
+		}
+		pending = errors.Join(pending, err)
+	}
+	if len(next) == 0 {
+		return pending
+	}
+	if err := rc.storeRecoveries(a); err != nil {
+		return err
+	}
+	err := errors.Join(ErrSuperseded, rc.replaceReplicas(ctx, next))
+	rc.core.stop(fmt.Errorf("%w: %w", err, storage.ErrUnavailable)) // makes clients retry elsewhere
+	return err
 }
 
 func nameOmitted(shard uint64, log raft.Committed) string {

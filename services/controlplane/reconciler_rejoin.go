@@ -124,9 +124,7 @@ func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 			rc.stopAsRemoved()
 			return
 		}
-		if unheard := rc.listDetachedGroups(); len(unheard) > 0 {
-			rc.rejoinGroups(ctx, unheard)
-		}
+		rc.rejoinGroups(ctx, rc.listDetachedGroups())
 	}
 }
 
@@ -158,6 +156,10 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		return
 	}
 	defer rc.seeking.Store(false)
+	if len(groups) == 0 {
+		rc.askWait = 0
+		return
+	}
 	next := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
 		if v, _ := rc.groups.getView(shard); v.removed {
@@ -165,7 +167,8 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		}
 	}
 	if rc.core.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
-		assignment, err := rc.core.deps.Ask(ctx)
+		// The first attempts wait only briefly for a hung peer, and later ones allow for a slow link.
+		assignment, err := rc.core.deps.Ask(ctx, max(reconcileInterval, 2*rc.askWait))
 		if err != nil {
 			rc.core.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
 		}

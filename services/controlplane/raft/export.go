@@ -26,10 +26,10 @@ func (h *Host) MembershipVersion(shard uint64) (index uint64, known bool) {
 	return 0, false
 }
 
-// ImportGroup makes this broker, with its next replica number, the only member of an exported
-// group. The host must be closed, and the caller must persist the number.
-func (h *Host) ImportGroup(shard uint64, from string) (Numbered, error) {
-	replica := voters.Replica{Broker: h.id.Broker, Number: h.Numbers.Number(shard) + 1}
+// ImportGroup makes this broker, with a new replica number, the only member of an exported group.
+// The host must be closed, and the caller must persist the number.
+func (h *Host) ImportGroup(shard uint64, number uint32, from string) (Numbered, error) {
+	replica := voters.Replica{Broker: h.id.Broker, Number: number}
 	library := h.library
 	library.Expert.TransportFactory = &rafttransport.Port{}
 	err := tools.ImportSnapshot(library, from, map[uint64]string{replica.ID(): h.Address}, replica.ID())

@@ -10,9 +10,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// A recovered group is exported and then imported under this broker's next replica number, as its
-// only member. If lost brokers return with their old directories, they address the old replica, so
-// the two histories never mix.
+// A recovered group is exported and then imported under a new replica number of this broker, as its
+// only member. If other brokers continue the old history, they address another replica, so the two
+// histories never mix.
 //
 // A non-voting replica cannot run in an election, so its group goes through this step first, from
 // the state that is applied here.
@@ -82,7 +82,8 @@ func (s *survivor) importGroups(shards []uint64) error {
 		if err != nil || len(found) != 1 {
 			return fmt.Errorf("group %s was not exported completely", name)
 		}
-		if next[shard], err = h.ImportGroup(shard, filepath.Join(s.exportDir(name), found[0].Name())); err != nil {
+		from := filepath.Join(s.exportDir(name), found[0].Name())
+		if next[shard], err = h.ImportGroup(shard, skipOwnNumbers(h.Numbers.Number(shard)), from); err != nil {
 			return fmt.Errorf("import group %s: %w", name, err)
 		}
 	}

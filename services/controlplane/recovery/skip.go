@@ -20,6 +20,13 @@ const (
 	skippedVnodeIDs = 1000
 )
 
+// skipOwnNumbers returns the number of this broker's recovered replica. The next one is not safe,
+// even without other survivors: a group that has removed an offline voter assigns it that number,
+// and would then replicate its log to the recovered replica.
+func skipOwnNumbers(current uint32) uint32 {
+	return max(current+1, min(current+skippedNumbers, voters.MaxNumber-1))
+}
+
 // skipNumbers raises the next replica numbers of the other survivors in the recovered groups, if
 // they were not compared.
 func (s *survivor) skipNumbers(ctx context.Context) error {
