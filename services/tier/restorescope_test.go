@@ -315,24 +315,26 @@ func TestFlushRecordsDeletions(t *testing.T) {
 
 func TestTopicOfADeletedPolicyIsFoundFromTheDefaultBucket(t *testing.T) {
 	inv.Covers(t, "INV-F3")
-	Bubble(t, func(t *testing.T, w *World) {
-		orders := backUpTwoBuckets(w)
-		w.Buckets, w.Policy = nil, tiering.Policy{}
-		w.StartAll()
-		Pass(2 * time.Minute)
-		w.KillAll()
-		n := newTarget(w)
-		defer n.KillAll()
-		n.StartAll()
-		r, err := n.Brokers[BrokerA].Service.Restore.Topic(
-			t.Context(),
-			"mem:/old",
-			ClusterID,
-			orders,
-			restore.Options{},
-		)
-		if must(t, err); r.Plan == nil || r.Plan.Segments != 2 {
-			t.Errorf("restored %+v", r)
-		}
-	})
+	for name, backUp := range map[string]func(*testing.T, *World){
+		"later":         func(*testing.T, *World) { Pass(2 * time.Minute) },
+		"after a flush": func(t *testing.T, w *World) { must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context())) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			Bubble(t, func(t *testing.T, w *World) {
+				orders := backUpTwoBuckets(w)
+				w.Buckets, w.Policy = nil, tiering.Policy{}
+				w.StartAll()
+				backUp(t, w)
+				w.KillAll()
+				n := newTarget(w)
+				defer n.KillAll()
+				n.StartAll()
+				target := n.Brokers[BrokerA].Service.Restore
+				r, err := target.Topic(t.Context(), "mem:/old", ClusterID, orders, restore.Options{})
+				if must(t, err); r.Plan == nil || r.Plan.Segments != 2 {
+					t.Errorf("restored %+v", r)
+				}
+			})
+		})
+	}
 }

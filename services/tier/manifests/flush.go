@@ -17,15 +17,21 @@ import (
 
 // Flush writes the policies, and the tombstones of all topics that were deleted before the call, to
 // the default bucket and to those that policies name. It updates their manifests of topics that now
-// use another bucket. It also tries the former buckets, which may no longer exist. Errors:
-// storage.ErrUnavailable, or those of manifest.Write.
+// use another bucket, or have no policy. It also tries the former buckets, which may no longer
+// exist. Errors: storage.ErrUnavailable, or those of manifest.Write.
 func (s *Service) Flush(ctx context.Context) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
-	if err == nil {
-		_, err = s.deps.ControlPlane.ReadAll(ctx) // so that the cache has every deletion
-	}
 	if err != nil {
 		return err
+	}
+	all, err := s.deps.ControlPlane.ReadAll(ctx) // also so that the cache has every deletion
+	if err != nil {
+		return err
+	}
+	for t := range all.Topics() { // before the policies, which no longer name their buckets
+		if err := s.flushIfOrphaned(ctx, t); err != nil {
+			return fmt.Errorf("write the manifest of topic %s: %w", t.Name, buckets.ToStorageError(err))
+		}
 	}
 	current := []string{s.topics.Bucket}
 	var former []string
@@ -51,6 +57,21 @@ func (s *Service) Flush(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (s *Service) flushIfOrphaned(ctx context.Context, t *metadata.Topic) error {
+	if !s.isOrphaned(t) {
+		return nil
+	}
+	url := s.topics.Policy(t).Bucket
+	if url == "" || s.topics.Paused() || s.buckets.ClaimLost(url) {
+		return nil
+	}
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return err
+	}
+	return s.updateManifest(ctx, b, t)
 }
 
 func (s *Service) flushBucket(ctx context.Context, url string) error {

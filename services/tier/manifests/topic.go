@@ -32,8 +32,7 @@ type manifestState struct {
 func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) error {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
 	first := ""
-	// Once its policy is deleted, nothing else in the default bucket leads a restore to the topic.
-	if p := s.topics.Policy(t); p.Tiering || !p.Resolved && len(s.currentBuckets(t, "")) > 0 {
+	if p := s.topics.Policy(t); p.Tiering || s.isOrphaned(t) {
 		first = p.Bucket
 	}
 	all := s.currentBuckets(t, first)
@@ -87,6 +86,12 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 			"topic", t.Name, "error", lerr)
 	}
 	return err
+}
+
+// isOrphaned reports whether a topic has objects, but no policy. It needs a manifest in the default
+// bucket, because nothing else there leads a restore to it (INV-F3).
+func (s *Service) isOrphaned(t *metadata.Topic) bool {
+	return !s.topics.Policy(t).Resolved && len(s.currentBuckets(t, "")) > 0
 }
 
 // formerBucketTimeout limits the wait for a bucket that the topic no longer uses. Failures trigger
