@@ -32,8 +32,10 @@ const restartDelay = time.Second
 type Broker struct {
 	Name, Zone string
 	Host       *memnet.Host
-	// Config applies at the next Start, which adds the cluster's brokers to Join.
-	Config broker.Config
+	// Config applies at the next Start, which adds the cluster's brokers to Join unless ExactJoin
+	// is set.
+	Config    broker.Config
+	ExactJoin bool
 	// Data holds the data directory, and Raft the Raft directory.
 	Data, Raft *Disk
 
@@ -94,14 +96,18 @@ func (w *World) newDeps(name string, sockets *memnet.Process, disks ...*Disk) br
 }
 
 // Start starts the broker unless it is running. It does not wait.
-func (b *Broker) Start() {
+func (b *Broker) Start() { b.start(b.world.addFailure) }
+
+func (b *Broker) start(reportExit func(error)) {
 	if b.IsRunning() {
 		return
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, exited: make(chan struct{})}
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
-	cfg.Join = append(b.cluster.listAddresses("", rpcPort), cfg.Join...)
+	if !b.ExactJoin {
+		cfg.Join = append(b.cluster.listAddresses("", rpcPort), cfg.Join...)
+	}
 	b.process.Store(p)
 	go func() {
 		defer close(p.exited)
@@ -111,7 +117,7 @@ func (b *Broker) Start() {
 		case errors.Is(err, broker.ErrRemoved):
 			b.removed.Store(true)
 		default:
-			b.world.addFailure(fmt.Errorf("broker %s exited: %w", b.Name, err))
+			reportExit(fmt.Errorf("broker %s exited: %w", b.Name, err))
 		}
 		p.sockets.Kill()
 		b.process.Store(nil)

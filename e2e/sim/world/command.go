@@ -37,9 +37,12 @@ func (c *Cluster) RunCommand(ctx context.Context, args ...string) Result {
 func (b *Broker) Recover(ctx context.Context, flags ...string) Result {
 	// Like all input of an operator, the configuration is a real file.
 	cfg, path := b.Config, filepath.Join(b.world.t.TempDir(), "server.yaml")
-	text := fmt.Sprintf("data: %q\nraft_dir: %q\nbucket: %q\nvnodes: %d\n"+
+	text := fmt.Sprintf("data: %q\nraft_dir: %q\nvnodes: %d\n"+
 		"journal_file_bytes: %d\njournal_max_bytes: %d\ndisk_reserve: %d\n",
-		cfg.Data, cfg.RaftDir, cfg.Bucket, cfg.Vnodes, cfg.JournalFileBytes, cfg.JournalMaxBytes, cfg.DiskReserve)
+		cfg.Data, cfg.RaftDir, cfg.Vnodes, cfg.JournalFileBytes, cfg.JournalMaxBytes, cfg.DiskReserve)
+	if cfg.Bucket != "" {
+		text += fmt.Sprintf("bucket: %q\n", cfg.Bucket)
+	}
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		return Result{Stderr: err.Error(), ExitCode: 1}
 	}
