@@ -20,8 +20,9 @@ import (
 // memberCheckInterval is how often a start that waits for the metadata asks its peers again.
 const memberCheckInterval = 3 * time.Second
 
-// whileMember runs f, and cancels it with bootstrap.ErrUnknownMember if the cluster turns out not
-// to know this broker. The peers may start later, and no Raft group would ever contact this broker.
+// whileMember runs f, and cancels it with the refusal if the cluster turns out to reject this
+// start, or not to know this broker. The peers may have been unreachable when the start was
+// verified, and no Raft group would ever contact this broker.
 func (b *Broker) whileMember(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var checks sync.WaitGroup
@@ -29,13 +30,15 @@ func (b *Broker) whileMember(ctx context.Context, f func(context.Context) error)
 	defer cancel(nil)
 	checks.Go(func() {
 		for pause.For(ctx, memberCheckInterval) == nil {
-			if err := b.node.CheckNotReplaced(ctx); errors.Is(err, bootstrap.ErrUnknownMember) {
+			if err := b.node.CheckNotReplaced(ctx); errors.Is(err, controlplane.ErrRemoved) {
+				cancel(fmt.Errorf("broker %s was removed from the cluster: %w", b.self, storage.ErrDataDirRefused))
+			} else if err != nil {
 				cancel(err)
 			}
 		}
 	})
 	err := f(ctx)
-	if cause := context.Cause(ctx); err != nil && errors.Is(cause, bootstrap.ErrUnknownMember) {
+	if cause := context.Cause(ctx); err != nil && errors.Is(cause, storage.ErrDataDirRefused) {
 		return cause
 	}
 	return err
