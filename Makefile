@@ -82,7 +82,7 @@ precompile: ## compile all packages and their tests
 	go list -export -test -deps ./... >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|sim$$|sim/world|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scenarios|world)|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
 check: ## vet, and the tests that take seconds; unchanged packages are cached
@@ -175,7 +175,7 @@ benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kaf
 
 NAME ?=
 .PHONY: drill
-drill: build ## drills with three broker processes, the long ones too (root): NAME=Growth picks some
+drill: build ## drills with broker processes, the long ones too (root): NAME=Paused picks some
 	LONG_DRILLS=1 go test -count=1 -timeout 30m -v -run 'Test$(NAME)' ./e2e/drill
 
 SEED ?= 0
@@ -204,6 +204,11 @@ sim-mutations: $(SIM_TOOLS) ## check that random seeds detect mutation switches 
 	rm -rf .cache/switches && go run ./e2e/inv/invcheck -overlay $(CURDIR)/.cache/switches
 	$(SIM_TEST) -overlay .cache/switches/overlay.json -run '^TestSeedsDetectMutations$$' ./e2e/sim -args \
 	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),500) -sim.steps=$(STEPS) -sim.switches=$(abspath $(SWITCHES))
+
+.PHONY: sim-scenarios
+sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEED=n SEEDS=20 LOGS=true
+	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scenarios -args -sim.seed=$(SEED) \
+	  -sim.seeds=$(or $(SEEDS),1) -sim.logs=$(or $(LOGS),false)
 
 .PHONY: zone-traffic
 zone-traffic: build ## count the bytes on the links between three zones (root, tc)
