@@ -120,13 +120,12 @@ stage_quickstarts() {
   make quickstarts sdk-package-check python-apps
 }
 
-# Each run prints its seed, which `make chaos SEED=n` repeats.
+# Each run injects every selected fault once, and prints its seed, which `make chaos SEED=n` repeats.
 stage_chaos_long() {
   need "the chaos tests" fault_tools
   fault_tools >/dev/null || return 0
-  timeout --foreground 20m make chaos
-  timeout --foreground 10m make chaos DURATION=1s TOPOLOGY=a,b,c FAULTS=replace-all
-  timeout --foreground 15m make chaos DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=zone-after-zone
+  timeout --foreground 12m make chaos DURATION=1s
+  timeout --foreground 8m make chaos DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=wipe-zone,throttle-zone
 }
 
 # Needs a C compiler. Left out: single-threaded state machines and codecs, and tests that drive

@@ -8,8 +8,10 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 const (
@@ -28,25 +30,25 @@ const (
 func (x *chaos) outrunZone(at target) func() {
 	zone := at.victim.zone
 	topic := fmt.Sprintf("backlog-%d", x.moves)
-	uid := x.createTopic(topic, backlogRanges, untieredPolicy, topic)
+	uid := x.c.createTopic(topic, backlogRanges, untieredPolicy)
 	x.writeRandom(topic, 16*backlogRanges, 1) // so that the zone has replicas that can fall behind
-	x.awaitSettled("before the backlog", &outcome{})
+	x.awaitSettled(&outcome{})
 	restart := x.killZone(at)
 	return func() {
 		x.writeRandom(topic, backlogBytes/backlogRecord, backlogRecord)
 		began, before := time.Now(), x.readCounters(x.linksInto(zone))
 		restart()
-		x.awaitSettled("after zone "+zone+" has returned", at.outcome)
+		x.awaitSettled(at.outcome)
 		for x.measureReplicas(zone, uid) < backlogBytes {
-			if time.Since(began) > settleLimit {
+			if time.Since(began) > testwait.Limit {
 				x.t.Errorf("zone %s has only %d bytes of the backlog", zone, x.measureReplicas(zone, uid))
 				break
 			}
-			x.awaitProgress("while zone "+zone+" catches up", at.waited)
+			x.awaitProgress(at.outcome)
 		}
 		at.settling = max(at.settling, time.Since(began))
 		x.checkCatchUpTraffic(at, x.readCounters(x.linksInto(zone)).Bytes-before.Bytes, time.Since(began))
-		x.deleteTopic(topic, uid)
+		testcluster.Call(x.t, x.sdk.Admin().DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
 	}
 }
 
@@ -55,8 +57,8 @@ func (x *chaos) writeRandom(topic string, records, size int) {
 	for n := range records {
 		record := client.Record{Key: fmt.Append(nil, n), Value: make([]byte, size)}
 		_, _ = rand.Read(record.Value) // never fails
-		x.reportFailure("produce to "+topic, producer.ProduceAsync(x.t.Context(), topic, record, func(r client.Result) {
-			x.reportFailure("produce to "+topic, r.Err)
+		x.c.report("produce to "+topic, producer.ProduceAsync(x.t.Context(), topic, record, func(r client.Result) {
+			x.c.report("produce to "+topic, r.Err)
 		}))
 	}
 	if err := producer.Close(x.t.Context()); err != nil {

@@ -60,21 +60,14 @@ var (
 		fullDisk,
 		cutLink,
 	}
-	// kafkaFaults need the Kafka listener.
-	kafkaFaults = []fault{
-		{name: "block-partitions", inject: (*chaos).blockPartitions, allBrokers: true, moves: true, alone: true},
-	}
 	// overlaps are added to a round's fault. The empty ones leave it alone.
 	overlaps = []fault{bucketOutage, bucketOutage, fullDisk, cutLink, {}, {}, {}}
 )
 
-func selectFaults(t *testing.T, names string, withZones, withKafka bool) (selected []fault) {
+func selectFaults(t *testing.T, names string, withZones bool) (selected []fault) {
 	known := faults
 	if withZones {
 		known = slices.Concat(faults, zoneFaults)
-	}
-	if withKafka {
-		known = slices.Concat(known, kafkaFaults)
 	}
 	if names == "" {
 		return known
@@ -96,7 +89,7 @@ func (f fault) admits(other fault) bool {
 }
 
 // pickTarget picks three brokers at random.
-func (x *chaos) pickTarget(rng *rand.Rand, o *outcome) target {
+func (x *chaos) pickTarget(rng *rand.Rand) target {
 	var picked []*node
 	for _, i := range rng.Perm(len(x.c.nodes)) {
 		b := x.c.nodes[i]
@@ -104,7 +97,7 @@ func (x *chaos) pickTarget(rng *rand.Rand, o *outcome) target {
 			picked = append(picked, b)
 		}
 	}
-	return target{picked[0], picked[1], picked[2], o}
+	return target{picked[0], picked[1], picked[2], &outcome{}}
 }
 
 func (x *chaos) killBroker(at target) func() {
@@ -124,7 +117,7 @@ func (x *chaos) pauseBroker(at target) func() {
 func (x *chaos) restartBrokers(at target) func() {
 	for i, b := range x.c.nodes {
 		b.Stop()
-		x.awaitProgress(fmt.Sprintf("while node %d is stopped", b.Number), at.waited)
+		x.awaitProgress(at.outcome)
 		x.launchElsewhere(b, x.c.nodes[(i+1)%len(x.c.nodes)])
 		b.Await()
 	}

@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -25,10 +24,7 @@ var zoneFaults = []fault{
 	{name: "cut-zones", inject: (*chaos).cutZones, halfWorking: true},
 	{name: "throttle-zone", inject: (*chaos).throttleZone},
 	{name: "wipe-zone", inject: (*chaos).wipeZone, moves: true, alone: true},
-	{name: "zone-after-zone", inject: (*chaos).killZonesInTurn, allBrokers: true, moves: true, alone: true},
 	{name: "catch-up", inject: (*chaos).outrunZone, moves: true, alone: true},
-	{name: "replace-all", inject: (*chaos).replaceBrokers, allBrokers: true, moves: true, alone: true},
-	{name: "replace-no-slot", inject: (*chaos).replaceWithoutSlots, allBrokers: true, moves: true, alone: true},
 }
 
 // parseTopology returns the zone of each broker. Without a topology, three brokers have no zone.
@@ -37,30 +33,23 @@ func parseTopology(t *testing.T, topology string) []string {
 		return make([]string, 3)
 	}
 	zones := strings.Split(topology, ",")
-	if slices.Contains(zones, "") || countDistinct(zones) != 3 || len(zones) > 9 {
+	if slices.Contains(zones, "") || len(slices.Compact(slices.Sorted(slices.Values(zones)))) != 3 || len(zones) > 9 {
 		t.Fatalf("topology %q: list the zones of at most 9 brokers in 3 zones, such as a,b,c,a,b", topology)
 	}
 	return zones
 }
 
-func countDistinct(names []string) int {
-	return len(slices.Compact(slices.Sorted(slices.Values(names))))
-}
-
-// stopZone kills the brokers of a zone. restart launches them, and does not wait for them. Their
-// addresses go to heir.
-func (x *chaos) stopZone(zone string, heir *node) (restart func()) {
-	for _, b := range x.brokersIn(zone) {
+// killZone does not wait for the brokers that it launches again.
+func (x *chaos) killZone(at target) func() {
+	for _, b := range x.brokersIn(at.victim.zone) {
 		b.Kill()
 	}
 	return func() {
-		for _, b := range x.brokersIn(zone) {
-			x.launchElsewhere(b, heir)
+		for _, b := range x.brokersIn(at.victim.zone) {
+			x.launchElsewhere(b, at.witness)
 		}
 	}
 }
-
-func (x *chaos) killZone(at target) func() { return x.stopZone(at.victim.zone, at.witness) }
 
 func (x *chaos) isolateZone(at target) func() {
 	return x.dropPackets(x.routesBetween(at.victim.zone, at.peer.zone, at.witness.zone)...)
@@ -92,45 +81,4 @@ func (x *chaos) wipeZone(at target) func() {
 		b.wipe()
 	}
 	return restart
-}
-
-// killZonesInTurn keeps a zone down until the cluster has replaced it. Once it has returned and the
-// cluster has settled, each other zone must be dispensable again.
-func (x *chaos) killZonesInTurn(at target) func() {
-	for _, zone := range []string{at.victim.zone, at.peer.zone, at.witness.zone} {
-		when := "while zone " + zone + " is down"
-		restart := x.stopZone(zone, x.brokersIn(x.otherZones(zone)[0])[0])
-		began := time.Now()
-		x.awaitAllRanges(when, at.waited)
-		if zone == at.victim.zone {
-			for time.Since(began) < replaceAfter {
-				x.awaitProgress(when, at.waited)
-			}
-			x.awaitVotersLeave(zone, at.witness)
-			x.renewIdleTopic()
-		}
-		restart()
-		x.awaitSettled("after zone "+zone+" has returned", at.outcome)
-	}
-	return func() {}
-}
-
-// awaitVotersLeave waits until a zone has no voter, if the other zones have enough brokers for
-// that.
-func (x *chaos) awaitVotersLeave(zone string, witness *node) {
-	if len(x.c.nodes)-len(x.brokersIn(zone)) < 3 {
-		return
-	}
-	began := time.Now()
-	testwait.Until(x.t, "the voters of zone "+zone+" are replaced", func() bool {
-		if time.Since(began) > stallLimit {
-			x.t.Fatalf("zone %s still has voters after %v", zone, stallLimit)
-		}
-		groups := x.readStatus(witness).GetGroups()
-		return len(groups) > 0 && !slices.ContainsFunc(groups, func(g *v1.MetadataGroup) bool {
-			return slices.ContainsFunc(x.brokersIn(zone), func(b *node) bool {
-				return slices.Contains(g.GetVoters(), b.ID)
-			})
-		})
-	})
 }

@@ -1,11 +1,13 @@
 // Package drill runs brokers as separate processes, injects faults, and compares what consumers
-// read with a ledger of acknowledged records. A drill fails if its fault did not take effect.
+// read with a ledger of acknowledged records. A drill fails if its fault did not take effect. Tests
+// that need no real process, signal, network or disk belong in e2e/sim.
 package drill
 
 import (
-	"context"
+	"errors"
 	"flag"
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,8 +15,12 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testwait"
@@ -36,13 +42,23 @@ type cluster struct {
 	nodes  []*node
 }
 
+const (
+	// stallLimit tells "stuck" from "slow on a busy machine". The actual times are reported, not
+	// asserted.
+	stallLimit = 75 * time.Second
+	// callTimeout is for calls that are not retried.
+	callTimeout = 4 * time.Second
+)
+
+var errNoFault = errors.New("the fault did not happen")
+
 var brokerBinary = flag.String("broker", "", "absolute path of the broker to test; empty builds it")
 
 // newCluster configures n brokers that bootstrap a cluster, without starting them. A drill names
 // the errors that its fault makes them log with ForbidErrors.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
-	if testing.Short() && t.Name() != "TestKillAll" {
+	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
 	c := newEmptyCluster(t)
@@ -95,16 +111,6 @@ func (c *cluster) saveLogs() {
 	}
 }
 
-// bootstrapAlone makes a broker the only founder.
-func (b *node) bootstrapAlone() {
-	b.Bootstrap, b.BootstrapExpect, b.Founders, b.Join = true, 0, nil, nil
-}
-
-// joinOnly makes a broker join through another, and never bootstrap.
-func (b *node) joinOnly(other *node) {
-	b.BootstrapExpect, b.Founders, b.Join = 0, nil, []string{other.RPC}
-}
-
 // wipe empties the disk of a stopped broker.
 func (b *node) wipe() {
 	entries, err := os.ReadDir(b.Data)
@@ -131,75 +137,61 @@ func (c *cluster) byID(id string) *node {
 	return c.nodes[i]
 }
 
-// segments fetches a topic's segments from a running node.
-func (c *cluster) segments(topic string) []*v1.Segment {
-	for _, b := range c.nodes {
-		if !b.Running() {
-			continue
-		}
-		if all := c.segmentsAt(b, topic); all != nil {
-			return all
-		}
-	}
-	return nil
-}
-
-// segmentsAt fetches a topic's segments from one node, or returns nil if it does not respond.
-func (c *cluster) segmentsAt(b *node, topic string) []*v1.Segment {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
-	defer cancel()
-	res, err := c.client(b).Admin().ListSegments(ctx, &v1.ListSegmentsRequest{
-		Topic: topic, Page: &v1.PageRequest{PageSize: 1000},
-	})
-	if err != nil {
-		return nil
-	}
-	return res.GetSegments()
+// listSegments returns the segments of the topic.
+func (c *cluster) listSegments() []*v1.Segment {
+	c.t.Helper()
+	req := &v1.ListSegmentsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: 1000}}
+	return testcluster.Call(c.t, c.client().Admin().ListSegments, req).GetSegments()
 }
 
 // primary returns the primary of one of the topic's open segments.
-func (c *cluster) primary(topic string) *node {
+func (c *cluster) primary() (found *node) {
 	c.t.Helper()
-	var found *node
-	testwait.Until(c.t, "the topic has a head", func() bool {
-		for _, s := range c.segments(topic) {
+	testwait.Until(c.t, "the topic has an open segment", func() bool {
+		for _, s := range c.listSegments() {
 			if s.GetState() == v1.Segment_OPEN {
 				found = c.byID(s.GetReplicas()[0])
-				return true
 			}
 		}
-		return false
+		return found != nil
 	})
 	return found
 }
 
-// status fetches the cluster status from one node.
-func (c *cluster) status(b *node) *v1.GetClusterStatusResponse {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
-	defer cancel()
-	res, err := c.client(b).Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
-	if err != nil {
-		return nil
-	}
-	return res
+// admin returns the client of one broker that does not retry.
+func (b *node) admin() malachiv1connect.AdminServiceClient {
+	return malachiv1connect.NewAdminServiceClient(
+		connect.NewClient(connecthttp.NewTransport(&http.Client{Timeout: callTimeout}, b.URL())))
 }
 
-// leader is the node that leads most metadata groups.
-func (c *cluster) leader() *node {
+// status returns the cluster status according to one broker, or nil.
+func (c *cluster) status(b *node) *v1.GetClusterStatusResponse {
+	status, _ := b.admin().GetClusterStatus(c.t.Context(), &v1.GetClusterStatusRequest{})
+	return status
+}
+
+func (c *cluster) logBlockedRanges() {
+	for _, b := range c.nodes {
+		res, err := b.admin().ListBlockedRanges(c.t.Context(), &v1.ListBlockedRangesRequest{})
+		c.t.Logf("blocked ranges according to node %d: %v, %v", b.Number, res, err)
+	}
+}
+
+// awaitRecovery waits until every broker is ready and no range is blocked.
+func (c *cluster) awaitRecovery() {
 	c.t.Helper()
-	var id string
-	testwait.Until(c.t, "the metadata has leaders", func() bool {
-		count := map[string]int{}
-		for _, g := range c.status(c.nodes[0]).GetGroups() {
-			count[g.GetLeader()]++
-		}
-		best := 0
-		for l, n := range count {
-			if l != "" && n > best {
-				id, best = l, n
-			}
-		}
-		return id != ""
+	for _, b := range c.nodes {
+		b.Await() // fails if it has crashed
+	}
+	testwait.Until(c.t, "no range is blocked", func() bool {
+		res, err := c.nodes[0].admin().ListBlockedRanges(c.t.Context(), &v1.ListBlockedRangesRequest{})
+		return err == nil && len(res.GetRanges()) == 0
 	})
-	return c.byID(id)
+}
+
+// report fails the test, unless err is nil or the test is over.
+func (c *cluster) report(what string, err error) {
+	if err != nil && c.t.Context().Err() == nil {
+		c.t.Errorf("%s: %v", what, err)
+	}
 }

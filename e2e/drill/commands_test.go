@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testwait"
@@ -23,8 +22,8 @@ func TestCLIFailsOver(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
 	c.Start()
-	c.create(8)
-	given := c.primary(topic) // the commands call the primary even if they know other brokers
+	c.createTopic(topic, 8, "")
+	given := c.primary() // the commands call the primary even if they know other brokers
 	var said process.Log
 	command := func(words ...string) *exec.Cmd {
 		cmd := exec.Command(c.binary, append([]string{"--server", given.API}, words...)...)
@@ -103,7 +102,7 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 	inv.Covers(t, "INV-P1", "INV-H2")
 	c := newCluster(t, 3)
 	c.Start()
-	c.create(1)
+	c.createTopic(topic, 1, "")
 	var said process.Log
 	produce := exec.Command(c.binary, "--server", c.nodes[0].API+","+c.nodes[1].API, "produce", topic)
 	produce.Stderr = &said
@@ -134,16 +133,10 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 			}
 		}
 	}()
-	segments := func() (n int) {
-		for _, r := range c.ranges() {
-			n += int(r.GetSegments())
-		}
-		return n
-	}
 	for range 4 {
-		victim, before := c.primary(topic), segments()
+		victim, before := c.primary(), len(c.listSegments())
 		victim.Kill()
-		testwait.Until(t, "another broker takes over", func() bool { return segments() > before })
+		testwait.Until(t, "another broker takes over", func() bool { return len(c.listSegments()) > before })
 		victim.Start()
 	}
 	close(stop)
@@ -152,17 +145,9 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 		t.Fatalf("produce: %v\n%s", err, said.String())
 	}
 	for _, b := range c.nodes {
-		next := 0
-		if err := consume(t.Context(), c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true}, func(e entry) {
-			if e.n != next && !t.Failed() {
-				t.Errorf("reader at node %d: line %d comes where %d should", b.Number, e.n, next)
-			}
-			next++
-		}); err != nil {
-			t.Fatal(err)
-		}
-		if next != want {
-			t.Errorf("reader at node %d: %d records of %d lines", b.Number, next, want)
+		got := counts{}
+		if err := consume(t.Context(), c.client(b), topic, true, got.accept); err != nil || got[""] != want {
+			t.Errorf("reader at node %d: %d records of %d lines: %v", b.Number, got[""], want, err)
 		}
 	}
 	t.Logf("%d lines", want)

@@ -14,6 +14,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // BenchmarkCompaction times a pass over keys of which every tenth is written twice, so that every
@@ -21,9 +23,9 @@ import (
 func BenchmarkCompaction(b *testing.B) {
 	for _, keys := range []int{1_000_000, 10_000_000} {
 		b.Run(fmt.Sprint("keys/", keys), func(b *testing.B) {
-			x, c := startFilledTable(b, keys)
+			c := startFilledTable(b, keys)
 			before, peak := readResidentBytes(c.Brokers[0]), 0
-			took := x.timePass(func() {
+			took := timePass(b, c.Client(), func() {
 				peak = max(peak, readResidentBytes(c.Brokers[0]))
 				_ = pause.For(b.Context(), 20*time.Millisecond)
 			})
@@ -32,12 +34,12 @@ func BenchmarkCompaction(b *testing.B) {
 		})
 	}
 	b.Run("writes", func(b *testing.B) {
-		x, c := startFilledTable(b, 2_000_000)
+		c := startFilledTable(b, 2_000_000)
 		s := c.Client()
 		var latencies []float64
 		write := func() {
 			began := time.Now()
-			if err := s.Produce(b.Context(), tableTopic, client.Record{Value: make([]byte, 100)}); err != nil {
+			if err := s.Produce(b.Context(), topic, client.Record{Value: make([]byte, 100)}); err != nil {
 				b.Error(err)
 			}
 			latencies = append(latencies, time.Since(began).Seconds())
@@ -46,7 +48,7 @@ func BenchmarkCompaction(b *testing.B) {
 			defer func() { latencies = nil }()
 			return slices.Sorted(slices.Values(latencies))[len(latencies)*99/100]
 		}
-		took := x.timePass(write)
+		took := timePass(b, s, write)
 		during := takeP99()
 		for began := time.Now(); time.Since(began) < took; {
 			write()
@@ -55,24 +57,36 @@ func BenchmarkCompaction(b *testing.B) {
 	})
 }
 
-func startFilledTable(b *testing.B, keys int) (*table, *testcluster.Cluster) {
-	x, c, _ := startTable(b, 1, &v1.PolicySettings{Compaction: new(true), MaxRanges: new(int32(1))})
-	s := c.Client()
+func startFilledTable(b *testing.B, keys int) *testcluster.Cluster {
+	c := testcluster.NewProcesses(b, 1, testhost.Binary(b))
+	c.Brokers[0].Bucket = "dir:" + b.TempDir()
+	b.Cleanup(c.Brokers[0].Kill) // before the directory is removed
+	c.Start()
+	s, settings := c.Client(), &v1.PolicySettings{Compaction: new(true), MaxRanges: new(int32(1))}
+	testcluster.Call(b, s.Admin().UpdatePolicy, &v1.UpdatePolicyRequest{Settings: settings})
+	testcluster.Call(b, s.Admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, InitialRanges: 1, Nonce: "n"})
 	for i := range keys / 10 * 11 {
 		r := client.Record{Key: []byte(strconv.Itoa(i - (i+1)/11)), Value: fmt.Appendf(nil, "%040d", i)}
-		x.must(s.ProduceAsync(b.Context(), tableTopic, r, nil))
+		if err := s.ProduceAsync(b.Context(), topic, r, nil); err != nil {
+			b.Fatal(err)
+		}
 	}
-	x.must(s.Flush(b.Context()))
+	if err := s.Flush(b.Context()); err != nil {
+		b.Fatal(err)
+	}
 	c.Brokers[0].Stop() // so that the pass cannot reuse the memory of the writes
 	c.Brokers[0].Start()
-	return x, c
+	return c
 }
 
 // timePass calls during repeatedly while a pass runs. It excludes the seals and uploads before it.
-func (x *table) timePass(during func()) time.Duration {
-	testcluster.Call(x.t, x.api.CompactTopic, &v1.CompactTopicRequest{Topic: tableTopic})
-	x.awaitStatus("the pass runs", func(s *v1.GetCompactionResponse) bool { return s.GetProgress() != nil })
-	ctx, stop := context.WithCancel(x.t.Context())
+func timePass(b *testing.B, s *client.Client, during func()) time.Duration {
+	getStatus := func() *v1.GetCompactionResponse {
+		return testcluster.Call(b, s.Compaction().GetCompaction, &v1.GetCompactionRequest{Topic: topic})
+	}
+	testcluster.Call(b, s.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: topic})
+	testwait.Until(b, "the pass runs", func() bool { return getStatus().GetProgress() != nil })
+	ctx, stop := context.WithCancel(b.Context())
 	var loop sync.WaitGroup
 	defer loop.Wait()
 	defer stop()
@@ -82,7 +96,7 @@ func (x *table) timePass(during func()) time.Duration {
 		}
 	})
 	began := time.Now()
-	x.awaitStatus("the pass is done", func(s *v1.GetCompactionResponse) bool { return !s.GetPassRequested() })
+	testwait.Until(b, "the pass is done", func() bool { return !getStatus().GetPassRequested() })
 	return time.Since(began)
 }
 

@@ -2,10 +2,10 @@ package drill
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"slices"
+	"maps"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -13,227 +13,191 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/storage"
 )
 
-const topic = "drill"
+const (
+	topic = "drill"
+	// ledgerKeys is also the largest number of ranges of which each has a key.
+	ledgerKeys = 8
+)
 
-// ledger tracks sent and acknowledged records per key. A key's n-th record has the value n.
-type ledger struct {
-	mu    sync.Mutex
-	acked map[string]int // length of each key's acknowledged prefix
-	times []time.Time    // of acknowledgements
-	fails []error
-}
+// counts has a number of records for each key. A key's record n has the value n, from 0.
+type counts map[string]int
 
-// load writes until the returned function is called: each worker writes record after record of its
-// own keys, so that a key's next record is sent only after the one before was acknowledged.
-func (c *cluster) load(l *ledger, workers int) (stop func()) {
-	c.t.Helper()
-	s := c.client()
-	ctx, cancel := context.WithCancel(context.WithoutCancel(c.t.Context()))
-	var all sync.WaitGroup
-	for w := range workers {
-		all.Go(func() {
-			for n := 0; ctx.Err() == nil; n++ {
-				l.write(ctx, s, fmt.Sprintf("w%d-k%d", w, n%5))
-			}
-		})
+// accept requires that a record is the next one of its key.
+func (c counts) accept(r client.Record) error {
+	if key := string(r.Key); string(r.Value) != strconv.Itoa(c[key]) {
+		return fmt.Errorf("key %s has record %q instead of %d", key, r.Value, c[key])
 	}
-	return func() {
-		cancel()
-		all.Wait()
-	}
+	c[string(r.Key)]++
+	return nil
 }
 
-// write sends the next record of a key.
-func (l *ledger) write(ctx context.Context, s *client.Client, key string) {
-	l.mu.Lock()
-	n := l.acked[key]
-	l.mu.Unlock()
-	// Finish the write even if ctx is cancelled: the ledger cannot represent an unknown outcome.
-	err := s.Produce(context.WithoutCancel(ctx), topic, client.Record{Key: []byte(key), Value: []byte(strconv.Itoa(n))})
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if err != nil {
-		l.fails = append(l.fails, fmt.Errorf("key %s, record %d: %w", key, n, err))
-		return
-	}
-	l.acked[key] = n + 1
-	l.times = append(l.times, time.Now())
-}
-
-func newLedger() *ledger { return &ledger{acked: map[string]int{}} }
-
-func (l *ledger) count() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.times)
-}
-
-// grow waits until n more records are acknowledged.
-func (l *ledger) grow(t *testing.T, n int) {
-	t.Helper()
-	from := l.count()
-	testwait.Until(t, fmt.Sprintf("%d more records are acknowledged", n), func() bool { return l.count() >= from+n })
-}
-
-// gap is the longest time without an acknowledgement.
-func (l *ledger) gap() (longest time.Duration) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	slices.SortFunc(l.times, func(a, b time.Time) int { return a.Compare(b) })
-	for i := 1; i < len(l.times); i++ {
-		longest = max(longest, l.times[i].Sub(l.times[i-1]))
-	}
-	return longest
-}
-
-// entry is a record that a reader got.
-type entry struct {
-	key string
-	n   int
-}
-
-// verifyRecords compares consumed records with the ledger. Every acknowledged record must be
-// present, each key's first occurrences must be consecutive, and every record must have been sent.
-func (l *ledger) verifyRecords(got []entry) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	next := map[string]int{}
-	for _, e := range got {
-		switch {
-		case e.n == next[e.key]:
-			next[e.key]++
-		case e.n > next[e.key]:
-			return fmt.Errorf("key %s jumps from %d to %d", e.key, next[e.key], e.n)
-		}
-	}
-	for key, acked := range l.acked {
-		if next[key] < acked {
-			return fmt.Errorf("key %s: %d records were acknowledged, %d are read", key, acked, next[key])
-		}
-	}
-	for key, n := range next {
-		if n > l.acked[key]+1 {
-			return fmt.Errorf("key %s: %d records are read, %d were acknowledged and one more may have been sent",
-				key, n, l.acked[key])
+// cover returns an error if c has fewer records of a key than least.
+func (c counts) cover(least counts) error {
+	for key, n := range least {
+		if c[key] < n {
+			return fmt.Errorf("key %s has %d records instead of %d", key, c[key], n)
 		}
 	}
 	return nil
 }
 
-// read reads everything through one broker.
-func (c *cluster) read(b *node, page int) (got []entry, err error) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), testwait.Limit)
-	defer cancel()
-	err = consume(ctx, c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: page},
-		func(e entry) { got = append(got, e) })
-	return got, err
+// ledger writes to a topic, and knows what it must hold.
+type ledger struct {
+	c     *cluster
+	topic string
+	keys  []string
+
+	mu              sync.Mutex
+	acked, followed counts
 }
 
-// consume gives each record of a topic to f.
-func consume(ctx context.Context, s *client.Client, topic string, cfg client.ConsumeConfig, f func(entry)) error {
-	consumer, err := s.Consume(topic, cfg)
+// newLedger creates a topic.
+func (c *cluster) newLedger(name string, ranges int32, policy string) *ledger {
+	c.t.Helper()
+	c.createTopic(name, ranges, policy)
+	l := &ledger{c: c, topic: name, acked: counts{}, followed: counts{}}
+	for i := 0; len(l.keys) < ledgerKeys; i++ {
+		if key := fmt.Sprint("k", i); int(storage.PositionOfKey([]byte(key))>>32)*ledgerKeys>>32 == len(l.keys) {
+			l.keys = append(l.keys, key)
+		}
+	}
+	return l
+}
+
+func (c *cluster) createTopic(name string, ranges int32, policy string) (uid string) {
+	c.t.Helper()
+	req := &v1.CreateTopicRequest{Name: name, Nonce: name, InitialRanges: ranges, Policy: policy}
+	return testcluster.Call(c.t, c.client().Admin().CreateTopic, req).GetTopic().GetUid()
+}
+
+func (l *ledger) copyCounts() (acked, followed counts) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return maps.Clone(l.acked), maps.Clone(l.followed)
+}
+
+// write writes the next record of a key, and reports its success.
+func (l *ledger) write(s *client.Client, key string) bool {
+	acked, _ := l.copyCounts()
+	record := client.Record{Key: []byte(key), Value: fmt.Append(nil, acked[key])}
+	if err := s.Produce(l.c.t.Context(), l.topic, record); err != nil {
+		l.c.report("produce to "+l.topic, err)
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.acked[key]++
+	return true
+}
+
+// startLoad starts a writer for each key, and a consumer that follows them. The first key is
+// written often, so that a fault is likely to meet a batch in flight. end stops the writers, and
+// verifies the topic through every running broker.
+func (l *ledger) startLoad(producer, consumer *client.Client) (end func()) {
+	t := l.c.t
+	writing, stop := context.WithCancel(t.Context())
+	var writers, follower sync.WaitGroup
+	t.Cleanup(writers.Wait)
+	t.Cleanup(follower.Wait)
+	for i, key := range l.keys {
+		writers.Go(func() {
+			interval := 5*time.Millisecond + time.Duration(min(i, 1))*200*time.Millisecond
+			for ok := true; ok && pause.For(writing, interval) == nil; {
+				ok = l.write(producer, key)
+			}
+		})
+	}
+	follower.Go(func() {
+		l.c.report("follow "+l.topic, consume(t.Context(), consumer, l.topic, false, func(r client.Record) error {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			return l.followed.accept(r)
+		}))
+	})
+	l.awaitProgress()
+	return func() {
+		t.Helper()
+		stop()
+		writers.Wait()
+		for _, b := range l.c.nodes {
+			if b.Running() {
+				l.verify(l.c.client(b))
+			}
+		}
+	}
+}
+
+// awaitProgress waits until, for every key, a record that is sent after this call is acknowledged
+// and has reached the consumer. It returns how long each took.
+func (l *ledger) awaitProgress() (write, read time.Duration) {
+	l.c.t.Helper()
+	began := time.Now()
+	goal, _ := l.copyCounts()
+	for _, key := range l.keys {
+		goal[key] += 2 // one may be in flight
+	}
+	for ; pause.For(l.c.t.Context(), 20*time.Millisecond) == nil; read = time.Since(began) {
+		acked, followed := l.copyCounts()
+		if acked.cover(goal) != nil {
+			write = time.Since(began)
+		}
+		err := followed.cover(goal)
+		if err == nil {
+			break
+		} else if read > stallLimit || l.c.t.Failed() {
+			l.c.logBlockedRanges()
+			l.c.t.Fatalf("no progress for %v, with %v acknowledged: at the consumer, %v", read, acked, err)
+		}
+	}
+	return write, max(write, read)
+}
+
+// verify requires exactly the acknowledged records, in each key's order. No writer may run.
+func (l *ledger) verify(s *client.Client) {
+	l.c.t.Helper()
+	ctx, cancel := context.WithTimeout(l.c.t.Context(), testwait.Limit)
+	defer cancel()
+	got := counts{}
+	acked, _ := l.copyCounts()
+	if err := consume(ctx, s, l.topic, true, got.accept); err != nil || !maps.Equal(got, acked) {
+		l.c.t.Fatalf("topic %s has %v, want %v: %v", l.topic, got, acked, err)
+	}
+}
+
+// consume passes each record of a topic to f.
+func consume(ctx context.Context, s *client.Client, topic string, exitAtEnd bool, f func(client.Record) error) error {
+	consumer, err := s.Consume(topic, client.ConsumeConfig{ExitAtEnd: exitAtEnd})
 	if err != nil {
 		return err
 	}
 	for r, err := range consumer.Records(ctx) {
+		if err == nil {
+			err = f(r)
+		}
 		if err != nil {
 			return err
 		}
-		n, err := strconv.Atoi(string(r.Value))
-		if err != nil {
-			return err
-		}
-		f(entry{string(r.Key), n})
 	}
 	return nil
 }
 
-// check reads and verifies the topic through every running broker.
-func (c *cluster) check(l *ledger) {
-	c.t.Helper()
-	for _, err := range l.fails {
-		c.t.Errorf("a call failed despite SDK retries: %v", err)
-	}
-	for i, b := range c.nodes {
-		if !b.Running() {
-			continue
-		}
-		got, err := c.read(b, 500*(i+1))
-		if err != nil {
-			c.t.Errorf("reader at node %d: %v", b.Number, err)
-			continue
-		}
-		if err := l.verifyRecords(got); err != nil {
-			c.t.Errorf("reader at node %d: %v", b.Number, err)
-		}
-		twice := map[entry]int{}
-		for _, e := range got {
-			if twice[e]++; twice[e] == 2 {
-				c.t.Errorf("reader at node %d: record %d of key %s comes twice", b.Number, e.n, e.key)
-			}
-		}
-		c.t.Logf("reader at node %d: %d records", b.Number, len(got))
-	}
-	c.t.Logf("%d acknowledged; the longest time without an acknowledgement was %v",
-		l.count(), l.gap().Round(time.Millisecond))
-}
-
-// create makes the topic.
-func (c *cluster) create(ranges int32) {
-	c.t.Helper()
-	testcluster.Call(c.t, c.client().Admin().CreateTopic, &v1.CreateTopicRequest{
-		Name: topic, Nonce: topic, InitialRanges: ranges,
-	})
-}
-
 func TestLedgerDetectsViolations(t *testing.T) {
-	t.Parallel()
 	inv.Covers(t, "INV-H1")
-	good := func() []entry {
-		var out []entry
-		for n := range 5 {
-			out = append(out, entry{"a", n}, entry{"b", n})
-		}
-		return out
-	}
-	l := newLedger()
-	l.acked["a"], l.acked["b"] = 5, 5
-	if err := l.verifyRecords(good()); err != nil {
-		t.Fatalf("a whole log: %v", err)
-	}
-	if err := l.verifyRecords(slices.Insert(good(), 6, entry{"a", 1})); err != nil {
-		t.Errorf("a record that was sent again: %v", err)
-	}
-	swapped := good()
-	swapped[2], swapped[4] = swapped[4], swapped[2]
-	for name, got := range map[string][]entry{
-		"the last record is missing": good()[:9],
-		"a record is missing":        slices.Delete(good(), 4, 5),
-		"two are swapped":            swapped,
-		"a key is missing":           slices.DeleteFunc(good(), func(e entry) bool { return e.key == "b" }),
-		"another value":              append(good()[:8], entry{"a", 7}, entry{"b", 4}),
-		"more than was sent":         append(good(), entry{"a", 5}, entry{"a", 6}),
+	for read, legal := range map[string]bool{
+		"a0 b0 a1": true, "a0 b0": false, "a1 b0": false, "a1 a0 b0": false, "a0 a1": false, "a0 a1 a1 b0": false,
 	} {
-		if l.verifyRecords(got) == nil {
-			t.Errorf("%s: not noticed", name)
+		got, ok := counts{}, true
+		for r := range strings.FieldsSeq(read) {
+			ok = ok && got.accept(client.Record{Key: []byte(r[:1]), Value: []byte(r[1:])}) == nil
+		}
+		if ok = ok && got.cover(counts{"a": 2, "b": 1}) == nil; ok != legal {
+			t.Errorf("%s is accepted: %v", read, ok)
 		}
 	}
-}
-
-var errNoFault = errors.New("the fault did not happen")
-
-// underLoad starts three brokers and producers, and waits for the given number of acknowledgements.
-func underLoad(t *testing.T, ranges int32, workers, records int) (c *cluster, l *ledger, stop func()) {
-	t.Helper()
-	c = newCluster(t, 3)
-	c.Start()
-	c.create(ranges)
-	l = newLedger()
-	stop = c.load(l, workers)
-	l.grow(t, records)
-	return c, l, stop
 }

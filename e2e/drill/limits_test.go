@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // TestGroupsAtTheLimitAreRestored backs up as many groups as a metadata shard accepts, and restores
@@ -27,7 +28,7 @@ func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 	}
 	bucket := "dir:" + t.TempDir()
 	old := start(1, bucket)
-	old.create(1)
+	old.createTopic(topic, 1, "")
 	sdk := old.client()
 	if err := sdk.Produce(t.Context(), topic, client.Record{Value: []byte("1")}); err != nil {
 		t.Fatal(err)
@@ -47,7 +48,10 @@ func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 	if err := createGroup(groups); !errors.Is(err, client.ErrTooLarge) {
 		t.Fatalf("one group past the limit: %v", err)
 	}
-	old.flush()
+	testwait.NoError(t, "the topic is flushed", func() error {
+		_, err := sdk.Admin().FlushTopic(t.Context(), &v1.FlushTopicRequest{Topic: topic})
+		return err
+	})
 	old.nodes[0].Kill()
 
 	sdk = start(3, "dir:"+t.TempDir()).client()

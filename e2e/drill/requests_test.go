@@ -94,7 +94,11 @@ func TestRequestsOfQuietTopics(t *testing.T) {
 		segments = 3 // per topic, after the first
 	)
 	m := startMeter(t)
-	c := tiered(t, m.url)
+	c := newCluster(t, 3)
+	for _, b := range c.nodes {
+		b.Bucket, b.ProducerExpiry = m.url, time.Millisecond
+	}
+	c.Start()
 	s := c.client()
 	testcluster.Call(t, s.Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(age)},
