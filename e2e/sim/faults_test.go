@@ -44,6 +44,8 @@ func (r *run) heal(step) string {
 	for _, b := range r.cluster.Brokers() {
 		b.Data.SetFull(false)
 		b.Raft.SetFull(false)
+		b.Data.SetDelay(0)
+		b.Raft.SetDelay(0)
 	}
 	if b := r.failedDisk; b != nil {
 		r.failedDisk = nil
@@ -125,6 +127,18 @@ func (r *run) breakDisk(s step) string {
 		r.expectedErrors = append(r.expectedErrors, "simulated disk failure")
 		r.strikeSoon(func() { b.SetDiskFailing(true) })
 	}
+	return ""
+}
+
+// slowDisk delays each sync. An hour hangs the disk.
+func (r *run) slowDisk(s step) string {
+	if !world.IsExact() {
+		return "it needs the exact toolchain"
+	}
+	r.heal(nil)
+	b := r.pickBroker(s[1])
+	delay, _ := time.ParseDuration(s[3])
+	r.strikeSoon(func() { map[string]*world.Disk{"data": b.Data, "raft": b.Raft}[s[2]].SetDelay(delay) })
 	return ""
 }
 

@@ -97,6 +97,7 @@ var kinds = []kind{
 	{"cut BROKER one-way|link|all", 4, (*run).cut, ""},
 	{"reset-connections BROKER|client", 3, (*run).resetConnections, ""},
 	{"disk BROKER full|raft-full|failing", 2, (*run).breakDisk, "ClearFailed"},
+	{"slow-disk BROKER data|raft 5ms|100ms|1h", 3, (*run).slowDisk, ""},
 	{"corrupt-replica BROKER", 1, (*run).corruptReplica, ""},
 	{"corrupt-objects TOPIC", 1, (*run).corruptObjects, ""},
 	{"lose-objects TOPIC", 1, (*run).loseObjects, ""},
