@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/sim/world"
+	"github.com/malachilog/malachi/internal/pause"
 )
 
 var showLogs = flag.Bool("sim.logs", false, "print the brokers' logs")
@@ -77,9 +78,24 @@ func TestChild(t *testing.T) {
 	}
 	if err := world.Run(t, s.seed, func(t *testing.T, w *world.World) {
 		defer func() { fmt.Printf("digest of all messages: %016x\n", w.Net.Digest()) }()
+		go watchProgress(t.Context(), w, 20+len(s.steps)/2)
 		runScript(t, w, s)
 	}); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// watchProgress ends the process once its brokers have run for some simulated minutes, as when the
+// script waits for something that has no timeout.
+func watchProgress(ctx context.Context, w *world.World, minutes int) {
+	for digest := w.Net.Digest(); pause.For(ctx, time.Minute) == nil; digest = w.Net.Digest() {
+		if digest != w.Net.Digest() {
+			minutes--
+		}
+		if minutes == 0 {
+			debug.SetTraceback("all")
+			panic("\nVIOLATION hang: the run does not end; look for the stack of runScript")
+		}
 	}
 }
 

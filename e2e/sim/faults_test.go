@@ -42,10 +42,10 @@ func (r *run) heal(step) string {
 		b.Heal()
 	}
 	for _, b := range r.cluster.Brokers() {
-		b.Data.SetFull(false)
-		b.Raft.SetFull(false)
-		b.Data.SetDelay(0)
-		b.Raft.SetDelay(0)
+		for _, disk := range []*world.Disk{b.Data, b.Raft} {
+			disk.SetDelay(0) // first, because all other changes wait for it
+			disk.SetFull(false)
+		}
 	}
 	if b := r.failedDisk; b != nil {
 		r.failedDisk = nil

@@ -89,8 +89,8 @@ func (d *Disk) mount(files *memfs.FS) {
 		return &faultfs.Fault{Effect: faultfs.Drop, Err: errDiskFailed}
 	})
 	if old := d.volume.Swap(v); old != nil {
-		d.check(old.setFull(false)) // the old process cannot stop while its Raft log waits for space
 		old.setDelay(0)
+		d.check(old.setFull(false)) // the old process cannot stop while its Raft log waits for space
 	}
 }
 
