@@ -28,10 +28,9 @@ func (s *Service) Flush(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for t := range all.Topics() { // before the policies, which no longer name their buckets
-		if err := s.flushIfOrphaned(ctx, t); err != nil {
-			return fmt.Errorf("write the manifest of topic %s: %w", t.Name, buckets.ToStorageError(err))
-		}
+	// These come before the policies, which no longer name their buckets.
+	if err := s.flushOrphans(ctx, all); err != nil {
+		return err
 	}
 	current := []string{s.topics.Bucket}
 	var former []string
@@ -59,19 +58,25 @@ func (s *Service) Flush(ctx context.Context) error {
 	return nil
 }
 
-func (s *Service) flushIfOrphaned(ctx context.Context, t *metadata.Topic) error {
-	if !s.isOrphaned(t) {
-		return nil
+// flushOrphans writes the manifests of topics without a policy to the default bucket.
+func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error {
+	hasty, cancel := context.WithTimeout(ctx, trimTimeout)
+	defer cancel()
+	for t := range all.Topics() {
+		url := s.topics.Policy(t).Bucket
+		if url == "" || s.topics.Paused() || !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) ||
+			s.buckets.ClaimLost(url) {
+			continue
+		}
+		b, err := s.buckets.Get(ctx, url)
+		if err == nil {
+			err = s.updateManifest(ctx, b, t)
+		}
+		if err != nil {
+			return fmt.Errorf("write the manifest of topic %s: %w", t.Name, buckets.ToStorageError(err))
+		}
 	}
-	url := s.topics.Policy(t).Bucket
-	if url == "" || s.topics.Paused() || s.buckets.ClaimLost(url) {
-		return nil
-	}
-	b, err := s.buckets.Get(ctx, url)
-	if err != nil {
-		return err
-	}
-	return s.updateManifest(ctx, b, t)
+	return nil
 }
 
 func (s *Service) flushBucket(ctx context.Context, url string) error {

@@ -31,13 +31,13 @@ type manifestState struct {
 // read. Only a failure of the policy's bucket is returned; the next scan retries the others.
 func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) error {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
+	hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
+	defer cancel()
 	first := ""
-	if p := s.topics.Policy(t); p.Tiering || s.isOrphaned(t) {
+	if p := s.topics.Policy(t); p.Tiering || s.isOrphaned(hasty, t, known) {
 		first = p.Bucket
 	}
 	all := s.currentBuckets(t, first)
-	hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
-	defer cancel()
 	left, err := s.formerBuckets(hasty, t, all, known)
 	if err != nil {
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
@@ -88,10 +88,19 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	return err
 }
 
-// isOrphaned reports whether a topic has objects, but no policy. It needs a manifest in the default
-// bucket, because nothing else there leads a restore to it (INV-F3).
-func (s *Service) isOrphaned(t *metadata.Topic) bool {
-	return !s.topics.Policy(t).Resolved && len(s.currentBuckets(t, "")) > 0
+// isOrphaned reports whether a topic has no policy, but has objects or may have a manifest. It needs
+// one in the default bucket, because nothing else there leads a restore to it (INV-F3).
+func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) bool {
+	if s.topics.Policy(t).Resolved {
+		return false
+	}
+	for seg := range topics.SealedSegments(t) {
+		if seg.Place() != nil { // also in the source of a restore
+			return true
+		}
+	}
+	found, err := s.formerBuckets(ctx, t, nil, known)
+	return len(found) > 0 || err != nil
 }
 
 // formerBucketTimeout limits the wait for a bucket that the topic no longer uses. Failures trigger
