@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/broker"
 )
 
 // topicState is the state of one topic name. Its version is 0 if there is no such topic.
@@ -97,7 +98,8 @@ func (f *fixture) callOnTopic(h *topicHistory, api malachiv1connect.AdminService
 
 func TestTopicsAreLinearizable(t *testing.T) {
 	inv.Covers(t, "INV-M12")
-	simulate(t, setup{}, func(f *fixture) {
+	// Opening a segment would also raise a topic's version.
+	simulate(t, setup{configure: func(c *broker.Config) { c.EagerHeads = false }}, func(f *fixture) {
 		// The check is exponential in a name's unknown outcomes, so names are retired after a few.
 		var mu sync.Mutex
 		var all []*topicHistory
