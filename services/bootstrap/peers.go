@@ -158,7 +158,8 @@ func (n *Node) fetchAssignment(ctx context.Context, c *connect.Client) (out cont
 	if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 		return out, fmt.Errorf("no other broker of this cluster responds: %w", storage.ErrUnavailable)
 	}
-	res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx, &intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
+	res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx,
+		&intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
 	out.Removed, out.Numbers = res.GetRemoved(), res.GetNumbers()
 	for _, r := range res.GetRecoveries() {
 		out.Recoveries = append(out.Recoveries, controlplane.Recovery{
