@@ -167,7 +167,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		}
 	}
 	if rc.core.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
-		// The first attempts wait only briefly for a hung peer, and later ones allow for a slow link.
+		// The first attempts wait briefly for a hung peer, and later ones allow for a slow link.
 		assignment, err := rc.core.deps.Ask(ctx, max(reconcileInterval, 2*rc.askWait))
 		if err != nil {
 			rc.core.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
