@@ -32,9 +32,9 @@ var themes = map[string]theme{
 	"groups": {"t0 t1 t2", `produce, group, members, members, kafka-group, kafka-members, late-commit, resume, rewind,
 		ranges, split, partitions, recreate, kill, cut, reset-connections`},
 	"buckets": {"t1 t2", `produce, kafka-produce, policy-bucket, policy-bucket, recreate, recreate, delete-policy,
-		delete-policy, flush, kill, restore, restore, adopt`},
+		delete-policy, flush, kill, restore, restore, adopt, misdirect`},
 	"restores": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, retention, compaction, override,
-		protect, evict, trim, partitions, recreate, kill, restore, restore, adopt`},
+		protect, evict, trim, partitions, recreate, kill, restore, restore, restore-as, adopt, misdirect`},
 	"recoveries": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, resume, recreate, split, erase,
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
 	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit, evict, flush, erase, trim, sweep, check,
@@ -87,7 +87,7 @@ func generate(seed uint64, steps int) script {
 			}
 			costly++
 		}
-		if next[0] == "adopt" && !restored {
+		if (next[0] == "adopt" || next[0] == "misdirect") && !restored {
 			continue
 		}
 		restored = next[0] == "restore" || restored && next[0] != "adopt"

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -90,9 +91,14 @@ func (r *run) runMembers(s step, work func(ctx context.Context, name string, die
 }
 
 // shareGroup rebalances a group while its members have records in hand. One then reads the rest.
+// In a healthy cluster, a member commits before it releases a range, so nothing is redelivered.
 func (r *run) shareGroup(s step) string {
-	t := r.model.Topic(s[1])
+	t, healthy := r.model.Topic(s[1]), s[2] == "healthy"
+	if healthy {
+		r.heal(nil)
+	}
 	r.send(t, r.newRecords(t, "k0", 24, model.Native)...)
+	var delivered sync.Map
 	r.runMembers(s, func(ctx context.Context, name string, dies bool) error {
 		member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
 			client.GroupConfig{Name: name, Session: sessionTimeout, Commit: client.CommitManual})
@@ -103,11 +109,15 @@ func (r *run) shareGroup(s step) string {
 			defer member.Leave(r.newContext()) // if that fails, its session expires
 		}
 		for record, err := range member.Records(ctx) {
+			seen := toSeen(record)
 			if err == nil {
-				err = r.process(t, model.Group, []model.Seen{toSeen(record)}, func() error {
+				err = r.process(t, model.Group, []model.Seen{seen}, func() error {
 					r.world.Sleep(workTime)
-					return member.Commit(ctx)
+					return member.Commit(r.newContext())
 				})
+			}
+			if other, again := delivered.LoadOrStore(seen.ID, name); again && healthy && seen.Value != "" {
+				return model.Violate("rebalance", "%s and %s both get record %d of %s", other, name, seen.ID, t.Name)
 			}
 			if err != nil && !errors.Is(err, ctx.Err()) {
 				return err
@@ -191,18 +201,18 @@ func (r *run) awaitIdleKafkaGroup(t *model.Topic) {
 	}))
 }
 
-// commitLate commits the offsets of a deleted topic in its successor. The group must then get all
-// records, although it would start at the end without a valid commit.
+// commitLate uses the offsets of a deleted topic in its successor, in a consumer and in a commit.
+// Both must get all records, although they do not reset an offset that is out of range.
 func (r *run) commitLate(s step) string {
 	t := r.pickTopic(s[1], func(t *model.Topic) bool { return isPartitioned(t) && !t.Protected })
 	if t == nil {
 		return "all topics are elastic or protected"
 	}
 	r.sendWithKafka(t, r.newRecords(t, "k0", 4, model.Murmur2)...)
-	topic := kmsg.OffsetCommitRequestTopic{Topic: t.Name}
+	topic, saved := kmsg.OffsetCommitRequestTopic{Topic: t.Name}, map[int32]kgo.Offset{}
 	for n, end := range r.listOffsets(t, latest) {
 		next := kmsg.OffsetCommitRequestTopicPartition{Partition: int32(n), Offset: end, LeaderEpoch: -1}
-		topic.Partitions = append(topic.Partitions, next)
+		topic.Partitions, saved[int32(n)] = append(topic.Partitions, next), kgo.NewOffset().At(end)
 	}
 	r.must(r.delete(t.Name))
 	if s[2] == "after-split" {
@@ -212,6 +222,8 @@ func (r *run) commitLate(s step) string {
 	}
 	t = r.createLike(t)
 	r.sendWithKafka(t, r.newRecords(t, "k0", 8, model.Murmur2)...)
+	noReset := kgo.ConsumeResetOffset(kgo.NoResetOffset())
+	r.consumeWithKafka(t, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{t.Name: saved}), noReset)
 	r.awaitIdleKafkaGroup(t)
 	req := &kmsg.OffsetCommitRequest{
 		Group: kafkaGroup(t), Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{topic},
@@ -222,7 +234,7 @@ func (r *run) commitLate(s step) string {
 		}
 		return codes
 	}))
-	r.catchUpKafkaGroup(t, kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd()))
+	r.catchUpKafkaGroup(t, noReset)
 	return ""
 }
 

@@ -140,8 +140,8 @@ func fromKafka(records []*kgo.Record) (seen []model.Seen) {
 	return seen
 }
 
-func (r *run) consumeWithKafka(t *model.Topic) {
-	k, read := r.newKafka(kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords()), model.Read{Reader: model.Kafka}
+func (r *run) consumeWithKafka(t *model.Topic, from ...kgo.Opt) {
+	k, read := r.newKafka(append(from, kgo.KeepControlRecords())...), model.Read{Reader: model.Kafka}
 	defer k.Close()
 	r.pollToEnd(t, k, kafkaTime, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })
 	r.compare(t, read)

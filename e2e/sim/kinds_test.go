@@ -30,6 +30,7 @@ const always = 12
 var choiceNames = strings.NewReplacer(
 	"TOPIC", "t0|t1|t2", "ANY", "t0|t1|t2|busy", "PARTITIONED", "t0|t1|t2|t2|t2|t2", "KEY", "k0|k1|k2|k3",
 	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|unconfirmed", "BROKER", "1|2|3|4|5|6",
+	"TARGET", "empty|used|same-policies|source-bucket|unbound|used-names|compacting|expiring",
 )
 
 var kinds = []kind{
@@ -50,7 +51,7 @@ var kinds = []kind{
 	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
 	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
 		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
-	{"members TOPIC leave|die", 2, (*run).shareGroup, "Heartbeat"},
+	{"members TOPIC leave|die|healthy", 2, (*run).shareGroup, "Heartbeat"},
 	{"kafka-members PARTITIONED leave|die", 2, (*run).shareKafkaGroup, ""},
 	{"late-commit PARTITIONED at-once|at-once|after-split", 1, (*run).commitLate, ""},
 	{"rewind TOPIC reset|delete|kafka", 2, (*run).rewindGroups, "ResetGroup DeleteGroup kafka/DeleteGroups"},
@@ -77,8 +78,10 @@ var kinds = []kind{
 	{"sweep", 2, (*run).sweep, "SweepBuckets"},
 	{"policy-bucket table|events own|own|inherit", 2, (*run).setPolicyBucket, ""},
 	{"move-bucket", 1, (*run).moveBucket, "SetTieringPaused MoveBucket"},
-	{"restore empty|empty|used|same-policies|unbound|used-names|compacting|expiring once|once|interrupted|power-loss",
-		2, (*run).restore, "PlanRestore RestorePolicies RestoreTopic"},
+	{"restore TARGET once|once|unflushed|interrupted|power-loss", 2, (*run).restore,
+		"PlanRestore RestorePolicies RestoreTopic"},
+	{"restore-as TOPIC once|interrupted|power-loss|power-loss", 1, (*run).restoreCopy, ""},
+	{"misdirect", 1, (*run).misdirect, ""},
 	{"adopt", 3, (*run).adopt, "AdoptTopic"},
 	{"recover BROKER", 1, (*run).recoverAlone, ""},
 	{"recover-several BROKER compared|uncompared records|records|split", 1, (*run).recoverSeveral, ""},

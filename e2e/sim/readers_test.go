@@ -10,6 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 )
@@ -62,7 +64,7 @@ func (r *run) checkTopic(t *model.Topic) {
 	}
 	r.compare(t, r.export(t))
 	if t.Partitions > 0 {
-		r.consumeWithKafka(t)
+		r.consumeWithKafka(t, kgo.ConsumeTopics(t.Name))
 	}
 }
 

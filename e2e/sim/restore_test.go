@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -19,7 +20,13 @@ import (
 type source struct {
 	bucket  *world.Bucket
 	objects map[string][]byte
+	// named means that a policy has named it, so that it can also get another cluster's policies.
+	named bool
 }
+
+// backupTime is how long a record takes to reach the bucket without a flush: the age limit of its
+// segment, and 90 s for the manifest (disaster-recovery.md).
+const backupTime = segmentMaxAge + 90*time.Second + bucketTime
 
 func (r *run) backUp() {
 	r.faults.Wait()
@@ -38,20 +45,30 @@ func (r *run) writeUnflushed() {
 
 // restore continues the run in a new cluster. A fault of the old one lasts until it is lost.
 func (r *run) restore(s step) string {
-	r.backUp()
+	if s[2] == "unflushed" {
+		r.world.Sleep(backupTime)
+		r.model.Flush()
+	} else {
+		r.backUp()
+	}
+	for _, t := range r.model.Topics {
+		if t.HasPolicy() && r.findBucket(t) != r.bucket { // only that bucket has the current positions
+			t.AllowEarlierPositions()
+		}
+	}
 	r.writeUnflushed()
 	r.world.PowerLoss(r.cluster.Running()...)
 	r.model.LoseDisks(func(*model.Record) bool { return false })
 	r.model.Restore()
 	for _, b := range r.listBuckets() {
-		r.sources = append(r.sources, source{b, r.readObjects(b)})
+		r.sources = append(r.sources, &source{bucket: b, objects: r.readObjects(b)})
 	}
-	from, restored := r.bucket.URL, slices.Clone(r.model.Topics)
+	from, cluster, restored := r.bucket.URL, r.client.Cluster(), slices.Clone(r.model.Topics)
 	r.must(r.client.Close(r.newContext()))
 	r.startCluster(3)
 	checkTarget := r.prepareTarget(s[1])
 
-	plan := call(r, r.admin.PlanRestore, &v1.PlanRestoreRequest{From: from})
+	plan := call(r, r.admin.PlanRestore, &v1.PlanRestoreRequest{From: from, Cluster: cluster})
 	var accepted []int
 	for _, t := range restored {
 		if !slices.ContainsFunc(plan.Topics, func(p *v1.RestorableTopic) bool { return p.Name == t.Name && !p.Deleted }) &&
@@ -62,7 +79,10 @@ func (r *run) restore(s step) string {
 			accepted = []int{exitPartly}
 		}
 	}
-	args := []string{"restore", "--yes", "--from", from}
+	args := []string{"restore", "--yes", "--from", from, "--cluster", cluster}
+	if s[1] == "source-bucket" {
+		r.checkRestoreIntoSource(from, args)
+	}
 	r.interruptRestore(args, s[2])
 	if len(plan.Omitted) > 0 && r.command(commandTime, args, exitPartly) == 0 {
 		r.violate("plan", "a restore has succeeded without %v", plan.Omitted)
@@ -78,9 +98,75 @@ func (r *run) restore(s step) string {
 	return ""
 }
 
+// checkRestoreIntoSource requires that no topic is restored whose policy names a source's bucket.
+func (r *run) checkRestoreIntoSource(from string, args []string) {
+	r.nameSource(from, "forever")
+	r.command(commandTime, args, exitPartly)
+	if _, err := try(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: "busy"}); err == nil {
+		r.violate("source", "a restored topic writes to %s", from)
+	}
+	call(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: "forever"})
+}
+
+// nameSource creates a policy that keeps all records in the bucket of a source.
+func (r *run) nameSource(url, policy string) {
+	for _, s := range r.sources {
+		s.named = s.named || s.bucket.URL == url
+	}
+	settings := proto.CloneOf(initialPolicies["forever"])
+	settings.TieringBucket = &url
+	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: policy, Settings: settings, Nonce: r.uniqueName("nonce")})
+}
+
+// misdirect briefly binds the restored topic busy to a policy that names the bucket of its source.
+// Its records must not go there, and its adoption must be refused.
+func (r *run) misdirect(step) string {
+	t, policy := r.model.Topic("busy"), r.uniqueName("policy")
+	segments := call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments()
+	i := slices.IndexFunc(r.sources, func(from *source) bool {
+		return len(segments) > 0 && from.objects[segments[0].GetObject().GetKey()] != nil
+	})
+	if i < 0 {
+		return "nothing is in another cluster's bucket"
+	}
+	r.nameSource(r.sources[i].bucket.URL, policy)
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &policy})
+	r.send(t, t.Write("misdirected", r.newValue(), model.Native))
+	r.flush(nil)
+	if _, err := try(r, r.admin.AdoptTopic, &v1.AdoptTopicRequest{Topic: t.Name}); err == nil {
+		r.violate("source", "%s was adopted although its policy names its source", t.Name)
+	}
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &t.Policy})
+	_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: policy})
+	r.must(ignoreNotFound(err))
+	r.checkSources()
+	return ""
+}
+
+// restoreCopy restores a topic from the cluster's own bucket under another name, and reads it.
+func (r *run) restoreCopy(s step) string {
+	t, name := r.model.Topic(s[1]), r.uniqueName("copy")
+	r.heal(nil)
+	r.awaitRewrites(t) // an erasure deletes objects immediately
+	r.flush(nil)
+	args := []string{
+		"restore", "--yes", "--from", r.findBucket(t).URL, "--cluster", r.client.Cluster(),
+		"--topic", t.Name, "--as", name,
+	}
+	r.interruptRestore(args, s[2])
+	r.command(commandTime, args)
+	read, err := r.readAll(name)
+	r.must(err)
+	read.Reader = model.Copy
+	r.compare(t, read)
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: name, DeletionProtection: new(false)})
+	r.must(r.delete(name))
+	return ""
+}
+
 // interruptRestore ends a restore early. Without an interruption, it takes about half a second.
 func (r *run) interruptRestore(args []string, how string) {
-	if how == "once" {
+	if how != "interrupted" && how != "power-loss" {
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.t.Context(), time.Duration(r.rng.Int64N(int64(500*time.Millisecond))))
@@ -131,6 +217,7 @@ func (r *run) prepareTarget(history string) (check func()) {
 	case "used-names":
 		for _, t := range r.model.Topics {
 			call(r, r.admin.CreateTopic, &v1.CreateTopicRequest{Name: t.Name, Nonce: t.Name, KafkaPartitions: 1})
+			r.must(r.write(r.client, t.Name, client.Record{}))
 			r.must(r.delete(t.Name))
 			t.Renumber()
 		}
@@ -181,7 +268,9 @@ func (r *run) adopt(step) string {
 	r.command(commandTime, []string{"restore", "adopt"})
 	r.checkSources()
 	for _, s := range r.sources {
-		s.bucket.Vanish()
+		if !s.named {
+			s.bucket.Vanish()
+		}
 	}
 	r.sources = nil
 	return ""
@@ -189,7 +278,11 @@ func (r *run) adopt(step) string {
 
 func (r *run) checkSources() {
 	for _, s := range r.sources {
-		if !maps.EqualFunc(s.objects, r.readObjects(s.bucket), bytes.Equal) {
+		objects := r.readObjects(s.bucket)
+		maps.DeleteFunc(objects, func(key string, data []byte) bool {
+			return s.named && s.objects[key] == nil && !bytes.Contains(data, []byte(idHeader))
+		})
+		if !maps.EqualFunc(s.objects, objects, bytes.Equal) {
 			r.violate("source", "the source bucket %s has changed", s.bucket.URL)
 		}
 	}

@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
+const segmentMaxAge = 15 * time.Second
+
 var zoneNames = []string{"a", "b", "c"}
 
 // run is the state of one script. Only the script's goroutine uses it, except as noted.
@@ -33,7 +35,7 @@ type run struct {
 	faults         sync.WaitGroup // those that have yet to strike
 	expectedErrors []string       // messages in the brokers' logs
 	cursors        map[*model.Topic]string
-	sources        []source
+	sources        []*source
 	checked        map[model.Reader]int // records
 	members        sync.Mutex           // guards the model and checked while a group has several members
 }
@@ -91,7 +93,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 func (r *run) startCluster(brokers int) {
 	cluster, err := r.world.NewCluster(world.ClusterConfig{
 		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames,
-		Configure: func(c *broker.Config) { c.SegmentMaxBytes, c.SegmentMaxAge = 64<<10, 15*time.Second },
+		Configure: func(c *broker.Config) { c.SegmentMaxBytes, c.SegmentMaxAge = 64<<10, segmentMaxAge },
 	})
 	r.must(err)
 	sdk, err := cluster.NewClient(client.Config{Compression: "none"}) // so that files can be searched

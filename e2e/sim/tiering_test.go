@@ -80,6 +80,15 @@ func (r *run) listBuckets() []*world.Bucket {
 	return []*world.Bucket{r.bucket, r.policyBucket}
 }
 
+// findBucket returns the bucket that a topic's policy names.
+func (r *run) findBucket(t *model.Topic) *world.Bucket {
+	policy := call(r, r.admin.DescribePolicy, &v1.DescribePolicyRequest{Name: t.Policy}).Policy
+	if policy.Settings.GetTieringBucket() != "" {
+		return r.policyBucket
+	}
+	return r.bucket
+}
+
 func (r *run) setPolicyBucket(s step) string {
 	req := &v1.UpdatePolicyRequest{Name: s[1], Unset: []string{"tiering_bucket"}}
 	if s[2] == "own" {
@@ -139,6 +148,8 @@ func (r *run) corruptObjects(s step) string {
 		}
 	}
 	flipBits()
+	r.world.Kill(r.cluster.Running()...) // their caches have intact copies
+	r.heal(nil)
 	read, err := r.readAll(t.Name)
 	r.compare(t, read)
 	if err != nil && (client.AsError("", err).Reason != v1.Reason_DATA_CORRUPT ||

@@ -76,10 +76,12 @@ func (r *run) produce(s step) string {
 	return ""
 }
 
-// produceLarge fills a segment.
+// produceLarge fills two segments.
 func (r *run) produceLarge(s step) string {
 	t := r.model.Topic(s[1])
-	r.send(t, t.Write(s[2], r.newValue()+strings.Repeat(".", 70<<10), model.Native))
+	for range 2 {
+		r.send(t, t.Write(s[2], r.newValue()+strings.Repeat(".", 70<<10), model.Native))
+	}
 	return ""
 }
 

@@ -13,6 +13,7 @@ const (
 	Consumer Reader = "consumer"
 	Search   Reader = "search"
 	History  Reader = "history"
+	Copy     Reader = "restored copy"
 	Export   Reader = "export"
 	Kafka    Reader = "Kafka consumer"
 )
@@ -58,8 +59,11 @@ func (t *Topic) Commit(read Read, certain bool) {
 	if t.positions[read.Reader] == nil {
 		t.positions[read.Reader] = position{}
 	}
+	if t.received[read.Reader] == nil {
+		t.received[read.Reader] = position{}
+	}
 	for _, s := range read.Records {
-		t.positions[read.Reader][s.ID] = certain
+		t.positions[read.Reader][s.ID], t.received[read.Reader][s.ID] = certain, false
 	}
 }
 
@@ -100,7 +104,7 @@ func (t *Topic) Check(read Read) error {
 			return Violate("lost", "the %s of %s lacks record %d (key %s), and nothing permits that: it keeps %+v",
 				read.Reader, t.Name, r.ID, r.Key, t.Keeps())
 		case read.Reader == Consumer:
-			r.fate = gone
+			t.markAbsent(r)
 		}
 	}
 	if len(t.positions[read.Reader]) > 0 { // it has only a part of the table
@@ -112,6 +116,17 @@ func (t *Topic) Check(read Read) error {
 		}
 	}
 	return nil
+}
+
+// markAbsent requires that a record stays absent. Retention and trims delete the oldest first, so
+// the earlier values of an expired one are gone too.
+func (t *Topic) markAbsent(r *Record) {
+	r.fate = gone
+	for _, o := range t.listKey(r.Key) {
+		if o.ID < r.ID && r.Value != "" && !r.cleaned && o.Value != "" && areOrdered(o, r, Kafka) {
+			o.fate = gone
+		}
+	}
 }
 
 // checkReturned checks each record and their order, and returns their IDs.
@@ -153,7 +168,7 @@ func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
 // identify returns the record that a reader has seen, or nil for a tombstone of a broker.
 func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 	i := slices.IndexFunc(t.records, func(r *Record) bool {
-		made := s.ID == 0 && (r.marker || r.goesEverywhere() && reader.isKafka()) // or a shadow tombstone
+		made := s.ID == 0 && (r.marker || r.shadow && reader.isKafka())
 		return (r.ID == s.ID || made) && r.Key == s.Key && r.Value == s.Value
 	})
 	switch {

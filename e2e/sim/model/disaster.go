@@ -1,6 +1,9 @@
 package model
 
-import "slices"
+import (
+	"maps"
+	"slices"
+)
 
 // Flush records that the bucket has all records.
 func (c *Cluster) Flush() {
@@ -17,13 +20,20 @@ func (c *Cluster) Flush() {
 func (c *Cluster) LoseDisks(survives func(*Record) bool) {
 	for _, t := range c.Topics {
 		if t.permitRemovals(); !t.HasPolicy() { // a flush leaves it out
-			t.positions[Group].allowRedelivery()
-			t.positions[KafkaGroup].allowRedelivery()
+			t.AllowEarlierPositions()
 		}
 		for _, r := range t.records {
 			r.atRisk = !r.flushed
 			r.rescued = r.atRisk && survives(r)
 		}
+	}
+}
+
+// AllowEarlierPositions permits each group to continue at any position that it has ever had, as
+// when a restore finds an outdated backup.
+func (t *Topic) AllowEarlierPositions() {
+	for _, reader := range []Reader{Group, KafkaGroup} {
+		t.positions[reader] = maps.Clone(t.received[reader])
 	}
 }
 

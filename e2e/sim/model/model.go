@@ -52,11 +52,13 @@ type Topic struct {
 	cluster   *Cluster
 	records   []*Record
 	holds     []hold
-	layout    int // counts the calls of SetLayout
+	layout    int  // counts the calls of SetLayout
+	keysMoved bool // since it became partitioned
 	positions map[Reader]position
-	offsets   map[Place]int // the record IDs that Kafka clients have seen
-	floor     int64         // above the offsets of the deleted topics with its name
-	leftOut   []*Record     // by a recovery, although a survivor has them
+	received  map[Reader]position // since its creation, with redelivery allowed
+	offsets   map[Place]int       // the record IDs that Kafka clients have seen
+	floor     int64               // above the offsets of the deleted topics with its name
+	leftOut   []*Record           // by a recovery, although a survivor has them
 }
 
 // Place is the location of a record for Kafka clients.
@@ -98,6 +100,9 @@ type Record struct {
 	pinned  bool  // its writer has chosen the partition
 	marker  bool  // an erasure has written it, so readers cannot identify it
 	expires bool  // retention or a trim can remove it
+	cleaned bool  // compaction or an erasure can remove it
+	shadow  bool  // Kafka consumers can also get shadow tombstones for it
+	lasting bool  // as a tombstone, it hides a value in another partition, and is never purged
 	flushed bool
 	atRisk  bool // a disaster may have lost it
 	rescued bool // a disk that has survived the disaster has it
@@ -113,7 +118,8 @@ func (c *Cluster) Create(t Topic) *Topic {
 		}
 	}
 	c.Topics = slices.DeleteFunc(c.Topics, func(old *Topic) bool { return old.Name == t.Name })
-	t.cluster, t.positions, t.offsets = c, map[Reader]position{}, map[Place]int{}
+	t.cluster, t.offsets = c, map[Place]int{}
+	t.positions, t.received = map[Reader]position{}, map[Reader]position{}
 	c.Topics = append(c.Topics, &t)
 	return &t
 }
@@ -133,6 +139,7 @@ func (t *Topic) Write(key, value string, route Route) *Record {
 	r := &Record{
 		ID: t.cluster.written, Key: key, Value: value, written: t.cluster.now(), layout: t.layout,
 		route: route, pinned: route != Native,
+		shadow: value == "" && route == Native && t.Partitions > 0, lasting: t.keysMoved,
 	}
 	switch holder := t.findOnlyHolder(key); {
 	case t.Partitions == 0:
@@ -189,9 +196,15 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 	if t.Partitions == partitions && t.Murmur2 == murmur2 {
 		return
 	}
+	t.permitRemovals()
+	hasRecords := slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate == must })
+	t.keysMoved = partitions > 0 && (t.keysMoved || hasRecords)
 	if t.layout++; partitions == 0 { // the next conversion assigns new offsets
 		t.positions[KafkaGroup].allowRedelivery()
 		t.Renumber()
+		for _, r := range t.records {
+			r.shadow, r.lasting = false, false
+		}
 	}
 	t.Partitions, t.Murmur2 = partitions, murmur2
 }
@@ -212,13 +225,15 @@ func (t *Topic) Trim() {
 
 func (r *Record) expire() { r.fate, r.expires = max(r.fate, may), true }
 
+func (r *Record) clean() { r.fate, r.cleaned = max(r.fate, may), true }
+
 // Erase permits the removal of a key's records, and returns them.
 func (t *Topic) Erase(key string) []*Record {
 	erased := t.listKey(key)
 	marker := t.Write(key, "", Native)
 	marker.marker, marker.fate = true, may
 	for _, r := range erased {
-		r.fate = max(r.fate, may)
+		r.clean()
 	}
 	return erased
 }

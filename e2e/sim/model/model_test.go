@@ -110,6 +110,17 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.loseDisks(false)
 			return f.consume(1)
 		}},
+		"a newer value that expires first": {"returned", func(f *fixture) error {
+			f.Trim()
+			f.consume(1)
+			return f.consume(1)
+		}},
+		"a purged tombstone of a moved key": {"lost", func(f *fixture) error {
+			f.SetLayout(2, false)
+			f.Write("c", "", 1)
+			f.set(table, HoldTime, "t")
+			return f.consume(2)
+		}},
 		"a lost commit": {"duplicate", func(f *fixture) error {
 			f.Commit(f.read(Group, 1), true)
 			return f.Check(f.read(Group, 1, 2, 3, 4))

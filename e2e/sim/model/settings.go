@@ -153,12 +153,13 @@ func (t *Topic) permitRemovals() {
 		supersedes := func(next *Record) bool { return !areApart(r, next) }
 		_, received := t.positions[Group][r.ID]
 		awaited := hasGroup && !received // a group holds tombstones back
-		switch age := t.cluster.now().Sub(r.written); {
-		case age >= keeps.Age || size > keeps.Bytes:
+		age := t.cluster.now().Sub(r.written)
+		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
-		case !keeps.Compacts:
-		case slices.ContainsFunc(later[r.Key], supersedes), r.Value == "" && age >= keeps.TombstoneAge && !awaited:
-			r.fate = max(r.fate, may)
+		}
+		isPurged := r.Value == "" && age >= keeps.TombstoneAge && !awaited && !r.lasting
+		if keeps.Compacts && (isPurged || slices.ContainsFunc(later[r.Key], supersedes)) {
+			r.clean()
 		}
 		later[r.Key] = append(later[r.Key], r)
 	}
