@@ -23,7 +23,7 @@ const (
 	requestTimeout  = 10 * time.Second
 	deliveryTimeout = 2 * time.Minute
 
-	// claimWait is how long a broker waits after its start before it uploads (disaster-recovery.md).
+	// claimWait is how long a started broker waits before it uploads (disaster-recovery.md).
 	claimWait = 10 * time.Second
 
 	// callTime allows for an attempt that starts just before the end of a failover.

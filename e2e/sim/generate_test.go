@@ -18,9 +18,11 @@ type theme struct {
 var themes = map[string]theme{
 	"none": {"t0 t1 t2", ""},
 	"replication": {"t0 t1 t2", `produce, produce, produce-large, produce-burst, produce-if, kafka-produce, roll,
-		ranges, split, check, power-loss, power-loss, power-loss, kill, restart, cut, cut, reset-connections, disk`},
+		ranges, split, check, power-loss, power-loss, power-loss, kill, restart, cut, cut, reset-connections, disk,
+		slow-disk`},
 	"holds": {"t0 t1 t2", `produce, produce, protect, protect TOPIC on, bind, bind, retention, retention, size-limit,
-		compaction, compaction, tombstone-retention, override, override, delete-policy, flush, compact, wait 20s, check`},
+		compaction, compaction, tombstone-retention, override, override, delete-policy, flush, compact, wait 20s,
+		check`},
 	"compaction": {"t1", `produce, produce, tombstone, tombstone, erase, compact, compact, compact, check-rewritten,
 		check-rewritten, tombstone-retention table 5s CONSENT, wait 6s, ranges, split, group TOPIC 2, resume`},
 	"keys": {"t1 t1 t2", `produce, produce, kafka-produce, kafka-produce, produce-to, produce-if, tombstone,
@@ -31,14 +33,19 @@ var themes = map[string]theme{
 		check-rewritten, check-rewritten`},
 	"groups": {"t0 t1 t2", `produce, group, members, members, kafka-group, kafka-members, late-commit, resume, rewind,
 		ranges, split, partitions, recreate, kill, cut, reset-connections`},
-	"buckets": {"t1 t2", `produce, kafka-produce, policy-bucket, policy-bucket, recreate, recreate, delete-policy,
-		delete-policy, flush, kill, restore, restore, adopt, misdirect`},
-	"restores": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, retention, compaction, override,
-		protect, evict, trim, partitions, recreate, kill, restore, restore, restore-as, adopt, misdirect`},
+	"partitioners": {"t2", `produce, kafka-produce, produce-to, produce-if, tombstone, tombstone, partitioner,
+		bind TOPIC table confirmed, tombstone-retention table 5s CONSENT, compact, wait 6s, check-rewritten`},
+	"buckets": {"t1 t2", `produce, produce, policy-bucket table|events own, policy-bucket table|events own,
+		recreate TOPIC native, recreate TOPIC native, delete-policy table|events force, delete-policy, flush, kill,
+		restore, restore TARGET unflushed, adopt, misdirect`},
+	"restores": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, kafka-group, group, retention,
+		compaction, override, protect, evict, trim, partitions, recreate, kill, restore, restore, restore-as,
+		adopt, misdirect`},
 	"recoveries": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, resume, recreate, split, erase,
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
-	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit, evict, flush, erase, trim, sweep, check,
-		corrupt-objects, lose-objects, corrupt-replica, bucket, move-bucket, restore, adopt`},
+	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit POLICY 196608 CONSENT, evict, flush,
+		erase, trim, sweep, check, corrupt-objects, lose-objects, corrupt-replica, bucket, move-bucket, restore,
+		adopt`},
 }
 
 // costlyKinds take about a CPU second each, so a script has at most maxCostlySteps of them.
@@ -74,26 +81,36 @@ func generate(seed uint64, steps int) script {
 	th := themes[pick(rng, slices.Sorted(maps.Keys(themes)))]
 	topic := pick(rng, strings.Fields(th.topics))
 	special, favorites := th.listUsages(), []string{topic, initialBindings[topic], pick(rng, keys)}
-	for costly, restored := 0, false; len(s.steps) < steps; {
+	for len(s.steps) < steps {
 		usage := pick(rng, general)
 		if len(special) > 0 && rng.IntN(3) > 0 {
 			usage = pick(rng, special)
 		}
-		next := drawStep(rng, usage, favorites)
-		if slices.Contains(costlyKinds, next[0]) {
-			// They are spread out, so that each finds a history.
-			if len(s.steps) < (costly+1)*steps/(maxCostlySteps+2) || costly == maxCostlySteps {
-				continue
-			}
-			costly++
+		if next := drawStep(rng, usage, favorites); isWorthwhile(next[0], s.steps, steps) {
+			s.steps = append(s.steps, next)
 		}
-		if (next[0] == "adopt" || next[0] == "misdirect") && !restored {
-			continue
-		}
-		restored = next[0] == "restore" || restored && next[0] != "adopt"
-		s.steps = append(s.steps, next)
 	}
 	return s
+}
+
+// isWorthwhile reports whether a kind should follow the earlier steps of a script with a length.
+func isWorthwhile(name string, earlier []step, length int) bool {
+	costly, restored := 0, false
+	for _, s := range earlier {
+		if slices.Contains(costlyKinds, s[0]) {
+			costly++
+		}
+		restored = s[0] == "restore" || restored && s[0] != "adopt"
+	}
+	switch {
+	case len(earlier) > 0 && earlier[len(earlier)-1][0] == "delete-policy" && !slices.Contains(withoutPolicy, name):
+		return false // it would create the policy again
+	case name == "adopt" || name == "misdirect":
+		return restored
+	case slices.Contains(costlyKinds, name): // they are spread out, so that each finds a history
+		return costly < maxCostlySteps && len(earlier) >= (costly+1)*length/(maxCostlySteps+2)
+	}
+	return true
 }
 
 func drawStep(rng *rand.Rand, usage string, favorites []string) step {

@@ -65,7 +65,8 @@ var kinds = []kind{
 	{"compaction POLICY on|on|off|inherit CONSENT", 4, (*run).updatePolicy, ""},
 	{"tombstone-retention POLICY 5s|5s|off CONSENT", 3, (*run).updatePolicy, ""},
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
-		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override, "kafka/IncrementalAlterConfigs"},
+		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override,
+		"kafka/IncrementalAlterConfigs"},
 	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
 	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},
 	{"split TOPIC 0|1|2|3 stay|merge", 3, (*run).splitRange, "SplitRange MergeRanges"},

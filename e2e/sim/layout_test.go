@@ -30,7 +30,8 @@ func (r *run) splitRange(s step) string {
 	children := call(r, r.admin.SplitRange, &v1.SplitRangeRequest{Topic: t.Name, Range: parent}).GetRanges()
 	if s[3] == "merge" {
 		r.send(t, r.newRecords(t, "k0", len(keys), model.Native)...)
-		call(r, r.admin.MergeRanges, &v1.MergeRangesRequest{Topic: t.Name, Ranges: []string{children[0].Id, children[1].Id}})
+		siblings := []string{children[0].Id, children[1].Id}
+		call(r, r.admin.MergeRanges, &v1.MergeRangesRequest{Topic: t.Name, Ranges: siblings})
 	}
 	return ""
 }

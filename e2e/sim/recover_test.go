@@ -160,6 +160,9 @@ func (r *run) checkRecovered(survivors []*world.Broker) {
 	r.checkSurvivors()
 	var values []string
 	for _, t := range r.model.Topics {
+		if r.policyBucket != nil {
+			t.AllowDeletedGroups()
+		}
 		for _, record := range t.LeftOut() {
 			values = append(values, record.Value)
 		}
@@ -201,7 +204,8 @@ func (r *run) salvage(survivors []*world.Broker, texts []string) map[string][]mo
 	}
 	dirs, err := filepath.Glob(filepath.Join(root, "*"))
 	r.must(err)
-	r.must(r.cluster.RunCommand(r.newContext(), append([]string{"cluster", "salvage", "--suffix", suffix}, dirs...)...).Err())
+	args := append([]string{"cluster", "salvage", "--suffix", suffix}, dirs...)
+	r.must(r.cluster.RunCommand(r.newContext(), args...).Err())
 	salvaged := map[string][]model.Seen{}
 	for _, t := range call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics() {
 		if original, found := strings.CutSuffix(t.Name, suffix); found {

@@ -71,8 +71,9 @@ func (r *run) restore(s step) string {
 	plan := call(r, r.admin.PlanRestore, &v1.PlanRestoreRequest{From: from, Cluster: cluster})
 	var accepted []int
 	for _, t := range restored {
-		if !slices.ContainsFunc(plan.Topics, func(p *v1.RestorableTopic) bool { return p.Name == t.Name && !p.Deleted }) &&
-			!slices.ContainsFunc(plan.Omitted, func(o *v1.OmittedTopic) bool { return o.Name == t.Name }) {
+		isPlanned := func(p *v1.RestorableTopic) bool { return p.Name == t.Name && !p.Deleted }
+		isOmitted := func(o *v1.OmittedTopic) bool { return o.Name == t.Name }
+		if !slices.ContainsFunc(plan.Topics, isPlanned) && !slices.ContainsFunc(plan.Omitted, isOmitted) {
 			r.violate("plan", "the plan does not name %s: %v", t.Name, plan)
 		}
 		if !t.HasPolicy() || s[1] == "unbound" {
@@ -115,7 +116,8 @@ func (r *run) nameSource(url, policy string) {
 	}
 	settings := proto.CloneOf(initialPolicies["forever"])
 	settings.TieringBucket = &url
-	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: policy, Settings: settings, Nonce: r.uniqueName("nonce")})
+	nonce := r.uniqueName("nonce")
+	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: policy, Settings: settings, Nonce: nonce})
 }
 
 // misdirect briefly binds the restored topic busy to a policy that names the bucket of its source.

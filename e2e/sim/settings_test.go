@@ -53,7 +53,7 @@ func (r *run) apply(change model.Change, edit func()) {
 		// The response can come from a broker that has yet to apply the change.
 		for began := time.Now(); t.IsHeld() && r.describe(t).Topic.HoldEndTime == nil; r.world.Sleep(time.Second) {
 			if time.Since(began) > callTime {
-				r.violate("hold", "%s shows no hold, but must keep %+v instead of %+v", t.Name, t.Keeps(), t.Effective())
+				r.violate("hold", "%s shows no hold, but must keep %+v", t.Name, t.Keeps())
 			}
 		}
 	}

@@ -107,7 +107,7 @@ type object struct {
 	segment *v1.Segment
 }
 
-// freezeObjects flushes, pauses tiering so that nothing more is evicted, and lists a topic's objects.
+// freezeObjects flushes, pauses tiering so that no more is evicted, and lists a topic's objects.
 func (r *run) freezeObjects(t *model.Topic) (all []object) {
 	r.heal(nil)
 	r.flush(nil)

@@ -32,8 +32,17 @@ func (c *Cluster) LoseDisks(survives func(*Record) bool) {
 // AllowEarlierPositions permits each group to continue at any position that it has ever had, as
 // when a restore finds an outdated backup.
 func (t *Topic) AllowEarlierPositions() {
+	t.Rewind(Group, true)
+	t.Rewind(KafkaGroup, true)
+	t.AllowDeletedGroups()
+}
+
+// AllowDeletedGroups permits the return of a deleted group from its backup in a former bucket.
+func (t *Topic) AllowDeletedGroups() {
 	for _, reader := range []Reader{Group, KafkaGroup} {
-		t.positions[reader] = maps.Clone(t.received[reader])
+		all := maps.Clone(t.received[reader])
+		maps.Copy(all, t.positions[reader])
+		t.positions[reader] = all
 	}
 }
 
