@@ -137,7 +137,8 @@ func startChaos(t *testing.T, zones []string) *chaos {
 // newSDK returns a client with default settings that prefers one broker, and names its zone.
 func (x *chaos) newSDK(n int) *client.Client {
 	urls := x.c.URLs()
-	return testcluster.OpenClient(x.t, client.Config{Servers: slices.Concat(urls[n:], urls[:n]), Zone: x.c.nodes[n].zone})
+	cfg := client.Config{Servers: slices.Concat(urls[n:], urls[:n]), Zone: x.c.nodes[n].zone}
+	return testcluster.OpenClient(x.t, cfg)
 }
 
 // runRound injects faults into one broker or zone, requires progress while they last, and heals

@@ -123,7 +123,8 @@ func TestAppendsAreLinearizable(t *testing.T) {
 			}
 			final = r.values
 		}
-		if h.count(func(c logCall) bool { return c.atTail }) < 50 || len(f.listSegments(topic, v1.Segment_SEALED)) < 4 ||
+		if h.count(func(c logCall) bool { return c.atTail }) < 50 ||
+			len(f.listSegments(topic, v1.Segment_SEALED)) < 4 ||
 			h.count(func(c logCall) bool { return c.outcome == unknown }) == 0 {
 			f.t.Error(errNoFault)
 		}

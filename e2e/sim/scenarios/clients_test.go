@@ -91,7 +91,7 @@ func (g *group) runMember(ctx context.Context, f *fixture, sdk *client.Client, r
 		n, _ := strconv.Atoi(string(r.Value))
 		g.mu.Lock()
 		if n > g.processed[key] || n < atJoin[key] {
-			f.t.Errorf("key %s: got record %d, with %d processed and %d committed", key, n, g.processed[key], atJoin[key])
+			f.t.Errorf("key %s: got %d, with %d processed and %d committed", key, n, g.processed[key], atJoin[key])
 		}
 		g.processed[key], uncommitted[key] = max(g.processed[key], n+1), n+1
 		g.mu.Unlock()

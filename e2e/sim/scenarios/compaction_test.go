@@ -86,7 +86,8 @@ func TestErasedValuesLeaveEveryFile(t *testing.T) {
 		objects := maps.All(bucket)
 		erased := searchFiles(objects, "anna wrote")
 		for _, b := range f.Brokers() {
-			erased = slices.Concat(erased, searchFiles(b.Data.Files(), "anna wrote"), searchFiles(b.Raft.Files(), "anna wrote"))
+			erased = append(erased, searchFiles(b.Data.Files(), "anna wrote")...)
+			erased = append(erased, searchFiles(b.Raft.Files(), "anna wrote")...)
 		}
 		for _, codec := range codecs {
 			if kept := searchFiles(objects, "ben wrote "+codec); len(erased) > 0 || len(kept) == 0 {

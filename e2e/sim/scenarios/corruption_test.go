@@ -72,8 +72,8 @@ func flipInBatches(numbers ...int) func([]byte) []byte {
 func (f *fixture) haveSameReplicas(segments ...*v1.Segment) bool {
 	return !slices.ContainsFunc(segments, func(s *v1.Segment) bool {
 		first := readReplica(f.Running()[0], s)
-		return first == nil ||
-			slices.ContainsFunc(f.Running(), func(b *world.Broker) bool { return !bytes.Equal(readReplica(b, s), first) })
+		differs := func(b *world.Broker) bool { return !bytes.Equal(readReplica(b, s), first) }
+		return first == nil || slices.ContainsFunc(f.Running(), differs)
 	})
 }
 
@@ -178,9 +178,9 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 		sealed, before := f.awaitEviction(), [][]byte{}
 		f.Kill(f.Brokers()...) // they have the footers in memory
 		for _, s := range sealed {
-			o := s.GetObject()
+			o, bucket := s.GetObject(), f.Cluster.Bucket
 			before = append(before, f.readObject(o.GetKey()))
-			if !f.Cluster.Bucket.Damage(o.GetKey(), 30) || !f.Cluster.Bucket.Damage(o.GetKey(), int64(o.GetBytes())-40) {
+			if !bucket.Damage(o.GetKey(), 30) || !bucket.Damage(o.GetKey(), int64(o.GetBytes())-40) {
 				f.t.Fatal(errNoFault)
 			}
 		}
@@ -222,7 +222,9 @@ func TestResolveKeepsTheIntactBatchesOfACompactedSegment(t *testing.T) {
 		req := &v1.ResolveSegmentRequest{Topic: topic, Segment: segment.GetId()}
 		req.LostFrom = call(f, f.admin().ResolveSegment, req).CanLoseFrom
 		call(f, f.admin().ResolveSegment, req)
-		f.until("the object is rewritten", func() bool { return f.getCompaction().GetLastPassTime().AsTime().After(before) })
+		f.until("the object is rewritten", func() bool {
+			return f.getCompaction().GetLastPassTime().AsTime().After(before)
+		})
 		records, gaps := f.readAll(topic)
 		if len(records) != 1 || string(records[0].Key) != "b" || len(gaps) != 1 || gaps[0].Offsets != 70_001 {
 			f.t.Errorf("the topic has %d records, and the gaps %v", len(records), gaps)

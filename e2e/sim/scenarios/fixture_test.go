@@ -132,7 +132,9 @@ func (s *scenario) checkLogs() {
 		}
 	}
 	if !*showLogs {
-		log = slices.DeleteFunc(log, func(e world.LogEntry) bool { return !s.t.Failed() || e.Source == world.RaftLibrary })
+		log = slices.DeleteFunc(log, func(e world.LogEntry) bool {
+			return !s.t.Failed() || e.Source == world.RaftLibrary
+		})
 		log = log[max(0, len(log)-30):]
 	}
 	for _, e := range log {

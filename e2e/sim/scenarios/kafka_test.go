@@ -64,7 +64,8 @@ var commitModel model[int64, commitCall] = func(offset int64, c commitCall) (boo
 func dropUnseen(h *history[commitCall]) *history[commitCall] {
 	return &history[commitCall]{ops: slices.DeleteFunc(slices.Clone(h.ops), func(op porcupine.Operation) bool {
 		c := op.Input.(commitCall)
-		return c.outcome == unknown && h.count(func(r commitCall) bool { return !r.commit && r.offset == c.offset }) == 0
+		readsIt := func(r commitCall) bool { return !r.commit && r.offset == c.offset }
+		return c.outcome == unknown && h.count(readsIt) == 0
 	})}
 }
 

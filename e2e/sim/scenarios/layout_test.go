@@ -92,7 +92,7 @@ func (f *fixture) awaitSettled(abandoned ...string) {
 			i := r.GetImprovable()
 			l.require(len(r.GetBrokers()) == len(l.zones) && i.GetRaftGroups()+i.GetRanges()+i.GetSealedSegments() == 0,
 				"the redundancy is %v", r)
-			l.require(c != nil && c.GetShortSegments()+c.GetComing()+c.GetShortOpen() == 0, "replicas are missing: %v", c)
+			l.require(c.GetShortSegments()+c.GetComing()+c.GetShortOpen() == 0, "replicas are missing: %v", c)
 		}
 		if l.err != nil {
 			return l.err

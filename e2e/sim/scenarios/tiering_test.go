@@ -89,7 +89,9 @@ func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2", "INV-T9", "INV-T14", "INV-D1", "INV-H2")
 	skipIfShort(t)
 	simulate(t, tiered, func(f *fixture) {
-		f.setDefaults(&v1.PolicySettings{SegmentMaxAge: durationpb.New(2 * time.Second), LocalRetentionMaxAge: maxAge(0)})
+		f.setDefaults(&v1.PolicySettings{
+			SegmentMaxAge: durationpb.New(2 * time.Second), LocalRetentionMaxAge: maxAge(0),
+		})
 		u, bucket := f.startLoad(4), f.Cluster.Bucket
 		for _, b := range f.Brokers() {
 			bucket.Inject(memstore.Fault{Kind: memstore.HangBefore})
@@ -203,7 +205,8 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 		}
 		members.Wait()
 		all.work(n, everything) // records released to a member that had already left
-		if len(records) != len(restored)+8*3 || !maps.Equal(half.processed, wantHalf) || !maps.Equal(all.processed, wantAll) {
+		if len(records) != len(restored)+8*3 ||
+			!maps.Equal(half.processed, wantHalf) || !maps.Equal(all.processed, wantAll) {
 			f.t.Errorf("processed %v and %v, want %v and %v", half.processed, all.processed, wantHalf, wantAll)
 		}
 		if len(half.gaps) > 0 || len(all.gaps) == 0 || all.gaps.sum() != len(all.gaps) {

@@ -36,8 +36,8 @@ func simulateZones(t *testing.T, slots bool, test func(*zoned)) {
 				two.writeRounds(1)
 				z := &zoned{fixture: f, load: f.startLoad(4)}
 				for _, i := range f.rng.Perm(3) {
-					z.zones = append(z.zones,
-						slices.DeleteFunc(f.Brokers(), func(b *world.Broker) bool { return b.Zone != cluster.zones[i] }))
+					isElsewhere := func(b *world.Broker) bool { return b.Zone != cluster.zones[i] }
+					z.zones = append(z.zones, slices.DeleteFunc(f.Brokers(), isElsewhere))
 				}
 				z.checkAvailable()
 				f.awaitSettled()
