@@ -85,7 +85,7 @@ var kinds = []kind{
 	{"misdirect", 1, (*run).misdirect, ""},
 	{"adopt", 3, (*run).adopt, "AdoptTopic"},
 	{"recover BROKER", 1, (*run).recoverAlone, ""},
-	{"recover-several BROKER compared|uncompared records|records|split", 1, (*run).recoverSeveral, ""},
+	{"recover-several BROKER compared|uncompared records|records|split", 1, (*run).recoverSeveral, "ResolveSegment"},
 	{"recover-early BROKER", 1, (*run).recoverEarly, ""},
 	{"split-shard", 1, (*run).splitShard, "AddVnode"},
 	{"cancel-split 0s|0s|20ms|200ms", 1, (*run).cancelSplit, "SplitVnode CancelVnodeSplit"},
@@ -114,9 +114,9 @@ var omittedCalls = map[string]string{
 	"Subscribe kafka/Metadata kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
-	"Join Reconcile":               "a member that polls needs neither",
-	"RaiseLevel":                   "all brokers have one version; see e2e/upgrade",
-	"ResolveSegment ReclaimBucket": "no fault destroys all copies of a record, or clones the cluster",
+	"Join Reconcile": "a member that polls needs neither",
+	"RaiseLevel":     "all brokers have one version; see e2e/upgrade",
+	"ReclaimBucket":  "no step clones the cluster",
 }
 
 func (k kind) name() string { return strings.Fields(k.usage)[0] }

@@ -50,7 +50,11 @@ func (r *run) setPartitions(s step) string {
 	default:
 		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
 	}
-	t.SetLayout(n, t.Murmur2)
+	if t.SetLayout(n, t.Murmur2); t.Name == "busy" {
+		for _, record := range r.inFlight {
+			record.Straddle()
+		}
+	}
 	return ""
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 const salvageDir = "/salvage/"
@@ -49,6 +50,7 @@ func (r *run) recoverAlone(s step) string {
 	lost := r.loseOthers(survivors)
 	r.must(r.recoverOn(survivors[0], lost, "--yes").Err())
 	r.replaceLost(lost)
+	r.awaitRedundancy()
 	r.checkRecovered(survivors)
 	return ""
 }
@@ -63,12 +65,22 @@ func (r *run) recoverSeveral(s step) string {
 	}
 	r.backUp()
 	r.world.Kill(survivors[0])
+	for _, b := range r.listBuckets() { // so that only the disks have what follows
+		b.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put})
+	}
+	r.writeUnflushed()
+	for _, t := range r.model.Topics { // the first survivor can now have a part of a sealed segment
+		r.roll(step{"", t.Name})
+	}
 	if s[3] == "split" {
 		r.splitShard(nil)
 		r.awaitShards()
 	}
 	late := r.create(model.Topic{Name: r.uniqueName("late"), Policy: "forever"})
 	lost := r.loseOthers(survivors)
+	for _, b := range r.listBuckets() {
+		b.Heal()
+	}
 	if res := r.recoverOn(survivors[0], lost, "--yes"); res.ExitCode != exitConflict {
 		r.violate("consent", "a recovery was not refused although its survivors were not compared: %+v", res)
 	}
@@ -88,6 +100,8 @@ func (r *run) recoverSeveral(s step) string {
 		}
 	}
 	r.replaceLost(lost)
+	r.resolveIncomplete()
+	r.awaitRedundancy()
 	_, err := try(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: late.Name})
 	if r.must(ignoreNotFound(err)); err != nil && s[2] == "uncompared" {
 		r.salvage(survivors, []string{late.Name})
@@ -152,7 +166,25 @@ func (r *run) replaceLost(lost []*world.Broker) {
 		b.BlankDisks()
 	}
 	r.cluster.Start()
-	r.awaitRedundancy()
+}
+
+// resolveIncomplete accepts the loss of what only the lost brokers had of a sealed segment. The
+// survivor that recovers cannot know that another one's replica is incomplete.
+func (r *run) resolveIncomplete() {
+	r.must(r.cluster.AwaitSettled())
+	for _, t := range call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics() {
+		for _, s := range call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments() {
+			if s.State != v1.Segment_SEALED || s.Object != nil || s.LostFrom != nil {
+				continue
+			}
+			req := &v1.ResolveSegmentRequest{Topic: t.Name, Segment: s.Id}
+			if res, _ := try(r, r.admin.ResolveSegment, req); res != nil && res.CanLoseFrom != nil { // or it expired
+				req.LostFrom = res.CanLoseFrom
+				call(r, r.admin.ResolveSegment, req)
+				fmt.Printf(" (resolved a segment of %s)", t.Name)
+			}
+		}
+	}
 }
 
 // checkRecovered requires that each record on a survivor is in its topic, or can be salvaged.

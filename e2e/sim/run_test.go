@@ -35,6 +35,7 @@ type run struct {
 	faults         sync.WaitGroup // those that have yet to strike
 	expectedErrors []string       // messages in the brokers' logs
 	cursors        map[*model.Topic]string
+	inFlight       []*model.Record // those of startWriter
 	sources        []*source
 	checked        map[model.Reader]int // records
 	members        sync.Mutex           // guards the model and checked while a group has several members

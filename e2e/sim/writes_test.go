@@ -57,7 +57,8 @@ func (r *run) send(t *model.Topic, records ...*model.Record) {
 
 // startWriter writes to the topic busy while a step runs.
 func (r *run) startWriter() (await func()) {
-	records := toNative(r.newRecords(r.model.Topic("busy"), "k0", 6, model.Native)...)
+	r.inFlight = r.newRecords(r.model.Topic("busy"), "k0", 6, model.Native)
+	records := toNative(r.inFlight...)
 	var writer errgroup.Group
 	writer.Go(func() error {
 		for pair := range slices.Chunk(records, 2) {

@@ -57,7 +57,7 @@ func (c *Cluster) Restore() {
 func (t *Topic) dropLost(returned map[int]bool) {
 	t.records = slices.DeleteFunc(t.records, func(r *Record) bool {
 		lost := r.atRisk && !returned[r.ID]
-		if lost && r.rescued && t.Keeps().hasNoLimit() {
+		if lost && r.rescued && r.fate == must && t.Keeps().hasNoLimit() {
 			t.leftOut = append(t.leftOut, r)
 		}
 		return lost

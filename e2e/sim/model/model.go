@@ -209,6 +209,9 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 	t.Partitions, t.Murmur2 = partitions, murmur2
 }
 
+// Straddle records that a write overlaps a change of the layout, so that its partition is unknown.
+func (r *Record) Straddle() { r.layout = -r.ID }
+
 // Renumber permits new Kafka offsets for the present records.
 func (t *Topic) Renumber() {
 	for _, r := range t.records {
