@@ -40,7 +40,9 @@ func findOmitted(t *metadata.Topic, held rangelog.Info) (from storage.Offset, om
 		if seg == nil || seg.State == metadata.SegmentOpen {
 			break
 		}
-		if hasAssumedLoss(seg) && held.End.Holds(seg.Loss().From) {
+		// A seal after a recovery asks the segment's replicas, but knows nothing of later segments.
+		isOpenEnded := seg.Loss() != nil && !seg.LossKnown()
+		if (hasAssumedLoss(seg) || isOpenEnded) && held.End.Holds(seg.Loss().From) {
 			return max(at, seg.Loss().From), true
 		}
 		at = seg.End.Next()

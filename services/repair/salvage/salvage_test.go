@@ -108,7 +108,11 @@ func TestOnlyOmittedRecordsAreSaved(t *testing.T) {
 		"an empty replica":       {survivor: survivor{held: replica(otherTopic, 0, 0, 0)}},
 		"a stale cache":          {survivor: survivor{current: recovered, cached: empty, held: replica(known, 0, 0, 10)}},
 		"a declared loss":        {survivor: survivor{current: resolved, cached: resolved, held: replica(known, 1, 10, 20)}},
-		"a deleted topic":        {survivor: survivor{current: deleted, cached: empty, held: replica(known, 2, 20, 30)}},
+		"a segment after a seal": {
+			survivor{current: resolved, cached: resolved, held: replica(known, 2, 15, 30)},
+			[]storage.Offset{15}, true, true,
+		},
+		"a deleted topic": {survivor: survivor{current: deleted, cached: empty, held: replica(known, 2, 20, 30)}},
 	} {
 		if c.current == nil {
 			c.current, c.cached = recovered, recovered
