@@ -59,6 +59,7 @@ var edits = []edit{
 	{"runtime/select.go", "selectgo", "j := cheaprand", "; j = randn(uint32(norder) + 1)"},
 	{"runtime/time.go", "maybeAdd", "t.rand =", "; t.rand = uint32(rand())"},
 
+	{"runtime/alg.go", "nilinterhash", "", "if exactHoldsAddress((*eface)(p)) { return h };"},
 	{"internal/runtime/maps/map.go", "", "hash :=", hideAddress},
 	{"internal/runtime/maps/runtime.go", "", "hash :=", hideAddress},
 	{"internal/runtime/maps/runtime_fast64.go", "", "hash =", hideAddress},

@@ -92,3 +92,8 @@ func exactNext(state *uint64) uint64 {
 	z = (z ^ z>>27) * 0x94d049bb133111eb
 	return z ^ z>>31
 }
+
+// exactHoldsAddress reports whether a key would let the allocator decide the order of a sync.Map.
+func exactHoldsAddress(key *eface) bool {
+	return key._type != nil && key._type.IsDirectIface() && inheap(uintptr(key.data))
+}
