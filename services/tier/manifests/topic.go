@@ -88,8 +88,8 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	return err
 }
 
-// isOrphaned reports whether a topic has no policy, but has objects or may have a manifest. It needs
-// one in the default bucket, because nothing else there leads a restore to it (INV-F3).
+// isOrphaned reports whether a topic has no policy, but has objects or may have a manifest.
+// It needs one in the default bucket, because nothing else there leads a restore to it (INV-F3).
 func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) bool {
 	if s.topics.Policy(t).Resolved {
 		return false
