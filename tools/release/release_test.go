@@ -374,7 +374,8 @@ func TestGoInstall(t *testing.T) {
 	number := run(t, nil, "git", "show", "HEAD:internal/version/VERSION")
 	withCommit := number + "+" + run(t, nil, "git", "rev-parse", "HEAD")[:12]
 	env := []string{
-		"GOBIN=" + dir, "GOFLAGS=-trimpath", "CGO_ENABLED=0", "GOPRIVATE=" + module, "GOWORK=off",
+		"GOBIN=" + dir, "CGO_ENABLED=0", "GOPRIVATE=" + module, "GOWORK=off",
+		"GOFLAGS=-trimpath -gcflags=all=-dwarf=false", // as in the Makefile, so that no dependency is compiled again
 		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url.file://" + repository + ".insteadOf",
 		"GIT_CONFIG_VALUE_0=https://" + module, "GIT_ALLOW_PROTOCOL=file",
 	}
