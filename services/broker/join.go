@@ -266,8 +266,10 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 	if u.SegmentMaxBytes == nil && u.SegmentMaxAge == nil {
 		return nil
 	}
-	_, err := b.cp.UpdatePolicy(ctx, u)
-	return err
+	return b.cp.RetryUntilQuorum(ctx, "root", func() error {
+		_, err := b.cp.UpdatePolicy(ctx, u)
+		return err
+	})
 }
 
 // saveFeatureLevel writes the feature level to the marker, so that an older version refuses the

@@ -50,7 +50,7 @@ func (c *Core) openRoot(ctx context.Context) error {
 // awaitRoot reads root as soon as it has a quorum.
 func (c *Core) awaitRoot(ctx context.Context) (st *root.State, err error) {
 	err = c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
-		return c.retryUntilQuorum(ctx, "root", func() error {
+		return c.RetryUntilQuorum(ctx, "root", func() error {
 			st, err = c.readRoot(ctx)
 			return err
 		})
@@ -58,12 +58,13 @@ func (c *Core) awaitRoot(ctx context.Context) (st *root.State, err error) {
 	return st, err
 }
 
-// retryUntilQuorum repeats a read at the start of a broker while its group has no quorum: the other
-// brokers may start later than this one, so only ctx ends the wait.
-func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() error) error {
+// RetryUntilQuorum repeats an idempotent step of a broker's start while its group has no quorum:
+// the other brokers may start later than this one, so only ctx ends the wait.
+func (c *Core) RetryUntilQuorum(ctx context.Context, group string, step func() error) error {
 	for warned := false; ; {
-		err := read()
-		if err == nil || ctx.Err() != nil || c.checkRunning() != nil || !errors.Is(err, storage.ErrUnavailable) {
+		err := step()
+		noQuorum := errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOutcomeUnknown)
+		if !noQuorum || ctx.Err() != nil || c.checkRunning() != nil {
 			return err
 		}
 		if !warned {
@@ -133,17 +134,7 @@ func (c *Core) Register(
 	if storage.Boot(c.boot.Load()) != boot || boot == 0 {
 		register := &root.RegisterBroker{ID: c.id.Broker, Boot: boot, JournalGroup: journalGroup, Nonce: c.start,
 			Addresses: all, Attributes: c.deps.Attributes, AdvertisedLevel: c.deps.Level, Time: c.now()}
-		err := c.retryUntilQuorum(ctx, "root", func() error {
-			res, err := c.proposeRoot(ctx, register)
-			if errors.Is(err, storage.ErrOutcomeUnknown) {
-				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err) // the command is idempotent
-			}
-			if err != nil {
-				return err
-			}
-			return rootError(res)
-		})
-		if err != nil {
+		if err := c.RetryUntilQuorum(ctx, "root", func() error { return c.applyRoot(ctx, register) }); err != nil {
 			return fmt.Errorf("register broker %s: %w", c.id.Broker, err)
 		}
 		c.boot.Store(uint64(boot))
@@ -212,7 +203,9 @@ func (c *Core) awaitVnodes(ctx context.Context) error {
 			continue
 		}
 		g.Go(func() error {
-			if err := c.awaitVnode(all, st, st.Ring.Vnodes[i], r); err != nil {
+			if err := c.RetryUntilQuorum(all, fmt.Sprintf("vnode %d", r.vnode), func() error {
+				return c.settleVnode(all, st, st.Ring.Vnodes[i], r)
+			}); err != nil {
 				return fmt.Errorf("metadata shard %d: %w", r.vnode, err)
 			}
 			r.settled.Store(true)
@@ -222,15 +215,12 @@ func (c *Core) awaitVnodes(ctx context.Context) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	return c.becomeReady(ctx)
+	return c.RetryUntilQuorum(ctx, "root", func() error { return c.becomeReady(ctx) })
 }
 
-func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r *vnodeReplica) error {
-	var v *metadata.View
-	err := c.retryUntilQuorum(ctx, fmt.Sprintf("vnode %d", rec.ID), func() (err error) {
-		v, err = c.readVnode(ctx, r)
-		return err
-	})
+// settleVnode reads a shard, and initializes and confirms it if necessary.
+func (c *Core) settleVnode(ctx context.Context, st *root.State, rec root.Vnode, r *vnodeReplica) error {
+	v, err := c.readVnode(ctx, r)
 	if err != nil {
 		return err
 	}

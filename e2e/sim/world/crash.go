@@ -31,16 +31,8 @@ func (w *World) PowerLoss(brokers ...*Broker) (lost int) {
 // after the timeout if there is none. Disks take no time, so PowerLoss alone rarely tears a write
 // to the journal or the Raft log. Calls for one disk must not overlap.
 func (w *World) PowerLossDuringSync(d *Disk, timeout time.Duration, brokers ...*Broker) (lost int) {
-	reached, locked := make(chan struct{}), make(chan struct{})
-	d.beforeSync.Store(new(func() {
-		close(reached)
-		<-locked
-	}))
-	select {
-	case <-reached:
-	case <-time.After(timeout):
-		d.beforeSync.Store(nil)
-	}
+	locked := make(chan struct{})
+	d.holdSync(timeout, locked)
 	w.power.Lock()
 	close(locked)
 	return w.cutPower(brokers)

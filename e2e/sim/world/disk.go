@@ -118,6 +118,28 @@ func (d *Disk) check(err error) {
 	}
 }
 
+// AwaitSync returns during the next sync or direct write, or after the timeout. It must not overlap
+// with another call for the disk, or with PowerLossDuringSync.
+func (d *Disk) AwaitSync(timeout time.Duration) {
+	resume := make(chan struct{})
+	defer close(resume)
+	d.holdSync(timeout, resume)
+}
+
+// holdSync is AwaitSync, but the operation then waits until resume is closed.
+func (d *Disk) holdSync(timeout time.Duration, resume <-chan struct{}) {
+	reached := make(chan struct{})
+	d.beforeSync.Store(new(func() {
+		close(reached)
+		<-resume
+	}))
+	select {
+	case <-reached:
+	case <-time.After(timeout):
+		d.beforeSync.Store(nil)
+	}
+}
+
 // SetDelay makes each sync and direct write take a time, during which all other changes of the disk
 // wait. A long one hangs the disk. It also ends the present wait. Unless it is 0, it needs IsExact.
 func (d *Disk) SetDelay(duration time.Duration) { d.volume.Load().setDelay(duration) }
