@@ -97,6 +97,7 @@ var kinds = []kind{
 	{"power-loss BROKER|all|all data|raft", always, (*run).losePower, ""},
 	{"kill BROKER", 2, (*run).kill, ""},
 	{"restart BROKER", 2, (*run).restart, ""},
+	{"interrupt-start BROKER old|new data|raft|raft power-loss|cut", 3, (*run).interruptStart, ""},
 	{"blank-disk BROKER", 1, (*run).blankDisks, ""},
 	{"cut BROKER one-way|link|all", 4, (*run).cut, ""},
 	{"reset-connections BROKER|client", 3, (*run).resetConnections, ""},

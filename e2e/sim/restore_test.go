@@ -76,7 +76,8 @@ func (r *run) restore(s step) string {
 		if !slices.ContainsFunc(plan.Topics, isPlanned) && !slices.ContainsFunc(plan.Omitted, isOmitted) {
 			r.violate("plan", "the plan does not name %s: %v", t.Name, plan)
 		}
-		if !t.HasPolicy() || s[1] == "unbound" {
+		hasHoles := func(p *v1.RestorableTopic) bool { return len(p.Holes) > 0 } // the model checks what they hide
+		if !t.HasPolicy() || s[1] == "unbound" || slices.ContainsFunc(plan.Topics, hasHoles) {
 			accepted = []int{exitPartly}
 		}
 	}

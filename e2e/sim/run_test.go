@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-const segmentMaxAge = 15 * time.Second
+const segmentMaxBytes, segmentMaxAge = 64 << 10, 15 * time.Second
 
 var zoneNames = []string{"a", "b", "c"}
 
@@ -94,7 +94,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 func (r *run) startCluster(brokers int) {
 	cluster, err := r.world.NewCluster(world.ClusterConfig{
 		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames,
-		Configure: func(c *broker.Config) { c.SegmentMaxBytes, c.SegmentMaxAge = 64<<10, segmentMaxAge },
+		Configure: func(c *broker.Config) { c.SegmentMaxBytes, c.SegmentMaxAge = segmentMaxBytes, segmentMaxAge },
 	})
 	r.must(err)
 	sdk, err := cluster.NewClient(client.Config{Compression: "none"}) // so that files can be searched

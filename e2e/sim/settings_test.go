@@ -240,6 +240,8 @@ func setOverride(t *model.Topic, name, value string) {
 	case "retention.ms":
 		t.Overrides.Age = time.Duration(limit(int64(time.Millisecond)))
 	case "retention.bytes":
-		t.Overrides.Bytes = limit(int64(max(t.Partitions, 1)))
+		if t.Overrides.Bytes = limit(int64(max(t.Partitions, 1))); t.Overrides.Bytes != model.Unlimited {
+			t.Overrides.Bytes += segmentMaxBytes
+		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/client"
@@ -207,7 +208,9 @@ func (r *run) trim(s step) string {
 	t := r.model.Topic(s[1])
 	var err error
 	if s[2] == "kafka" && t.Partitions > 0 {
-		err = r.trimWithKafka(t)
+		if err = r.trimWithKafka(t); errors.Is(err, kerr.PolicyViolation) && !t.Protected && t.Effective().Compacts {
+			return "Kafka refuses to trim a topic that is only compacted"
+		}
 	} else {
 		_, err = try(r, r.admin.TrimTopic, &v1.TrimTopicRequest{Topic: t.Name, All: true})
 	}

@@ -155,8 +155,8 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		return nil
 	}
 	errs = append(errs, fmt.Errorf("from all sources combined: %w", err))
-	return fmt.Errorf("repair %s: no intact source is available: %w: %w",
-		seg.ID, storage.ErrUnavailable, errors.Join(errs...))
+	return fmt.Errorf("repair %s: no intact source is available; if this persists, `malachi segment resolve` "+
+		"shows what is missing: %w: %w", seg.ID, storage.ErrUnavailable, errors.Join(errs...))
 }
 
 // copyFrom copies the header and batches of another broker's replica.
