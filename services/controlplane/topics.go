@@ -51,7 +51,7 @@ type TopicUpdate struct {
 // TopicDelete names what DeleteTopic deletes.
 type TopicDelete struct {
 	Name          string
-	UID           storage.TopicUID // zero matches any topic with the name
+	UID           storage.TopicUID // zero: the topic that has the name now
 	ExpectVersion uint64           // 0: any
 	Nonce         metadata.Nonce   // generated if zero
 }
@@ -265,14 +265,28 @@ func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{
 		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
 	}
-	err := c.core.fillNonce(&cmd.Nonce)
-	if err == nil {
-		err = c.core.applyCommand(ctx, d.Name, cmd)
-	}
-	if err != nil {
+	if err := c.deleteTopic(ctx, cmd); err != nil {
 		return fmt.Errorf("delete topic %.250q: %w", d.Name, err)
 	}
 	return nil
+}
+
+func (c Topics) deleteTopic(ctx context.Context, cmd *metadata.DeleteTopic) error {
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
+	defer cancel()
+	// Proposals are repeated, and a rejected one leaves no nonce. Without a UID, a delayed copy
+	// would delete a later topic of this name.
+	if cmd.UID.IsZero() {
+		t, err := c.ReadTopic(ctx, cmd.Name)
+		if err != nil {
+			return err
+		}
+		cmd.UID = t.UID
+	}
+	if err := c.core.fillNonce(&cmd.Nonce); err != nil {
+		return err
+	}
+	return c.core.applyCommand(ctx, cmd.Name, cmd)
 }
 
 // ForgetTopic replaces a deleting topic with a tombstone, once its replicas are deleted. Errors:

@@ -3,11 +3,13 @@ package scenarios
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/broker"
@@ -134,6 +136,32 @@ func TestTopicsAreLinearizable(t *testing.T) {
 				f.t.Errorf("%v: there was no %s", errNoFault, want)
 			}
 		}
+	})
+}
+
+// A proposal on its way to a leader that is cut off is repeated, and arrives when the link returns.
+func TestDelayedDeletionSparesANewTopic(t *testing.T) {
+	inv.Covers(t, "INV-M12")
+	skipIfShort(t)
+	simulate(t, setup{configure: func(c *broker.Config) { c.Vnodes = 1 }}, func(f *fixture) {
+		f.awaitSettled()
+		var leader []*world.Broker
+		for _, g := range f.statusAt(f.pickAny()).GetGroups() {
+			if g.GetVnode() == 0 {
+				leader = slices.DeleteFunc(f.Brokers(), func(b *world.Broker) bool { return idOf(b) != g.GetLeader() })
+			}
+		}
+		others := without(f.Brokers(), leader[0])
+		api := f.adminOf(others[0])
+		f.isolate(leader, others)
+		f.until("the topic is not found", func() bool {
+			_, err := api.DeleteTopic(f.ctx, &v1.DeleteTopicRequest{Name: topic})
+			return classify(err) == notFound
+		})
+		call(f, api.CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic})
+		f.Net.Heal()
+		f.Sleep(faultDuration)
+		call(f, api.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	})
 }
 
