@@ -17,6 +17,9 @@ import (
 // maxClaim bounds the size of a claim object in bytes.
 const maxClaim = 256
 
+// renewalSlack is how late a caller may call Renew.
+const renewalSlack = 5 * time.Second
+
 // Bucket wraps a bucket so that mutations wait for this process's claim. Reads do not wait. It is
 // safe for concurrent use.
 type Bucket struct {
@@ -89,6 +92,7 @@ func (b *Bucket) CheckWritable() error {
 }
 
 // Wait is like CheckWritable, but blocks through the objection period as long as renewals succeed.
+// It also fails if they stop, as they do once the bucket has moved or is no longer in use.
 func (b *Bucket) Wait(ctx context.Context) error {
 	for {
 		b.mu.Lock()
@@ -100,6 +104,8 @@ func (b *Bucket) Wait(ctx context.Context) error {
 		}
 		select {
 		case <-changed:
+		case <-time.After(5*b.every + renewalSlack): // the interval and the timeout of a renewal
+			return fmt.Errorf("%w: the claim is no longer renewed", err)
 		case <-ctx.Done():
 			return fmt.Errorf("%w: %w", err, context.Cause(ctx))
 		}

@@ -61,3 +61,15 @@ func TestWritesRequireClaim(t *testing.T) {
 		refused(objectstore.ErrDenied)
 	})
 }
+
+// Compaction, the key index and the sweep wait without a deadline, each in a loop for all topics.
+func TestWaitEndsIfTheClaimIsNotRenewed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := Hold(memstore.New(memstore.Config{}), storage.ClusterID{1}, &record{}, wait, time.Now)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		if err := b.Wait(ctx); !errors.Is(err, storage.ErrUnavailable) || ctx.Err() != nil {
+			t.Errorf("got %v, want an error before the context ends", err)
+		}
+	})
+}
