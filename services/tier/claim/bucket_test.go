@@ -69,7 +69,7 @@ func TestWaitEndsIfTheClaimIsNotRenewed(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		if err := b.Wait(ctx); !errors.Is(err, storage.ErrUnavailable) || ctx.Err() != nil {
-			t.Errorf("got %v, want an error before the context ends", err)
+			t.Errorf("got %v, want an earlier error", err)
 		}
 	})
 }
