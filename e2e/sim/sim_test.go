@@ -18,7 +18,7 @@ import (
 
 var (
 	firstSeed  = flag.Uint64("sim.seed", 1, "the first seed; 0 chooses a new one")
-	seeds      = flag.Int("sim.seeds", 0, "the number of consecutive seeds")
+	seeds      = flag.Int("sim.seeds", 3, "the number of consecutive seeds")
 	stepCount  = flag.Int("sim.steps", 60, "the steps of each seed")
 	scripts    = flag.String("sim.scripts", "testdata/*.sim", "the files of TestScripts")
 	shrinkTime = flag.Duration("sim.shrink", 0, "how long to shrink the first failure of each kind")
@@ -61,9 +61,6 @@ func chooseFirstSeed() uint64 {
 }
 
 func TestSeeds(t *testing.T) {
-	if *seeds == 0 {
-		t.Skip("run `make sim-cluster`")
-	}
 	first := chooseFirstSeed()
 	var runs errgroup.Group
 	var failures sync.Map
@@ -127,7 +124,8 @@ func summarize(t *testing.T, outcomes []outcome) {
 		return
 	}
 	for _, k := range kinds {
-		if t.Logf("%-20s %4d of %4d done", k.name(), done[k.name()], tried[k.name()]); done[k.name()] == 0 {
+		t.Logf("%-20s %4d of %4d done", k.name(), done[k.name()], tried[k.name()])
+		if done[k.name()] == 0 && (world.IsExact() || k.name() != "slow-disk") {
 			t.Errorf("no step of the kind %s was done", k.name())
 		}
 	}

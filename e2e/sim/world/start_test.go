@@ -23,6 +23,9 @@ func TestStartOutlastsALossOfTheQuorum(t *testing.T) {
 			f.Net.Cut(b.Host, other.Host)
 		}
 		f.Sleep(8 * time.Second)
+		if err := f.Err(); err != nil {
+			f.t.Fatalf("the broker did not wait (%v)", err)
+		}
 		f.Net.Heal()
 		f.check(f.AwaitSettled())
 	})
