@@ -30,7 +30,7 @@ func (s *Service) Flush(ctx context.Context) error {
 	}
 	// These come before the policies, which no longer name their buckets.
 	if err := s.flushOrphans(ctx, all); err != nil {
-		return err
+		return fmt.Errorf("write the manifests of topics without a policy: %w", buckets.ToStorageError(err))
 	}
 	current := []string{s.topics.Bucket}
 	var former []string
@@ -58,25 +58,43 @@ func (s *Service) Flush(ctx context.Context) error {
 	return nil
 }
 
-// flushOrphans writes the manifests of topics without a policy to the default bucket.
+// flushOrphans updates the manifests of topics without a policy in the default bucket. It skips the
+// current ones, so that a flush which times out and is repeated makes progress.
 func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error {
+	hasPolicy := func(t *metadata.Topic) bool { return s.topics.Policy(t).Resolved }
+	unbound := slices.DeleteFunc(slices.Collect(all.Topics()), hasPolicy)
+	if len(unbound) == 0 {
+		return nil
+	}
+	url := s.topics.Policy(unbound[0]).Bucket
+	if url == "" || s.topics.Paused() || s.buckets.ClaimLost(url) {
+		return nil
+	}
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return err
+	}
+	listed, err := manifest.ListNewest(ctx, b, s.buckets.Cluster, storage.TopicUID{}, 0)
+	if err != nil {
+		return err
+	}
+	versions := map[storage.TopicUID]uint64{}
+	for _, ref := range listed {
+		versions[ref.Topic] = ref.Version
+	}
 	hasty, cancel := context.WithTimeout(ctx, trimTimeout)
 	defer cancel()
-	for t := range all.Topics() {
-		url := s.topics.Policy(t).Bucket
-		if url == "" || s.topics.Paused() || !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) ||
-			s.buckets.ClaimLost(url) {
-			continue
-		}
-		b, err := s.buckets.Get(ctx, url)
-		if err == nil {
-			err = s.updateManifest(ctx, b, t)
-		}
-		if err != nil {
-			return fmt.Errorf("write the manifest of topic %s: %w", t.Name, buckets.ToStorageError(err))
-		}
+	var writes errgroup.Group
+	writes.SetLimit(workersPerBucket)
+	for _, t := range unbound {
+		writes.Go(func() error {
+			if versions[t.UID] >= t.MetaVersion || !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) {
+				return nil
+			}
+			return s.updateManifest(ctx, b, t)
+		})
 	}
-	return nil
+	return writes.Wait()
 }
 
 func (s *Service) flushBucket(ctx context.Context, url string) error {

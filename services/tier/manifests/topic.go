@@ -88,7 +88,7 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	return err
 }
 
-// isOrphaned reports whether a topic has no policy, but has objects or may have a manifest.
+// isOrphaned reports whether a topic has no policy, but has objects or a manifest.
 // It needs one in the default bucket, because nothing else there leads a restore to it (INV-F3).
 func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) bool {
 	if s.topics.Policy(t).Resolved {
@@ -99,8 +99,8 @@ func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[r
 			return true
 		}
 	}
-	found, err := s.formerBuckets(ctx, t, nil, known)
-	return len(found) > 0 || err != nil
+	found, _ := s.formerBuckets(ctx, t, nil, known) // the next scan asks an unreachable bucket again
+	return len(found) > 0
 }
 
 // formerBucketTimeout limits the wait for a bucket that the topic no longer uses. Failures trigger
