@@ -79,7 +79,8 @@ func (b *Broker) compareHistory(ctx context.Context, peer storage.BrokerID) erro
 	if err == nil {
 		err = b.cp.Reconciler.LeaveOmittedHistory(ctx, assignment)
 	}
-	if errors.Is(err, controlplane.ErrOmitted) { // a broker that the recovery never knew gets no replica numbers
+	// A broker that the recovery never knew gets no replica numbers.
+	if errors.Is(err, controlplane.ErrOmitted) && len(assignment.Numbers) == 0 {
 		return errors.Join(err, b.node.CheckNotReplaced(ctx))
 	}
 	return err

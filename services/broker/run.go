@@ -75,6 +75,8 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	err = loops.Wait()
 	if errors.Is(err, context.Canceled) {
 		err = nil
+	} else if errors.Is(err, controlplane.ErrSuperseded) {
+		b.requestRestart()
 	}
 	stopStore()
 	if serr := <-storeDone; serr != nil {

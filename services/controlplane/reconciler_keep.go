@@ -52,7 +52,13 @@ func (rc *Reconciler) checkOmitted(shard uint64, recoveries []raft.Recovery) (lo
 	if len(recoveries) == 0 || !rc.core.host.Running(shard) {
 		return log, false, nil
 	}
-	log, err = rc.core.host.Committed(shard)
+	var applied uint64
+	for _, r := range rc.core.listReplicas() {
+		if r.Shard == shard {
+			applied = r.Applied
+		}
+	}
+	log, err = rc.core.host.Committed(shard, applied)
 	return log, err == nil && slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }), err
 }
 
@@ -84,6 +90,8 @@ func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) err
 		_, omitted, err := rc.checkOmitted(r.Shard, a.Recoveries)
 		switch n := a.Numbers[r.Shard]; {
 		case !omitted:
+		case a.Removed: // it was declared lost while unreachable, so its next start is refused
+			return rc.stopAsSuperseded(nil)
 		case r.Leader == 0 || n <= rc.core.host.Numbers.Number(r.Shard):
 			err = ErrOmitted
 		default:
@@ -99,7 +107,12 @@ func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) err
 	if err := rc.storeRecoveries(a); err != nil {
 		return err
 	}
-	err := errors.Join(ErrSuperseded, rc.replaceReplicas(ctx, next))
+	return rc.stopAsSuperseded(rc.replaceReplicas(ctx, next))
+}
+
+// stopAsSuperseded stops the control plane, and returns ErrSuperseded with any other error.
+func (rc *Reconciler) stopAsSuperseded(other error) error {
+	err := errors.Join(ErrSuperseded, other)
 	rc.core.stop(fmt.Errorf("%w: %w", err, storage.ErrUnavailable)) // makes clients retry elsewhere
 	return err
 }
@@ -121,13 +134,13 @@ func (rc *Reconciler) keepOmittedSplit(ctx context.Context, shard uint64) error 
 	if err := rc.startReplica(shard); err != nil {
 		return err
 	}
-	log, err := c.host.Committed(shard)
+	r := c.replicaOf(uint32(shard - raft.VnodeShard))
+	log, err := c.host.Committed(shard, r.Applied.Load())
 	if err != nil || log.Entry == 0 {
 		return err
 	}
 	ctx, cancel := c.host.WithCommandTimeout(ctx)
 	defer cancel()
-	r := c.replicaOf(uint32(shard - raft.VnodeShard))
 	for !c.host.HasApplied(shard, log, []raft.LocalReplica{{Shard: shard, Applied: r.Applied.Load()}}) {
 		if err := pause.For(ctx, stepPause); err != nil {
 			return fmt.Errorf("apply the log of group %s: %w", raft.GroupName(shard), err)

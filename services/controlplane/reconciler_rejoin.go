@@ -38,7 +38,8 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 	}
 	st := rc.core.CachedState()
 	if st.WasRemoved(b) {
-		return Assignment{Removed: true}, nil
+		recoveries, err := rc.core.host.ReadRecoveries()
+		return Assignment{Removed: true, Recoveries: recoveries}, err
 	}
 	rec, known := st.Broker(b)
 	numbers := map[uint64]uint32{}
@@ -160,7 +161,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		rc.askWait = 0
 		return
 	}
-	next := map[uint64]raft.Numbered{}
+	next, superseded := map[uint64]raft.Numbered{}, false
 	for _, shard := range groups {
 		if v, _ := rc.groups.getView(shard); v.removed {
 			next[shard] = raft.Numbered{Number: rc.core.host.Numbers.Number(shard) + 1, Joining: true}
@@ -191,6 +192,8 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 				continue
 			}
 			next[shard] = raft.Numbered{Number: n, Joining: true}
+			_, omitted, _ := rc.checkOmitted(shard, assignment.Recoveries)
+			superseded = superseded || omitted && rc.core.registered.Load()
 		}
 		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}
 		rc.askedAt = time.Now()
@@ -198,6 +201,10 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	}
 	if err := rc.replaceReplicas(ctx, next); err != nil && ctx.Err() == nil {
 		rc.core.log.WarnContext(ctx, "failed to start a new Raft replica; will retry", "err", err)
+	}
+	if superseded {
+		_ = rc.stopAsSuperseded(nil) // Run returns it
+		return
 	}
 	if err := rc.markCaughtUp(ctx, groups); err != nil && ctx.Err() == nil {
 		rc.core.log.WarnContext(ctx, "failed to mark a Raft replica as caught up; will retry", "err", err)

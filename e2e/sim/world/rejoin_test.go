@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/storage"
 )
 
 // The votes have moved to two survivors, so they have a quorum without the recovered broker. Their
@@ -81,6 +82,30 @@ func TestUnknownSurvivorsWithAQuorumJoinTheRecoveredCluster(t *testing.T) {
 		f.awaitTopics("new", "t")
 		f.produce()
 		f.checkRecords()
+	})
+}
+
+// A recovery cannot see that brokers behind a partition are running, and have a quorum.
+func TestBrokersThatWereDeclaredLostStopAfterAPartition(t *testing.T) {
+	inv.Covers(t, "INV-F4")
+	withCluster(t, ClusterConfig{}, func(f *fixture) {
+		recovered, others := f.Brokers()[0], f.Brokers()[1:]
+		f.Kill(f.Running()...)
+		var exits []func() error
+		for _, b := range others {
+			f.Net.Cut(recovered.Host, b.Host)
+			exits = append(exits, b.StartToFail())
+		}
+		f.check(f.AwaitReady())
+		f.check(recovered.Recover(f.newContext(), "--yes").Err())
+		recovered.Start()
+		f.check(f.AwaitReady())
+		f.Net.Heal()
+		for _, awaitExit := range exits {
+			if err := awaitExit(); !errors.Is(err, storage.ErrDataDirRefused) {
+				f.t.Errorf("a broker that was declared lost ends with (%v), not with a refusal", err)
+			}
+		}
 	})
 }
 

@@ -23,8 +23,9 @@ type Committed struct {
 	InSnapshot map[uint64]bool
 }
 
-// Committed reads the local replica's log without contacting peers.
-func (h *Host) Committed(shard uint64) (out Committed, err error) {
+// Committed reads the local replica's log without contacting peers. The library reports the commit
+// index of the replica's start, so pass the last applied entry if it can have advanced since.
+func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
 		return out, err
@@ -40,7 +41,7 @@ func (h *Host) Committed(shard uint64) (out Committed, err error) {
 		out.InSnapshot[id] = true
 	}
 	next, last := log.GetRange()
-	last = min(last, state.Commit)
+	last = min(last, max(state.Commit, applied))
 	for next = max(next, log.Snapshot().Index+1); next <= last; {
 		entries, err := log.Entries(next, last+1, logChunk)
 		if err != nil || len(entries) == 0 {

@@ -18,7 +18,7 @@ func (s *survivor) startAll(ctx context.Context) error {
 	}
 	ctx, cancel := s.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
-	log, err := s.node.Host().Committed(raft.RootShard)
+	log, err := s.node.Host().Committed(raft.RootShard, 0)
 	if err != nil {
 		return fmt.Errorf("read the root group's log: %w", err)
 	}
@@ -52,7 +52,7 @@ func (s *survivor) readLog(shard uint64) (raft.Committed, error) {
 	if !s.node.Host().Running(shard) {
 		return raft.Committed{}, nil
 	}
-	log, err := s.node.Host().Committed(shard)
+	log, err := s.node.Host().Committed(shard, 0)
 	if err != nil {
 		return log, fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
 	}
