@@ -28,7 +28,7 @@ func (h *Host) MembershipVersion(shard uint64) (index uint64, known bool) {
 
 // ImportGroup makes this broker, with a new replica number, the only member of an exported group.
 // The host must be closed, and the caller must persist the number.
-func (h *Host) ImportGroup(shard uint64, number uint32, from string) (Numbered, error) {
+func (h *Host) ImportGroup(number uint32, from string) (Numbered, error) {
 	replica := voters.Replica{Broker: h.id.Broker, Number: number}
 	library := h.library
 	library.Expert.TransportFactory = &rafttransport.Port{}
