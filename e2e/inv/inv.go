@@ -1,4 +1,4 @@
-// Package inv ties tests to the list of what must never happen (docs/invariants.md). A test that
+// Package inv ties tests to the list of what must never happen (e2e/inv/README.md). A test that
 // proves a line calls Covers with its id; `go run ./e2e/inv/invcheck` prints the ids that no test
 // covers and the ids that tests name but the list does not know.
 package inv

@@ -1,9 +1,9 @@
-// Command invcheck verifies that every invariant in docs/invariants.md has a test. It then disables
+// Command invcheck verifies that every invariant in e2e/inv/README.md has a test. It then disables
 // each safety rule of e2e/inv/mutations.txt in turn, and requires an assertion of the named test
 // to fail.
 //
 //	go run ./e2e/inv/invcheck              check, then mutate
-//	go run ./e2e/inv/invcheck -write       update the test column of docs/invariants.md
+//	go run ./e2e/inv/invcheck -write       update the test column of e2e/inv/README.md
 //	go run ./e2e/inv/invcheck -regenerate  port the patches to renamed or reformatted code
 //	go run ./e2e/inv/invcheck -overlay DIR write DIR/overlay.json, for a build with the switches
 package main
@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	page      = "docs/invariants.md"
+	page      = "e2e/inv/README.md"
 	mutations = "e2e/inv/mutations.txt"
 )
 
