@@ -59,9 +59,9 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 
 // request sends a request until the codes that it returns are final.
 func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
+	k := r.newKafka() // one for all attempts, so that it moves on from a seed broker that is down
+	defer k.Close()
 	return r.retry(kmsg.NameForKey(req.Key()), kafkaTime, func(ctx context.Context) error {
-		k := r.newKafka()
-		defer k.Close()
 		res, err := k.Request(ctx, req)
 		if err != nil {
 			return fmt.Errorf("%w: %w", errNotYet, err)
