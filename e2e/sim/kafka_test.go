@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -51,7 +52,20 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 		all = append(all, next)
 	}
 	began := time.Now()
-	r.must(checkTime("a Kafka write to "+t.Name, began, kafkaTime, k.ProduceSync(ctx, all...).FirstErr()))
+	for unsent := all; len(unsent) > 0; k.ForceMetadataRefresh() {
+		results := k.ProduceSync(ctx, unsent...)
+		unsent = nil
+		for _, result := range results {
+			// A broker that is cut off reports the number of partitions that it knew (kafka.md).
+			if result.Err != nil && strings.Contains(result.Err.Error(), "invalid record partitioning choice") {
+				unsent, result.Err = append(unsent, result.Record), nil
+			}
+			r.must(checkTime("a Kafka write to "+t.Name, began, kafkaTime, result.Err))
+		}
+		if len(unsent) > 0 {
+			r.world.Sleep(time.Second)
+		}
+	}
 	for i := 0; i < len(all) && t.Partitions > 0; i++ {
 		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
@@ -23,8 +24,10 @@ import (
 const (
 	// metadataTimeout bounds the reads and topic creations of one request.
 	metadataTimeout = 5 * time.Second
-	// listTimeout is how long a list of all topics waits for the metadata shards.
-	listTimeout = time.Second
+	// refreshTimeout is how long a request waits for the metadata shards before it uses the cache.
+	refreshTimeout = time.Second
+	// maxRefreshes is how many topics a request reads at a time. Concurrent reads share messages.
+	maxRefreshes = 256
 	// partitionMemory is what a partition takes in a response.
 	partitionMemory = 256
 )
@@ -59,34 +62,51 @@ func (s *Server) describeTopics(
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
 	res.ControllerID = nodes.Controller
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
-		for _, t := range s.listPartitioned(ctx) {
-			if err := c.addTopic(res, nodes, t); err != nil {
-				return err
-			}
-		}
+		return c.addPartitioned(ctx, res, nodes)
 	}
-	for _, asked := range req.Topics {
+	nameOf := func(i int) string { return *cmp.Or(req.Topics[i].Topic, new("")) }
+	stale := s.refreshTopics(ctx, len(req.Topics), nameOf)
+	for i, asked := range req.Topics {
 		out := kmsg.NewMetadataResponseTopic()
-		out.Topic, out.TopicID = cmp.Or(asked.Topic, new("")), asked.TopicID
+		out.Topic, out.TopicID = new(nameOf(i)), asked.TopicID
 		t, err := s.findOrCreateTopic(ctx, c, asked.Topic, req.AllowAutoTopicCreation || req.Version < 4)
 		if err != nil && rpc.Retryable(err) {
 			err = kerr.LeaderNotAvailable
 		}
 		if out.ErrorCode, _ = c.Report(ctx, err); err != nil {
 			res.Topics = append(res.Topics, out)
-		} else if err := c.addTopic(res, nodes, t); err != nil {
+		} else if err := c.addTopic(res, nodes, t, stale[i]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.Topic) error {
+// refreshTopics brings the cache of n topics up to date, and reports those for which it failed.
+// It skips topics that are not in the cache, because FindTopic reads them.
+func (s *Server) refreshTopics(ctx context.Context, n int, nameOf func(int) string) (stale []bool) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	stale = make([]bool, n)
+	each.Run(n, maxRefreshes, func(i int) {
+		if _, ok := s.deps.ControlPlane.CachedTopic(nameOf(i)); ok {
+			_, err := s.ReadTopic(ctx, nameOf(i))
+			stale[i] = err != nil
+		}
+	})
+	return stale
+}
+
+// addTopic omits the ID of a stale topic, whose name another topic may have taken. A client that
+// has seen two IDs for a name can refuse to use it.
+func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.Topic, stale bool) error {
 	if !c.Ticket.ReserveResponse(int(countShown(t)-1) * partitionMemory) {
 		return errNoMemory
 	}
 	out := kmsg.NewMetadataResponseTopic()
-	out.Topic, out.TopicID = new(t.Name), t.UID
+	if out.Topic = new(t.Name); !stale {
+		out.TopicID = t.UID
+	}
 	nodes = c.conn.server.viewForTopic(nodes, t.Name)
 	for i := range countShown(t) {
 		leader := []int32{nodes.Leader(t.UID, i).NodeID()}
@@ -98,22 +118,38 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	return nil
 }
 
-// listPartitioned returns the partitioned topics visible to the caller. The response cannot report
-// an outage, and some clients need it for any work, so it falls back on the cache.
-func (s *Server) listPartitioned(ctx context.Context) (topics []*metadata.Topic) {
-	ctx, cancel := context.WithTimeout(ctx, listTimeout)
-	defer cancel()
-	if all, err := s.deps.ControlPlane.ReadAll(ctx); err == nil {
-		topics = slices.Collect(all.Topics())
-	} else {
-		for _, v := range s.deps.ControlPlane.CachedState().Ring.Vnodes {
-			topics = append(topics, s.deps.ControlPlane.CachedTopics(v.ID)...)
-		}
-	}
-	visible := admission.ListFilter(ctx)
-	return slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
+// addPartitioned adds the partitioned topics visible to the caller. The response cannot report an
+// outage, and some clients need it for any work, so it falls back on the cache.
+func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, nodes *Nodes) error {
+	s, visible := c.conn.server, admission.ListFilter(ctx)
+	topics, complete := s.listTopics(ctx)
+	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
 		return t.Partitions.Count == 0 || !visible(t.Name, "")
 	})
+	stale := make([]bool, len(topics))
+	if !complete {
+		stale = s.refreshTopics(ctx, len(topics), func(i int) string { return topics[i].Name })
+	}
+	for i, t := range topics {
+		cached, ok := s.deps.ControlPlane.CachedTopic(t.Name)
+		if err := c.addTopic(res, nodes, t, stale[i] || !ok || cached.UID != t.UID); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// listTopics returns the cached topics if a metadata shard does not respond.
+func (s *Server) listTopics(ctx context.Context) (topics []*metadata.Topic, complete bool) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	if all, err := s.deps.ControlPlane.ReadAll(ctx); err == nil {
+		return slices.Collect(all.Topics()), true
+	}
+	for _, v := range s.deps.ControlPlane.CachedState().Ring.Vnodes {
+		topics = append(topics, s.deps.ControlPlane.CachedTopics(v.ID)...)
+	}
+	return topics, false
 }
 
 func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, create bool) (*metadata.Topic, error) {

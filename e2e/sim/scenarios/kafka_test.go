@@ -243,6 +243,39 @@ func TestCommitModelDetectsViolations(t *testing.T) {
 }
 
 // One producer and one consumer use all partitions, of which some lose their only replica.
+// franz-go refuses to use a name for which it has seen two IDs.
+func TestLaggingBrokerDoesNotReportTheIDOfADeletedTopic(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		create := func(nonce string) {
+			call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: nonce, KafkaPartitions: 1})
+		}
+		lagging := f.newKafka().SeedBrokers()[2]
+		readIDs := func() (ids [2][16]byte) { // by name, and in the list of all topics
+			for i, topics := range [][]kmsg.MetadataRequestTopic{{{Topic: new(topic)}}, nil} {
+				res, err := (&kmsg.MetadataRequest{Topics: topics}).RequestWith(f.ctx, lagging)
+				f.must(err)
+				f.must(kerr.ErrorForCode(res.Topics[0].ErrorCode))
+				ids[i] = res.Topics[0].TopicID
+			}
+			return ids
+		}
+		create("first")
+		deleted, none := readIDs(), [2][16]byte{}
+		f.isolate(f.Brokers()[2:], f.Brokers()[:2])
+		f.deleteTopic()
+		create("second")
+		if ids := readIDs(); ids != none {
+			f.t.Errorf("an isolated broker reports the IDs %x; the deleted topic had %x", ids, deleted)
+		}
+		f.Net.Heal()
+		f.until("the broker reports the new ID", func() bool {
+			ids := readIDs()
+			return ids[0] == ids[1] && ids != none && ids != deleted
+		})
+	})
+}
+
 func TestBlockedPartitionsDoNotDelayOthers(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{}, func(f *fixture) {
