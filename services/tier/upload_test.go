@@ -37,6 +37,20 @@ func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
 	})
 }
 
+func TestRepairedReplicaIsUploadedSoon(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		log, a, topic := listen(w), w.Brokers[BrokerA], w.CreateTopic("bad", 1)
+		id := w.Seal(topic, 0, 2, BrokerA).ID
+		a.Disk[id][100] ^= 1
+		a.Start()
+		w.Await("the upload fails", func() bool { return strings.Contains(log.String(), "replica is corrupt") })
+		w.Do(func() { a.Disk[id] = w.Made[id].File })
+		if Pass(20 * time.Second); w.Topic(topic.UID).Segment(id).Object == nil {
+			t.Error("the repaired replica is not uploaded")
+		}
+	})
+}
+
 // Corrupt replicas are not blamed on the bucket, are logged rarely, and are uploaded once repaired.
 func TestCorruptReplicasDoNotBlockUploads(t *testing.T) {
 	if testing.Short() {
@@ -66,7 +80,7 @@ func TestCorruptReplicasDoNotBlockUploads(t *testing.T) {
 		})
 		w.Await("all in the bucket", w.Tiered)
 		a.Kill()
-		if n := strings.Count(log.String(), "replica is corrupt"); n > 2*12 {
+		if n := strings.Count(log.String(), "replica is corrupt"); n > 2*16 {
 			t.Errorf("%d warnings of two copies in six hours", n)
 		}
 	})

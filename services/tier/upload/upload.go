@@ -102,8 +102,8 @@ const (
 	recordPause = time.Second
 	// refusedPause is the delay for a topic whose objects the store rejects.
 	refusedPause = time.Minute
-	// Backoff bounds for retrying a corrupt replica, which may have been repaired.
-	corruptRetryMin, corruptRetryMax = time.Minute, time.Hour
+	// Backoff bounds for retrying a corrupt replica. Its repair starts at once, and a flush may wait.
+	corruptRetryMin, corruptRetryMax = 5 * time.Second, time.Hour
 )
 
 // job is a segment that this broker may have to upload.
