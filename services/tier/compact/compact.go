@@ -254,6 +254,14 @@ func (s *Service) listOutages() (all []outage) {
 
 // findObstacle returns why nothing can run on a topic, or "".
 func (s *Service) findObstacle(t *metadata.Topic) string {
+	if why := s.findObstacleInSettings(t); why != "" {
+		return why
+	}
+	return s.topics.ClockFault()
+}
+
+// findObstacleInSettings returns an obstacle that all brokers have, or "".
+func (s *Service) findObstacleInSettings(t *metadata.Topic) string {
 	switch p := s.topics.Policy(t); {
 	case !p.Resolved:
 		return "the topic's policy does not exist: see `malachi policy list`"
@@ -264,7 +272,7 @@ func (s *Service) findObstacle(t *metadata.Topic) string {
 	case s.topics.Paused():
 		return "tiering is paused: run `malachi tiering resume`"
 	}
-	return s.topics.ClockFault()
+	return ""
 }
 
 func policyOf(t *metadata.Topic) string { return cmp.Or(t.Policy, root.DefaultPolicy) }

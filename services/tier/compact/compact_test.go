@@ -402,6 +402,21 @@ func TestErasureWaitsForTheWritesOfAFormerCoordinator(t *testing.T) {
 	})
 }
 
+// An isolated broker has no clocks to compare, and its clients must go to another one.
+func TestUntrustedClockIsNotAFinalError(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.Clock = "no other broker's clock is available for comparison"
+		f.StartAll()
+		_, erasing := f.service().CheckErasable(t.Context(), name, f.uid)
+		_, sweeping := f.Brokers[BrokerA].Service.Sweep.SweepBuckets(t.Context(), false)
+		for _, err := range []error{erasing, sweeping, f.service().RequestPass(t.Context(), name)} {
+			if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), f.Clock) {
+				t.Errorf("got %v", err)
+			}
+		}
+	})
+}
+
 func TestRequestsAreRefusedWithTheirRemedy(t *testing.T) {
 	for remedy, breakIt := range map[string]func(*fixture){
 		"--tiering on":        func(f *fixture) { f.Policy.Tiering = false },

@@ -59,13 +59,16 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 	if err != nil {
 		return nil, err
 	}
-	why := s.findObstacle(t)
+	why := s.findObstacleInSettings(t)
 	if s.topics.CachedState().Level < compaction.Level {
 		why = fmt.Sprintf("the cluster is below feature level %d: upgrade all brokers, and run "+
 			"`malachi cluster level %[1]d`", compaction.Level)
 	}
 	if why != "" {
 		return nil, fmt.Errorf("cannot rewrite topic %s, because %s: %w", name, why, storage.ErrConflict)
+	}
+	if why := s.topics.ClockFault(); why != "" { // an isolated broker has no clocks to compare
+		return nil, fmt.Errorf("cannot rewrite topic %s, because %s: %w", name, why, storage.ErrUnavailable)
 	}
 	return t, nil
 }

@@ -128,8 +128,8 @@ type Swept struct {
 
 // SweepBuckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports
 // them. A failing bucket does not stop the others, and results are returned along with the error.
-// Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured),
-// storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
+// Errors: storage.ErrUnavailable (a bucket is unreachable, none is configured, or the clock is
+// untrusted), storage.ErrConflict (a clone owns the bucket, or tiering is paused).
 func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) ([]Swept, error) {
 	return s.sweepAll(ctx, dryRun, func(string) *cursors { return &cursors{} })
 }
@@ -278,15 +278,15 @@ func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
 	return v
 }
 
-// checkDeleteAllowed returns storage.ErrConflict if the clock is untrusted or tiering is paused,
-// when an operator may be copying the bucket.
+// checkDeleteAllowed returns storage.ErrConflict if tiering is paused, when an operator may be
+// copying the bucket, and storage.ErrUnavailable if this broker's clock is untrusted.
 func (s *Service) checkDeleteAllowed() error {
 	if s.topics.Paused() {
 		return fmt.Errorf("cannot delete from buckets while tiering is paused: run `malachi tiering resume`: %w",
 			storage.ErrConflict)
 	}
 	if why := s.topics.ClockFault(); why != "" {
-		return fmt.Errorf("clock_skew: %s: nothing is expired or deleted: %w", why, storage.ErrConflict)
+		return fmt.Errorf("clock_skew: %s: nothing is expired or deleted: %w", why, storage.ErrUnavailable)
 	}
 	return nil
 }
