@@ -226,6 +226,16 @@ func (b *brokers) recordFailure(s *server, e *Error) {
 	}
 }
 
+// avoidFor prefers the other brokers for at least d. A broker that took long to fail a call would
+// otherwise get the retry too, and take as long again.
+func (b *brokers) avoidFor(s *server, d time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if until := time.Now().Add(d); until.After(s.avoidUntil) {
+		s.avoidUntil = until
+	}
+}
+
 // markUnreachable records that s did not respond.
 func (b *brokers) markUnreachable(s *server, e *Error) {
 	b.mu.Lock()
@@ -362,6 +372,7 @@ func (w *monitoredStream) recordResult(err error) error {
 	}
 	if e := AsError("call", err); e.Temporary() {
 		w.brokers.recordFailure(w.server, e)
+		w.brokers.avoidFor(w.server, min(time.Since(w.began), maxProbeDelay))
 	}
 	return err
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -242,6 +243,21 @@ func TestAdminCallsAvoidHungBroker(t *testing.T) {
 		// So says the other one, which has no such calls.
 		t.Errorf("the second call: %v", err)
 	}
+}
+
+func TestRetryAvoidsABrokerThatWasSlowToFail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBrokers(Config{Servers: []string{"http://slow", "http://other"}}, http.DefaultClient, nil)
+		slow := b.pick(0)
+		call := &monitoredStream{brokers: b, server: slow, began: time.Now().Add(-10 * time.Second)}
+		_ = call.recordResult(&Error{Code: connect.CodeUnavailable})
+		if <-time.After(5 * time.Second); b.pick(0) == slow {
+			t.Error("the retry goes to the same broker")
+		}
+		if <-time.After(5 * time.Second); b.pick(0) != slow {
+			t.Error("the broker is not used again")
+		}
+	})
 }
 
 // Each iteration determines its own end position, and Close interrupts a waiting one.

@@ -82,9 +82,13 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, err
 	}
 	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.ControlPlane.CachedState(), t)}
-	if !req.GetDryRun() {
-		out.ErasureId, err = s.Compactor.Erase(ctx, t, key)
+	if req.GetDryRun() {
+		return out, nil
 	}
+	if err := admission.From(ctx).CheckHealth(); err != nil { // an erasure writes records
+		return nil, err
+	}
+	out.ErasureId, err = s.Compactor.Erase(ctx, t, key)
 	return out, err
 }
 
