@@ -1,7 +1,9 @@
 package tier_test
 
 import (
+	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -78,6 +80,40 @@ func TestFormerBucketGetsLatestManifest(t *testing.T) {
 		}
 		if m := newest(t, w.Store, deleted.UID); m.State != manifest.TopicDeleting {
 			t.Errorf("the bucket that the topic has left does not say that it was deleted: %+v", m)
+		}
+	})
+}
+
+// The first manifest reaches the bucket after the removal has looked for one there.
+func TestLateFirstManifestDoesNotReviveATopic(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	for _, forgotten := range []bool{false, true} {
+		t.Run(fmt.Sprint("forgotten=", forgotten), func(t *testing.T) { testLateFirstManifest(t, forgotten) })
+	}
+}
+
+func testLateFirstManifest(t *testing.T, forgotten bool) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.SweepEvery = 1000 * time.Hour
+		w.StartAll()
+		Pass(time.Minute)
+		w.Store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put})
+		uid, written := w.CreateTopic("orders", 1).UID, make(chan struct{})
+		s := w.Brokers[BrokerB].Service.Manifests
+		go func() {
+			defer close(written)
+			_, _ = s.WriteTopic(t.Context(), "orders", uid)
+		}()
+		synctest.Wait()
+		w.MustApply(&metadata.DeleteTopic{Name: "orders", Nonce: w.NextNonce(), Time: 9})
+		must(t, s.WriteTombstone(t.Context(), w.Topic(uid)))
+		if forgotten {
+			w.MustApply(&metadata.ForgetTopic{Name: "orders", UID: uid})
+		}
+		w.Store.Heal()
+		<-written
+		if m := newest(t, w.Store, uid); m.State != manifest.TopicDeleting {
+			t.Errorf("a restore would bring the deleted topic back: %+v", m)
 		}
 	})
 }

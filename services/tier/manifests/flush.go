@@ -112,16 +112,9 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	var writes errgroup.Group
 	writes.SetLimit(workersPerBucket)
 	for _, ref := range listed {
-		if t, ok := s.topics.CachedTopicByUID(ref.Topic); ok && t.State == metadata.TopicDeleting {
-			writes.Go(func() error { return manifest.Write(ctx, b, FromTopic(s.buckets.Cluster, t)) })
-		} else if _, err := s.topics.CachedActiveTopic(ref.Topic); errors.Is(err, storage.ErrTopicNotFound) {
-			writes.Go(func() error { // its removal may have given up on the bucket
-				if err := manifest.EnsureTombstone(ctx, b, ref); !errors.Is(err, storage.ErrCorrupt) {
-					return err
-				}
-				return nil // no restore can read the topic either
-			})
-		} else if ok && s.isLeftBehind(t, url, ref) {
+		if write := s.prepareTombstone(ctx, b, ref); write != nil {
+			writes.Go(write)
+		} else if t, ok := s.topics.CachedTopicByUID(ref.Topic); ok && s.isLeftBehind(t, url, ref) {
 			writes.Go(func() error { return s.updateManifest(ctx, b, t) })
 		}
 	}

@@ -307,6 +307,8 @@ const TombstoneTimeout = 10 * time.Minute
 func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	all := s.currentBuckets(t, "") // the policy's bucket may never have held the topic
 	errs := s.writeToAll(ctx, all, t)
+	_, err := s.deps.ControlPlane.ReadState(ctx) // so that the cache has the newest buckets
+	errs = append(errs, err)
 	left, err := s.formerBuckets(ctx, t, all, map[root.Place]manifestState{})
 	err = errors.Join(append(append(errs, err), s.writeToAll(ctx, left, t)...)...)
 	since := time.Duration(s.topics.Now() - t.DeleteTime)

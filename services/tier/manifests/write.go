@@ -1,6 +1,7 @@
 package manifests
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,7 +46,8 @@ func (s *Service) EnsureManifest(
 // writeManifest writes t's manifest to b. t must come from a linearizable read.
 func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
 	m := FromTopic(s.buckets.Cluster, t)
-	if !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.ManifestRanges.Has(r.ID) }) {
+	first := !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.ManifestRanges.Has(r.ID) })
+	if first {
 		beyond, err := manifest.HighestAbove(ctx, b, m.Ref())
 		if err != nil {
 			return err
@@ -58,10 +60,43 @@ func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metad
 	if errors.Is(err, storage.ErrConflict) {
 		return errors.Join(err, s.relinquishIfRolledBack(ctx, b, t, t.MetaVersion+1))
 	}
+	if first && t.State != metadata.TopicDeleting { // a write that has failed may have been stored too
+		err = cmp.Or(s.recordIfDeleted(ctx, b, t.Name, m.Ref()), err)
+	}
 	if err == nil {
 		b.ManifestRanges.Add(t)
 	}
 	return err
+}
+
+// recordIfDeleted follows a topic's first manifest in a bucket with a tombstone, if the topic was
+// deleted meanwhile. WriteTombstone skips buckets without a manifest. Either it sees the manifest,
+// or this read sees the deletion (INV-F3).
+func (s *Service) recordIfDeleted(ctx context.Context, b *buckets.Bucket, name string, ref manifest.Ref) error {
+	if _, err := s.readTopic(ctx, name, ref.Topic); !errors.Is(err, storage.ErrTopicNotFound) {
+		return err
+	}
+	if write := s.prepareTombstone(ctx, b, ref); write != nil {
+		return write()
+	}
+	return nil
+}
+
+// prepareTombstone returns a function that records a deletion after the manifest ref, or nil if the
+// cache does not show the topic as deleted.
+func (s *Service) prepareTombstone(ctx context.Context, b *buckets.Bucket, ref manifest.Ref) func() error {
+	if t, ok := s.topics.CachedTopicByUID(ref.Topic); ok && t.State == metadata.TopicDeleting {
+		return func() error { return manifest.Write(ctx, b, FromTopic(s.buckets.Cluster, t)) }
+	}
+	if _, err := s.topics.CachedActiveTopic(ref.Topic); !errors.Is(err, storage.ErrTopicNotFound) {
+		return nil
+	}
+	return func() error { // its removal may have given up on the bucket
+		if err := manifest.EnsureTombstone(ctx, b, ref); !errors.Is(err, storage.ErrCorrupt) {
+			return err
+		}
+		return nil // no restore can read the topic either
+	}
 }
 
 // relinquishIfRolledBack relinquishes a bucket whose manifest version is ahead of the topic's,
