@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -220,6 +222,23 @@ func (r *run) splitShard(step) string {
 	}
 	r.must(err)
 	return ""
+}
+
+// moveToNewShard splits the shard that owns a topic's name, so that the new shard gets the name.
+func (r *run) moveToNewShard(name string) {
+	r.awaitShards()
+	hash := metadata.HashName(name)
+	for _, v := range call(r, r.admin.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes() {
+		first, err := strconv.ParseUint(v.FirstHash, 0, 64)
+		r.must(err)
+		last, err := strconv.ParseUint(v.Token, 0, 64)
+		r.must(err)
+		if hash-first <= last-first { // an arc can wrap around
+			token, nonce := fmt.Sprint(hash+(last-hash)/2), r.uniqueName("nonce")
+			call(r, r.admin.SplitVnode, &v1.SplitVnodeRequest{Vnode: &v.Id, Token: token, Nonce: nonce})
+		}
+	}
+	r.awaitShards()
 }
 
 // cancelSplit races a split with its cancellation.

@@ -44,8 +44,31 @@ var themes = map[string]theme{
 	"recoveries": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, resume, recreate, split, erase,
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
 	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit POLICY 196608 CONSENT, evict, flush,
-		erase, trim, sweep, check, corrupt-objects, lose-objects, corrupt-replica, bucket, move-bucket, restore,
-		adopt`},
+		erase, erase-at-limit, trim, sweep, check, corrupt-objects, lose-objects, corrupt-replica, bucket,
+		move-bucket, restore, adopt`},
+}
+
+// motifs has, for some themes, orders of steps that independent choices would rarely give.
+// Background work starts within 20 s.
+var motifs = map[string][]string{
+	"compaction": {
+		`produce, split, erase, check-rewritten`,
+		`tombstone-retention POLICY 5s confirmed, produce, tombstone, erase, check-rewritten, wait 20s, check`,
+	},
+	"purges": {
+		`produce, partitions TOPIC 2|3|4 native, tombstone, compact, check-rewritten, day, wait 20s, check`,
+	},
+	"partitioners": {
+		`compaction POLICY on confirmed, tombstone-retention POLICY 5s confirmed, produce, partitioner TOPIC xxhash,
+		tombstone, compact, check-rewritten, wait 20s, check`,
+	},
+	"buckets": {
+		`produce, flush, policy-bucket table|events own, produce, restore TARGET once`,
+		`policy-bucket table|events own, recreate TOPIC native, produce, delete-policy table|events force, restore`,
+	},
+	"objects": {
+		`produce, restore, size-limit POLICY 196608 confirmed, produce-large, produce-large, wait 20s, check`,
+	},
 }
 
 // costlyKinds take about a CPU second each, so a script has at most maxCostlySteps of them.
@@ -55,8 +78,8 @@ const maxCostlySteps = 3
 
 var initialBindings = map[string]string{"t0": "default", "t1": "table", "t2": "events"}
 
-func (th theme) listUsages() (all []string) {
-	for usage := range strings.FieldsFuncSeq(th.usages, func(c rune) bool { return c == ',' }) {
+func listUsages(text string) (all []string) {
+	for usage := range strings.FieldsFuncSeq(text, func(c rune) bool { return c == ',' }) {
 		if usage = strings.TrimSpace(usage); !strings.Contains(usage, " ") {
 			usage = findKind(usage).usage
 		}
@@ -68,25 +91,34 @@ func (th theme) listUsages() (all []string) {
 func pick(rng *rand.Rand, choices []string) string { return choices[rng.IntN(len(choices))] }
 
 // generate takes two thirds of the steps from one theme, and the others from a random two thirds of
-// all kinds. Most steps name the same topic, its policy and one key, so that they meet.
+// all kinds. Most steps name the same topic, its policy and one key, so that they meet. Some steps
+// follow a motif of the theme, with a few others in between.
 func generate(seed uint64, steps int) script {
 	rng := rand.New(rand.NewPCG(seed, 1))
-	s := script{seed: seed, brokers: []int{3, 3, 3, 3, 3, 4, 5, 6}[seed%8]}
-	var general []string
+	s := script{seed: seed, brokers: []int{3, 3, 3, 3, 3, 4, 5, 6}[rng.IntN(8)]}
+	var general, motif []string
 	for _, k := range kinds {
 		if rng.IntN(3) > 0 || k.weight >= always {
 			general = append(general, slices.Repeat([]string{k.usage}, k.weight)...)
 		}
 	}
-	th := themes[pick(rng, slices.Sorted(maps.Keys(themes)))]
-	topic := pick(rng, strings.Fields(th.topics))
-	special, favorites := th.listUsages(), []string{topic, initialBindings[topic], pick(rng, keys)}
+	names := slices.Sorted(maps.Keys(themes))
+	name := names[seed%uint64(len(names))] // consecutive seeds take all themes in turn
+	topic := pick(rng, strings.Fields(themes[name].topics))
+	special, favorites := listUsages(themes[name].usages), []string{topic, initialBindings[topic], pick(rng, keys)}
 	for len(s.steps) < steps {
-		usage := pick(rng, general)
-		if len(special) > 0 && rng.IntN(3) > 0 {
+		// The first motif comes early, while the topic still has its initial settings.
+		if len(motif) == 0 && len(motifs[name]) > 0 && (len(s.steps) == 0 || rng.IntN(16) == 0) {
+			motif = listUsages(pick(rng, motifs[name]))
+		}
+		usage, required, length := pick(rng, general), []string(nil), steps
+		switch {
+		case len(motif) > 0 && rng.IntN(4) > 0:
+			usage, motif, required, length = motif[0], motif[1:], favorites[:2], 0
+		case len(special) > 0 && rng.IntN(3) > 0:
 			usage = pick(rng, special)
 		}
-		if next := drawStep(rng, usage, favorites); isWorthwhile(next[0], s.steps, steps) {
+		if next := drawStep(rng, usage, favorites, required); isWorthwhile(next[0], s.steps, length) {
 			s.steps = append(s.steps, next)
 		}
 	}
@@ -94,6 +126,7 @@ func generate(seed uint64, steps int) script {
 }
 
 // isWorthwhile reports whether a kind should follow the earlier steps of a script with a length.
+// With a length of 0, costly steps need not be spread out.
 func isWorthwhile(name string, earlier []step, length int) bool {
 	costly, restored := 0, false
 	for _, s := range earlier {
@@ -113,11 +146,12 @@ func isWorthwhile(name string, earlier []step, length int) bool {
 	return true
 }
 
-func drawStep(rng *rand.Rand, usage string, favorites []string) step {
+// drawStep prefers the favorites as arguments, and always takes the required ones.
+func drawStep(rng *rand.Rand, usage string, favorites, required []string) step {
 	next := step{strings.Fields(usage)[0]}
 	for _, choices := range listChoices(usage) {
 		i := slices.IndexFunc(favorites, func(f string) bool { return slices.Contains(choices, f) })
-		if i >= 0 && rng.IntN(3) > 0 {
+		if i >= 0 && (rng.IntN(3) > 0 || slices.Contains(required, favorites[i])) {
 			choices = favorites[i : i+1]
 		}
 		next = append(next, pick(rng, choices))

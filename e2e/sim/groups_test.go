@@ -217,8 +217,7 @@ func (r *run) commitLate(s step) string {
 	r.must(r.delete(t.Name))
 	if s[2] == "after-split" {
 		r.heal(nil)
-		r.splitShard(nil)
-		r.awaitShards()
+		r.moveToNewShard(t.Name)
 	}
 	t = r.createLike(t)
 	r.sendWithKafka(t, r.newRecords(t, "k0", 8, model.Murmur2)...)

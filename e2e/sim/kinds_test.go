@@ -42,6 +42,7 @@ var kinds = []kind{
 	{"kafka-produce PARTITIONED KEY 1|4|4|8", 10, (*run).produceWithKafka, "kafka/Produce kafka/InitProducerID"},
 	{"tombstone TOPIC KEY native|native|kafka", 10, (*run).writeTombstone, ""},
 	{"erase TOPIC KEY", 4, (*run).erase, "EraseKey"},
+	{"erase-at-limit 0|2 sealed|open", 1, (*run).eraseAtLimit, ""},
 	{"trim TOPIC native|kafka", 2, (*run).trim, "TrimTopic kafka/DeleteRecords"},
 	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
 
@@ -53,7 +54,7 @@ var kinds = []kind{
 		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
 	{"members TOPIC leave|die|healthy", 2, (*run).shareGroup, "Heartbeat"},
 	{"kafka-members PARTITIONED leave|die", 2, (*run).shareKafkaGroup, ""},
-	{"late-commit PARTITIONED at-once|at-once|after-split", 1, (*run).commitLate, ""},
+	{"late-commit PARTITIONED at-once|after-split", 1, (*run).commitLate, ""},
 	{"rewind TOPIC reset|delete|kafka", 2, (*run).rewindGroups, "ResetGroup DeleteGroup kafka/DeleteGroups"},
 
 	{"recreate TOPIC native|kafka", 3, (*run).recreate,

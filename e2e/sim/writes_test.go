@@ -12,6 +12,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
@@ -204,6 +206,52 @@ func (r *run) erase(s step) string {
 	return ""
 }
 
+// eraseAtLimit erases a key in a topic of its own, whose sealed segments almost reach its size
+// limit. Neither the growth of rewritten segments nor the early sealing of an open one may expire
+// other records. The model knows no sizes, so it cannot check this.
+func (r *run) eraseAtLimit(s step) string {
+	const records, distinctKeys, headroom = 2000, 100, 8 << 10 // an erasure appends markers
+	r.heal(nil)
+	name, settings := r.uniqueName("full"), proto.CloneOf(initialPolicies["forever"])
+	if s[2] == "open" {
+		settings.SegmentMaxAge = durationpb.New(time.Hour)
+	}
+	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: name})
+	call(r, r.admin.CreateTopic,
+		&v1.CreateTopicRequest{Name: name, Nonce: name, Policy: name, KafkaPartitions: int32(number(s[1]))})
+	var written []client.Record
+	value := []byte(strings.Repeat(".", segmentMaxBytes/records)) // a limit cannot be less than a segment
+	for i := range records {
+		written = append(written, client.Record{Key: fmt.Append(nil, i%distinctKeys), Value: value})
+	}
+	r.must(r.write(r.client, name, written...))
+	r.flush(nil)
+	limit := uint64(headroom)
+	for _, segment := range call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: name}).GetSegments() {
+		limit += max(segment.GetBytes(), segment.GetObject().GetBytes())
+	}
+	settings = &v1.PolicySettings{RetentionMaxBytes: parseBytes(fmt.Sprint(limit))}
+	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: name, Settings: settings})
+	if s[2] == "open" {
+		r.must(r.write(r.client, name, client.Record{Key: []byte("0"), Value: value},
+			client.Record{Key: []byte("large"), Value: make([]byte, 4*headroom)}))
+	}
+	call(r, r.client.Compaction().EraseKey,
+		&v1.EraseKeyRequest{Topic: name, Key: &v1.Payload{Form: &v1.Payload_Text{Text: "0"}}})
+	r.awaitRewrites(&model.Topic{Name: name})
+	r.world.Sleep(2 * segmentMaxAge)
+	read, err := r.readAll(name)
+	r.must(err)
+	kept := slices.DeleteFunc(read.Records, func(s model.Seen) bool { return s.Value != string(value) })
+	if want := records - records/distinctKeys; len(kept) != want {
+		r.violate("erasure", "an erasure under a size limit has left %d records instead of %d", len(kept), want)
+	}
+	r.must(r.delete(name))
+	_, err = try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: true})
+	r.must(ignoreNotFound(err))
+	return ""
+}
+
 func (r *run) trim(s step) string {
 	t := r.model.Topic(s[1])
 	var err error
@@ -238,7 +286,13 @@ func (r *run) compact(s step) string {
 // checkRewritten reads a topic after its passes and erasures, which wait for offline brokers.
 func (r *run) checkRewritten(s step) string {
 	r.heal(nil)
-	r.awaitRewrites(r.model.Topic(s[1]))
+	t := r.model.Topic(s[1])
+	r.awaitRewrites(t)
+	for _, e := range r.erasures {
+		for i := 0; e.topic == t && i < len(e.records); i++ {
+			e.records[i].MarkErased()
+		}
+	}
 	return r.checkStep(s)
 }
 
@@ -247,7 +301,9 @@ func (r *run) awaitRewrites(t *model.Topic) {
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
 		isPending := func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE }
-		if state.GetPassRequested() && state.GetEnabled() || slices.ContainsFunc(state.GetErasures(), isPending) {
+		held := t.Protected && !t.Keeps().Compacts // an earlier request then waits for the end of the hold
+		if state.GetPassRequested() && state.GetEnabled() && !held ||
+			slices.ContainsFunc(state.GetErasures(), isPending) {
 			return fmt.Errorf("%v", state)
 		}
 		return err
