@@ -23,6 +23,8 @@ var themes = map[string]theme{
 	"holds": {"t0 t1 t2", `produce, produce, protect, protect TOPIC on, bind, bind, retention, retention, size-limit,
 		compaction, compaction, tombstone-retention, override, override, delete-policy, flush, compact, wait 20s,
 		check`},
+	"previews": {"t1", `produce, retention, size-limit, compaction, override, move-retention, bind, protect,
+		delete-policy, copy-nulls, check`},
 	"compaction": {"t1", `produce, produce, tombstone, tombstone, erase, compact, compact, compact, check-rewritten,
 		check-rewritten, tombstone-retention table 5s CONSENT, wait 6s, ranges, split, group TOPIC 2, resume`},
 	"keys": {"t1 t1 t2", `produce, produce, kafka-produce, kafka-produce, produce-to, produce-if, tombstone,
@@ -54,6 +56,15 @@ var motifs = map[string][]string{
 	"compaction": {
 		`produce, split, erase, check-rewritten`,
 		`tombstone-retention POLICY 5s confirmed, produce, tombstone, erase, check-rewritten, wait 20s, check`,
+	},
+	"previews": {
+		`override TOPIC retention.ms=5000 native|kafka, compaction POLICY off CONSENT`,
+	},
+	"keys": {
+		`tombstone, produce-if`,
+	},
+	"groups": {
+		`recreate TOPIC kafka, kafka-produce TOPIC KEY 1, kafka-group, kafka-produce TOPIC KEY 4|8, restore`,
 	},
 	"purges": {
 		`produce, partitions TOPIC 2|3|4 native, tombstone, compact, check-rewritten, day, wait 20s, check`,

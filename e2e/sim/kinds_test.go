@@ -48,6 +48,7 @@ var kinds = []kind{
 
 	{"check TOPIC", always, (*run).checkStep, ""},
 	{"check-rewritten TOPIC", 2, (*run).checkRewritten, ""},
+	{"copy-nulls 0|2|3", 1, (*run).copyNulls, ""},
 	{"resume TOPIC 2|all", 5, (*run).resumeCursor, ""},
 	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
 	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
@@ -65,6 +66,7 @@ var kinds = []kind{
 	{"size-limit POLICY 196608|off|inherit CONSENT", 2, (*run).updatePolicy, ""},
 	{"compaction POLICY on|on|off|inherit CONSENT", 4, (*run).updatePolicy, ""},
 	{"tombstone-retention POLICY 5s|5s|off CONSENT", 3, (*run).updatePolicy, ""},
+	{"move-retention table|events 15s|1h", 1, (*run).moveRetention, ""},
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
 		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override,
 		"kafka/IncrementalAlterConfigs"},

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"iter"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 func toSeen(r client.Record) model.Seen {
@@ -120,7 +122,10 @@ func (r *run) export(t *model.Topic) model.Read {
 	}
 	slices.SortFunc(rows, func(a, b row) int { return cmp.Compare(a.Sequence, b.Sequence) })
 	read := model.Read{Reader: model.Export}
-	for _, row := range rows {
+	for i, row := range rows {
+		if i > 0 && row.Sequence == rows[i-1].Sequence {
+			r.violate("order", "two rows of the export of %s have the sequence %d", t.Name, row.Sequence)
+		}
 		s := model.Seen{Key: row.Key, Value: row.Value}
 		if len(row.Headers) > 0 {
 			s.ID = number(row.Headers[0].Value)
@@ -128,6 +133,48 @@ func (r *run) export(t *model.Topic) model.Read {
 		read.Records = append(read.Records, s)
 	}
 	return read
+}
+
+// copyNulls copies a topic of its own, because the model's records have no null or empty fields.
+func (r *run) copyNulls(s step) string {
+	from, to, partitions := r.uniqueName("nulls"), r.uniqueName("nulls"), int32(number(s[1]))
+	for _, name := range []string{from, to} {
+		call(r, r.admin.CreateTopic,
+			&v1.CreateTopicRequest{Name: name, Nonce: name, Policy: "forever", KafkaPartitions: partitions})
+	}
+	format := func(record client.Record, partition *int32) string {
+		text := fmt.Sprintf("key %q, null key %v, null value %v", record.Key, record.Key == nil, record.Tombstone)
+		for _, h := range record.Headers {
+			text += fmt.Sprintf(", null header %v", record.IsNull(h))
+		}
+		if partition != nil {
+			text += fmt.Sprint(", partition ", *partition)
+		}
+		return text
+	}
+	headers := []client.Header{{Key: "null"}, {Key: "empty", Value: []byte{}}}
+	want, got := map[string]bool{}, map[string]bool{} // a repeated command can copy a record twice
+	for i, key := range [][]byte{nil, nil, {}, {}, []byte("k"), []byte("k")} {
+		record := client.Record{Key: key, Tombstone: i%2 == 0, Headers: headers, NullHeaders: true}
+		if partitions > 0 {
+			record.ToPartition = new(int32(i) % partitions)
+		}
+		r.must(r.write(r.client, from, record))
+		want[format(record, record.ToPartition)] = true
+	}
+	r.command(commandTime, []string{"copy", from, to})
+	consumer, err := r.client.Consume(to, client.ConsumeConfig{ExitAtEnd: true})
+	r.must(err)
+	for record, err := range consumer.Records(r.newContext()) {
+		r.must(err)
+		got[format(record, record.Partition)] = true
+	}
+	if !maps.Equal(got, want) {
+		r.violate("copy", "a copy has %q instead of %q", slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
+	}
+	r.must(r.delete(from))
+	r.must(r.delete(to))
+	return ""
 }
 
 func (r *run) resumeCursor(s step) string {

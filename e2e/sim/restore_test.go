@@ -56,6 +56,7 @@ func (r *run) restore(s step) string {
 			t.AllowEarlierPositions()
 		}
 	}
+	checkLags := r.watchKafkaLags()
 	r.writeUnflushed()
 	r.world.PowerLoss(r.cluster.Running()...)
 	r.model.LoseDisks(func(*model.Record) bool { return false })
@@ -96,8 +97,37 @@ func (r *run) restore(s step) string {
 	r.command(commandTime, args, accepted...)
 	checkTarget()
 	r.checkSurvivors()
+	checkLags()
 	r.createPolicies() // as the command advises; until then, their topics are not in this cluster's bucket
 	return ""
+}
+
+// watchKafkaLags returns a check that a restore has hidden no lag of a Kafka group. It leaves out
+// the topics that can lose records meanwhile, and those whose positions are in another bucket.
+func (r *run) watchKafkaLags() (check func()) {
+	readLag := func(t *model.Topic) *uint64 {
+		req := &v1.DescribeGroupRequest{Topic: t.Name, Group: kafkaGroup(t)}
+		group, err := try(r, r.client.Groups().DescribeGroup, req)
+		if r.must(ignoreNotFound(err)); err != nil {
+			return nil
+		}
+		return group.Lag
+	}
+	lags := map[*model.Topic]*uint64{}
+	for _, t := range r.model.Topics {
+		if isPartitioned(t) && t.HasPolicy() && t.IsComplete() && r.findBucket(t) == r.bucket {
+			lags[t] = readLag(t)
+		}
+	}
+	return func() {
+		for _, t := range r.model.Topics {
+			if before := lags[t]; before != nil && t.IsComplete() {
+				if now := readLag(t); now != nil && *now < *before {
+					r.violate("lag", "a restore has reduced the lag in %s from %d to %d", t.Name, *before, *now)
+				}
+			}
+		}
+	}
 }
 
 // checkRestoreIntoSource requires that no topic is restored whose policy names a source's bucket.

@@ -46,17 +46,28 @@ func (r *run) recreate(s step) string {
 	return ""
 }
 
-// apply changes the model's settings, and checks that the cluster shows the resulting holds.
+// apply changes the model's settings, and checks that the cluster shows the resulting holds and
+// warnings.
 func (r *run) apply(change model.Change, edit func()) {
 	r.must(r.model.Apply(change, edit))
 	for _, t := range r.model.Topics {
-		// The response can come from a broker that has yet to apply the change.
-		for began := time.Now(); t.IsHeld() && r.describe(t).Topic.HoldEndTime == nil; r.world.Sleep(time.Second) {
-			if time.Since(began) > callTime {
-				r.violate("hold", "%s shows no hold, but must keep %+v", t.Name, t.Keeps())
-			}
+		if t.IsHeld() && !r.shows(t, func(got *v1.Topic) bool { return got.HoldEndTime != nil }) {
+			r.violate("hold", "%s shows no hold, but must keep %+v", t.Name, t.Keeps())
+		}
+		if t.CompactsWithInheritedAge() && !r.shows(t, func(got *v1.Topic) bool { return len(got.Warnings) > 0 }) {
+			r.violate("warning", "%s shows no warning, but has compaction and inherits a retention", t.Name)
 		}
 	}
+}
+
+// shows polls, because the response can come from a broker that has yet to apply a change.
+func (r *run) shows(t *model.Topic, wanted func(*v1.Topic) bool) bool {
+	for began := time.Now(); !wanted(r.describe(t).Topic); r.world.Sleep(time.Second) {
+		if time.Since(began) > callTime {
+			return false
+		}
+	}
+	return true
 }
 
 func (r *run) describe(t *model.Topic) *v1.DescribeTopicResponse {
@@ -165,6 +176,21 @@ func (r *run) updatePolicy(s step) string {
 	change.OnlyLimits = s[0] != "compaction"
 	call(r, r.admin.UpdatePolicy,
 		&v1.UpdatePolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed})
+	r.apply(change, func() { r.model.Policies[name] = policy })
+	return ""
+}
+
+// moveRetention gives the default policy a retention, and lets another one inherit it. Like a
+// Terraform plan, it previews the second change before it makes the first.
+func (r *run) moveRetention(s step) string {
+	name, unset := s[1], []string{"retention_max_age"}
+	r.updatePolicy(step{"retention", name, "off", "unconfirmed"})
+	first := &v1.PreviewPolicyRequest{Name: "default", Settings: &v1.PolicySettings{RetentionMaxAge: parseAge(s[2])}}
+	change := r.preview(&v1.PreviewPolicyRequest{Name: name, Unset: unset, Assume: []*v1.PreviewPolicyRequest{first}})
+	r.updatePolicy(step{"retention", "default", s[2], "unconfirmed"})
+	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: name, Unset: unset})
+	policy := r.model.Policies[name]
+	policy.Age = 0
 	r.apply(change, func() { r.model.Policies[name] = policy })
 	return ""
 }

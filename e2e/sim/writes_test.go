@@ -145,6 +145,7 @@ func (r *run) produceIf(s step) string {
 	if t == nil {
 		return "no topic has a key index"
 	}
+	r.checkRefusalOfDeletedKey(t, key)
 	condition, stable := client.IfLast(r.lookUp(t, key)), t.IsStable(key)
 	scattered, began := t.HasSeveralPlaces(key), time.Now()
 	var writers sync.WaitGroup
@@ -175,6 +176,26 @@ func (r *run) produceIf(s step) string {
 		return "the key has moved or expired"
 	}
 	return ""
+}
+
+// checkRefusalOfDeletedKey requires that a writer can tell a deleted key from a live one.
+func (r *run) checkRefusalOfDeletedKey(t *model.Topic, key string) {
+	last, found, err := r.client.Get(r.newContext(), t.Name, []byte(key))
+	if r.must(err); !found || !last.Tombstone || !t.HasOnePlace(key, model.Consumer) {
+		return
+	}
+	record := t.Write(key, r.newValue(), model.Native)
+	_, err = r.client.ProduceIf(r.newContext(), t.Name, client.IfAbsent(), toNative(record)[0])
+	if err == nil { // the tombstone may just have been removed
+		return
+	}
+	t.Refuse(record)
+	refusal, refused := errors.AsType[*client.ConditionError](err)
+	if refused && refusal.LastID == last.ID && !refusal.LastIsTombstone {
+		r.violate("condition", "%s is deleted in %s, but the refusal says: %v", key, t.Name, err)
+	} else if !refused && client.AsError("", err).Reason != v1.Reason_CONFLICT {
+		r.must(err)
+	}
 }
 
 // isProtected checks that a request to delete records is refused exactly in a protected topic.

@@ -253,6 +253,12 @@ func (t *Topic) IsStable(key string) bool {
 	return t.Keeps().hasNoLimit() && (len(all) == 0 || all[len(all)-1].fate != may)
 }
 
+// IsComplete reports whether nothing has permitted the removal of any record.
+func (t *Topic) IsComplete() bool {
+	t.permitRemovals()
+	return !slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate != must })
+}
+
 // HasSeveralPlaces reports whether two partitions certainly hold a value of a key, so that a
 // conditional append must be refused.
 func (t *Topic) HasSeveralPlaces(key string) bool {

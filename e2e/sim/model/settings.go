@@ -68,6 +68,12 @@ func (t *Topic) HasPolicy() bool {
 // IsHeld reports whether the topic keeps more than its settings say.
 func (t *Topic) IsHeld() bool { return t.Effective().IsLess(t.Keeps()) }
 
+// CompactsWithInheritedAge reports whether only the default policy lets the rows of a table expire.
+func (t *Topic) CompactsWithInheritedAge() bool {
+	k := t.Effective()
+	return k.Compacts && k.Age != Unlimited && t.cluster.Policies[t.Policy].Age == 0 && t.Overrides == Overrides{}
+}
+
 // Effective returns what the topic keeps once its holds have ended.
 func (t *Topic) Effective() Keeps {
 	if !t.HasPolicy() {
