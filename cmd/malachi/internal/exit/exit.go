@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"strings"
+	"syscall"
 
 	"connectrpc.com/connect/v2"
 
@@ -144,6 +145,10 @@ func callCode(e *client.Error) int {
 		return Unavailable
 	case connect.CodeDataLoss:
 		return Check
+	case connect.CodeCanceled: // Connect also gives this code to a connection that was reset
+		if errors.Is(e, syscall.ECONNRESET) || errors.Is(e, syscall.EPIPE) {
+			return Unavailable
+		}
 	}
 	return Other
 }

@@ -48,6 +48,7 @@ func TestExitCodes(t *testing.T) {
 		6: {
 			call(connect.CodeUnavailable, 0), call(connect.CodeResourceExhausted, v1.Reason_DISK_FULL),
 			call(connect.CodeDeadlineExceeded, v1.Reason_DEADLINE),
+			client.AsError("list", connect.NewError(connect.CodeCanceled, "reset").WithCause(syscall.ECONNRESET)),
 		},
 		7: {
 			fmt.Errorf("%w: %w", ErrPartly, storage.ErrInvalid),
