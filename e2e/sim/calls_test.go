@@ -77,6 +77,9 @@ func isTemporary(err error) bool {
 	if code, ok := errors.AsType[*kerr.Error](err); ok {
 		return code.Retriable
 	}
+	if _, ok := errors.AsType[*model.Violation](err); ok {
+		return false
+	}
 	return errors.Is(err, errNotYet) || client.AsError("", err).Temporary()
 }
 
@@ -101,6 +104,15 @@ func call[Q, R any](r *run, method func(context.Context, Q) (R, error), request 
 	return response
 }
 
+// isRefused reports whether a request has failed, which it may do only because of a precondition.
+func (r *run) isRefused(err error) bool {
+	if err != nil && !errors.Is(err, kerr.PolicyViolation) && !errors.Is(err, kerr.TopicDeletionDisabled) &&
+		client.AsError("", err).Code != connect.CodeFailedPrecondition {
+		r.must(err)
+	}
+	return err != nil
+}
+
 // ignoreNotFound accepts the retry of a deletion.
 func ignoreNotFound(err error) error {
 	if err != nil && client.AsError("", err).Code == connect.CodeNotFound {
@@ -110,16 +122,20 @@ func ignoreNotFound(err error) error {
 }
 
 // The exit codes of the CLI.
-const exitConflict, exitPartly, exitGap = 5, 7, 8
+const exitConflict, exitUnavailable, exitPartly, exitGap = 5, 6, 7, 8
 
-// command repeats a CLI command until its exit code is 0 or one of the accepted, and returns that.
+// command runs a CLI command, and returns its exit code, which must be 0 or one of the accepted. It
+// repeats one that has failed temporarily during a fault.
 func (r *run) command(limit time.Duration, args []string, accepted ...int) (code int) {
 	r.must(r.retry(step(args).String(), limit, func(ctx context.Context) error {
-		result := r.cluster.RunCommand(ctx, args...)
-		if code = result.ExitCode; code != 0 && !slices.Contains(accepted, code) {
+		calm, result := r.isCalm(), r.cluster.RunCommand(ctx, args...)
+		switch code = result.ExitCode; {
+		case code == 0 || slices.Contains(accepted, code):
+			return ctx.Err() // an interrupted command can exit with 0
+		case !calm && (code == exitUnavailable || code == exitPartly):
 			return fmt.Errorf("%w: %w\n%s", errNotYet, result.Err(), result.Stdout)
 		}
-		return ctx.Err() // an interrupted command can exit with 0
+		return model.Violate("failed", "%s: %v\n%s", step(args), result.Err(), result.Stdout)
 	}))
 	return code
 }

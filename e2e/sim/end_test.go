@@ -28,8 +28,9 @@ func (r *run) checkEnd() {
 	r.createPolicies()
 	r.awaitRedundancy()
 	fmt.Println("checked that redundancy returns")
-	r.checkErasures()
 	for _, t := range r.model.Topics {
+		t.CompleteTrims()
+		r.awaitRewrites(t)
 		r.checkTopic(t)
 		if all := (step{"", t.Name, "all"}); t.Name != "busy" {
 			r.resumeCursor(all)
@@ -39,11 +40,12 @@ func (r *run) checkEnd() {
 			}
 		}
 	}
+	r.checkCompaction()
 	r.checkExpiry()
 	r.checkSources()
 	r.checkLogs()
 	for _, reader := range slices.Sorted(maps.Keys(r.checked)) {
-		fmt.Printf("checked %d records from the %s\n", r.checked[reader], reader)
+		fmt.Printf("checked %d records of the %s\n", r.checked[reader], reader)
 	}
 }
 
@@ -70,22 +72,28 @@ func (r *run) awaitRedundancy() {
 	})
 }
 
-// checkErasures requires that no disk and no object has an erased value.
-func (r *run) checkErasures() {
-	for _, t := range r.model.Topics {
-		r.awaitRewrites(t)
+// noteErasures checks a topic's erasures if they are complete.
+func (r *run) noteErasures(t *model.Topic) {
+	if !slices.ContainsFunc(r.erasures, func(e erasure) bool { return e.topic == t }) {
+		return
 	}
+	state := call(r, r.client.Compaction().GetCompaction, &v1.GetCompactionRequest{Topic: t.Name})
+	if !slices.ContainsFunc(state.Erasures, func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE }) {
+		r.checkErasures(t)
+	}
+}
+
+// checkErasures requires that no disk and no object has a value that was erased from a topic.
+func (r *run) checkErasures(t *model.Topic) {
 	erased := map[string]int{}
-	for _, e := range r.erasures {
-		if r.model.Topic(e.topic.Name) != e.topic { // a deletion ends the topic's erasures
-			continue
-		}
-		for _, record := range e.records {
-			if record.MarkErased(); record.Value != "" {
-				erased[record.Value[:tokenBytes]] = record.ID
+	r.erasures = slices.DeleteFunc(r.erasures, func(e erasure) bool {
+		for i := 0; e.topic == t && i < len(e.records); i++ {
+			if e.records[i].MarkErased(); e.records[i].Value != "" {
+				erased[e.records[i].Value[:tokenBytes]] = e.records[i].ID
 			}
 		}
-	}
+		return e.topic == t
+	})
 	if len(erased) == 0 {
 		return
 	}
@@ -105,7 +113,21 @@ func (r *run) checkErasures() {
 			}
 		}
 	}
-	fmt.Printf("checked that %d erased values are on no disk and in no object\n", len(erased))
+	r.checked["erasure"] += len(erased)
+}
+
+// checkCompaction requires that a pass leaves only the last value of a key.
+func (r *run) checkCompaction() {
+	for _, t := range r.model.Topics {
+		if !t.Keeps().Compacts {
+			continue
+		}
+		r.command(bucketTime, []string{"tiering", "flush", t.Name})
+		call(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
+		r.awaitRewrites(t)
+		t.CompletePass()
+		r.consume(t)
+	}
 }
 
 // checkExpiry requires that topics with a retention become empty.

@@ -28,8 +28,10 @@ func (r *run) pickBroker(argument string) *world.Broker {
 	return all[max(number(argument)-1, 0)%len(all)]
 }
 
-// strikeSoon injects a fault during one of the next steps.
+// strikeSoon injects a fault during one of the next steps. Most steps take milliseconds, so some
+// faults also get a time before which they are not healed.
 func (r *run) strikeSoon(fault func()) {
+	r.earliestHeal = time.Now().Add([]time.Duration{0, 0, 0, time.Second, 5 * time.Second}[r.rng.IntN(5)])
 	delay := time.Duration(r.rng.Int64N(int64(15 * time.Millisecond)))
 	r.faults.Go(func() {
 		r.world.Sleep(delay)
@@ -39,6 +41,7 @@ func (r *run) strikeSoon(fault func()) {
 
 func (r *run) heal(step) string {
 	r.faults.Wait()
+	r.world.Sleep(time.Until(r.earliestHeal))
 	r.world.Net.Heal()
 	for _, b := range r.listBuckets() {
 		b.Heal()
@@ -60,21 +63,33 @@ func (r *run) heal(step) string {
 	}
 	r.cluster.Start()
 	r.must(r.cluster.AwaitReady())
+	if r.faulty {
+		r.faulty, r.healed = false, time.Now()
+	}
 	return ""
 }
+
+// isCalm reports whether no fault can explain a failed call.
+func (r *run) isCalm() bool { return !r.faulty && !r.injecting && time.Since(r.healed) > failoverTime }
 
 // losePower strikes during a sync. After a loss of all brokers, the power returns immediately.
 func (r *run) losePower(s step) string {
 	r.heal(nil)
 	b := r.pickBroker(s[1])
 	disk := map[string]*world.Disk{"data": b.Data, "raft": b.Raft}[s[2]]
+	victims, stall := []*world.Broker{b}, time.Duration(r.rng.IntN(3))*5*time.Millisecond
+	if s[1] == "all" {
+		victims = r.cluster.Running()
+	}
 	r.strikeSoon(func() {
-		if s[1] != "all" {
-			r.world.PowerLossDuringSync(disk, time.Second, b)
-			return
+		if stall > 0 && world.IsExact() {
+			r.world.PowerLossAfterStall(disk, time.Second, stall, victims...)
+		} else {
+			r.world.PowerLossDuringSync(disk, time.Second, victims...)
 		}
-		r.world.PowerLossDuringSync(disk, time.Second, r.cluster.Running()...)
-		r.cluster.Start()
+		if s[1] == "all" {
+			r.cluster.Start()
+		}
 	})
 	return ""
 }
@@ -176,6 +191,21 @@ func (r *run) breakBucket(s step) string {
 			"throttled": memstore.Throttle503, "failing": memstore.Internal500,
 			"lost-replies": memstore.LostReply, "short-bodies": memstore.ShortBody,
 		}[s[1]]})
+	}
+	return ""
+}
+
+// interruptBuckets writes and seals segments while all buckets are down.
+func (r *run) interruptBuckets(s step) string {
+	t := r.model.Topic(s[1])
+	for _, b := range r.listBuckets() {
+		b.Inject(memstore.Fault{Kind: memstore.Internal500})
+		defer b.Heal()
+	}
+	for range 2 {
+		r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+		r.roll(s)
+		r.wait(s[1:])
 	}
 	return ""
 }

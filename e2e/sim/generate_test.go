@@ -47,7 +47,7 @@ var themes = map[string]theme{
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
 	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit POLICY 196608 CONSENT, evict, flush,
 		erase, erase-at-limit, trim, sweep, check, corrupt-objects, lose-objects, corrupt-replica, bucket,
-		move-bucket, restore, adopt`},
+		bucket-outage, move-bucket, restore, adopt`},
 }
 
 // motifs has, for some themes, orders of steps that independent choices would rarely give.

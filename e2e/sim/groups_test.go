@@ -30,8 +30,8 @@ const (
 
 func kafkaGroup(t *model.Topic) string { return "kafka-" + t.Name }
 
-// process checks the records that a member has received, and commits them. Any goroutine may call
-// it.
+// process checks the records that a member has received, and commits them unless commit is nil.
+// Any goroutine may call it.
 func (r *run) process(t *model.Topic, reader model.Reader, seen []model.Seen, commit func() error) error {
 	if len(seen) == 0 {
 		return nil
@@ -39,13 +39,16 @@ func (r *run) process(t *model.Topic, reader model.Reader, seen []model.Seen, co
 	read := model.Read{Reader: reader, Records: seen, Partial: true}
 	r.members.Lock()
 	err := t.Check(read)
-	t.Commit(read, false)
+	if commit != nil {
+		t.Commit(read, false)
+	}
 	r.members.Unlock()
-	committed := commit() == nil
+	committed := commit != nil && commit() == nil
 	r.members.Lock()
 	defer r.members.Unlock()
-	r.checked[reader] += len(seen)
-	t.Commit(read, committed)
+	if r.checked[reader] += len(seen); commit != nil {
+		t.Commit(read, committed)
+	}
 	if !committed && reader == model.KafkaGroup {
 		// The commit can take effect later. And only now does a member learn that it was replaced.
 		t.Rewind(reader, false)
@@ -54,6 +57,17 @@ func (r *run) process(t *model.Topic, reader model.Reader, seen []model.Seen, co
 		}
 	}
 	return err
+}
+
+// commitAlone is the commit of a group's only member, which only a fault can fail.
+func (r *run) commitAlone(commit func(context.Context) error) func() error {
+	return func() error {
+		err := commit(r.newContext())
+		if err != nil && r.isCalm() {
+			r.violate("commit", "a commit has failed without a fault: %v", err)
+		}
+		return err
+	}
 }
 
 // consumeInGroup commits each record.
@@ -67,7 +81,7 @@ func (r *run) consumeInGroup(s step) string {
 	for record, err := range member.Records(ctx) {
 		r.must(checkTime("a group's next record", began, callTime, err))
 		began = time.Now()
-		r.must(r.process(t, model.Group, []model.Seen{toSeen(record)}, func() error { return member.Commit(ctx) }))
+		r.must(r.process(t, model.Group, []model.Seen{toSeen(record)}, r.commitAlone(member.Commit)))
 		if received++; received == number(s[2]) {
 			return ""
 		}
@@ -76,7 +90,8 @@ func (r *run) consumeInGroup(s step) string {
 	return ""
 }
 
-// runMembers lets three members overlap. The first can die instead of leaving.
+// runMembers lets three members overlap. The first can die instead of leaving, while it has a
+// record that the group must deliver again.
 func (r *run) runMembers(s step, work func(ctx context.Context, name string, dies bool) error) {
 	var members errgroup.Group
 	for i := range 3 {
@@ -108,9 +123,12 @@ func (r *run) shareGroup(s step) string {
 		if !dies {
 			defer member.Leave(r.newContext()) // if that fails, its session expires
 		}
+		death := time.Now().Add(2 * joinInterval)
 		for record, err := range member.Records(ctx) {
 			seen := toSeen(record)
-			if err == nil {
+			if err == nil && dies && time.Now().After(death) {
+				return r.process(t, model.Group, []model.Seen{seen}, nil)
+			} else if err == nil {
 				err = r.process(t, model.Group, []model.Seen{seen}, func() error {
 					r.world.Sleep(workTime)
 					return member.Commit(r.newContext())
@@ -158,7 +176,7 @@ func (r *run) catchUpKafkaGroup(t *model.Topic, options ...kgo.Opt) {
 	k := r.newKafkaMember(t, options...)
 	defer k.CloseAllowingRebalance()
 	r.pollToEnd(t, k, kafkaTime+2*sessionTimeout, func(seen []model.Seen) {
-		r.must(r.process(t, model.KafkaGroup, seen, func() error { return k.CommitUncommittedOffsets(r.newContext()) }))
+		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(k.CommitUncommittedOffsets)))
 		k.AllowRebalance()
 	})
 	r.compare(t, model.Read{Reader: model.KafkaGroup})
@@ -178,8 +196,12 @@ func (r *run) shareKafkaGroup(s step) string {
 		}
 		k := r.newKafkaMember(t, options...)
 		defer k.CloseAllowingRebalance()
-		for ; err == nil && ctx.Err() == nil; k.AllowRebalance() {
-			err = r.process(t, model.KafkaGroup, fromKafka(k.PollRecords(ctx, 1).Records()), func() error {
+		for death := time.Now().Add(2 * joinInterval); err == nil && ctx.Err() == nil; k.AllowRebalance() {
+			records, failed := takeRecords(k.PollRecords(ctx, 1))
+			if failed != nil || dies && time.Now().After(death) {
+				return errors.Join(failed, r.process(t, model.KafkaGroup, fromKafka(records), nil))
+			}
+			err = r.process(t, model.KafkaGroup, fromKafka(records), func() error {
 				r.world.Sleep(workTime)
 				return k.CommitUncommittedOffsets(r.newContext())
 			})
@@ -222,7 +244,7 @@ func (r *run) commitLate(s step) string {
 	t = r.createLike(t)
 	r.sendWithKafka(t, r.newRecords(t, "k0", 8, model.Murmur2)...)
 	noReset := kgo.ConsumeResetOffset(kgo.NoResetOffset())
-	r.consumeWithKafka(t, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{t.Name: saved}), noReset)
+	r.compare(t, r.readWithKafka(t, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{t.Name: saved}), noReset))
 	r.awaitIdleKafkaGroup(t)
 	req := &kmsg.OffsetCommitRequest{
 		Group: kafkaGroup(t), Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{topic},

@@ -125,7 +125,8 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, rece
 	for began := time.Now(); isBehind(); {
 		r.must(checkTime(fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends), began, limit, nil))
 		poll, cancel := context.WithTimeout(r.t.Context(), 2*time.Second)
-		records := k.PollFetches(poll).Records()
+		records, err := takeRecords(k.PollFetches(poll))
+		r.must(err)
 		if cancel(); len(records) == 0 { // the rest may have expired
 			for n, start := range r.listOffsets(t, earliest) {
 				reached[n] = max(reached[n], start)
@@ -136,6 +137,19 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, rece
 		}
 		receive(fromKafka(records))
 	}
+}
+
+// takeRecords also returns the errors that a consumer cannot get past. Its offset is out of range
+// if its records have expired.
+func takeRecords(fetches kgo.Fetches) (_ []*kgo.Record, err error) {
+	fetches.EachError(func(topic string, partition int32, cause error) {
+		code, coded := errors.AsType[*kerr.Error](cause)
+		_, rejoins := errors.AsType[*kgo.ErrGroupSession](cause)
+		if coded && !code.Retriable && !rejoins && code != kerr.OffsetOutOfRange {
+			err = fmt.Errorf("fetch partition %d of %s: %w", partition, topic, cause)
+		}
+	})
+	return fetches.Records(), err
 }
 
 func fromKafka(records []*kgo.Record) (seen []model.Seen) {
@@ -154,14 +168,15 @@ func fromKafka(records []*kgo.Record) (seen []model.Seen) {
 	return seen
 }
 
-func (r *run) consumeWithKafka(t *model.Topic, from ...kgo.Opt) {
+func (r *run) readWithKafka(t *model.Topic, from ...kgo.Opt) model.Read {
 	k, read := r.newKafka(append(from, kgo.KeepControlRecords())...), model.Read{Reader: model.Kafka}
 	defer k.Close()
 	r.pollToEnd(t, k, kafkaTime, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })
-	r.compare(t, read)
+	return read
 }
 
-func (r *run) trimWithKafka(t *model.Topic) error {
+// trimWithKafka also reports which places are below the new start of their partition.
+func (r *run) trimWithKafka(t *model.Topic) (removes func(*model.Place) bool, _ error) {
 	topic := kmsg.DeleteRecordsRequestTopic{Topic: t.Name}
 	for n, end := range r.listOffsets(t, latest) {
 		before := kmsg.DeleteRecordsRequestTopicPartition{Partition: int32(n), Offset: end}
@@ -171,9 +186,11 @@ func (r *run) trimWithKafka(t *model.Topic) error {
 		Topics:        []kmsg.DeleteRecordsRequestTopic{topic},
 		TimeoutMillis: adminTimeoutMillis,
 	}
-	return request(r, req, func(res *kmsg.DeleteRecordsResponse) (codes []int16) {
+	starts := map[int32]int64{}
+	removes = func(at *model.Place) bool { return at != nil && at.Offset < starts[at.Partition] }
+	return removes, request(r, req, func(res *kmsg.DeleteRecordsResponse) (codes []int16) {
 		for _, p := range res.Topics[0].Partitions {
-			codes = append(codes, p.ErrorCode)
+			starts[p.Partition], codes = p.LowWatermark, append(codes, p.ErrorCode)
 		}
 		return codes
 	})

@@ -110,17 +110,19 @@ var kinds = []kind{
 	{"corrupt-objects TOPIC", 1, (*run).corruptObjects, ""},
 	{"lose-objects TOPIC", 1, (*run).loseObjects, ""},
 	{"bucket throttled|failing|lost-replies|short-bodies", 3, (*run).breakBucket, ""},
+	{"bucket-outage TOPIC 1s|10s", 1, (*run).interruptBuckets, ""},
 	{"heal", 4, (*run).heal, ""},
 }
 
 // omittedCalls gives the reason for each call that no step makes.
 var omittedCalls = map[string]string{
-	"Subscribe kafka/Metadata kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
+	"Subscribe kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
+	"kafka/Metadata": "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"Join Reconcile": "a member that polls needs neither",
 	"RaiseLevel":     "all brokers have one version; see e2e/upgrade",
-	"ReclaimBucket":  "no step clones the cluster",
+	"ReclaimBucket":  "it follows a clone or a rollback of all disks, after which the manual promises nothing",
 }
 
 func (k kind) name() string { return strings.Fields(k.usage)[0] }

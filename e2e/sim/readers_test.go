@@ -54,29 +54,46 @@ func (r *run) checkStep(s step) string {
 // checkTopic uses every reader that keeps no position.
 func (r *run) checkTopic(t *model.Topic) {
 	r.consume(t)
+	var reads []model.Read
+	compare := func(read model.Read) {
+		r.compare(t, read)
+		reads = append(reads, read)
+	}
 	found := model.Read{Reader: model.Search}
 	r.must(collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0))
 	slices.Reverse(found.Records)
-	r.compare(t, found)
+	compare(found)
 	for _, key := range keys {
 		history := model.Read{Reader: model.History, Key: key}
 		r.must(collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0))
-		r.compare(t, history)
+		compare(history)
 		r.lookUp(t, key)
 	}
-	r.compare(t, r.export(t))
+	compare(r.export(t))
 	if t.Partitions > 0 {
-		r.consumeWithKafka(t, kgo.ConsumeTopics(t.Name))
+		compare(r.readWithKafka(t, kgo.ConsumeTopics(t.Name)))
 	}
+	if t.MayShrink() && !r.faulty { // a broker that is cut off can have what the others have removed
+		last, err := r.readAll(t.Name)
+		r.must(err)
+		r.must(t.CheckAgreement(reads, last))
+	}
+}
+
+// readFrom returns what a consumer gets before any error, up to a limit unless that is 0.
+func (r *run) readFrom(topic string, read *model.Read, cfg client.ConsumeConfig, limit int) (cursor string, _ error) {
+	cfg.ExitAtEnd, cfg.OnGap = true, func(g client.Gap) { read.Gap, read.Loss = true, read.Loss || g.Lost }
+	consumer, err := r.client.Consume(topic, cfg)
+	r.must(err)
+	err = collect(read, consumer.Records(r.newContext()), limit)
+	read.Partial = read.Partial || err != nil
+	return consumer.Cursor(), err
 }
 
 // readAll returns what a new consumer gets before any error.
 func (r *run) readAll(topic string) (model.Read, error) {
-	consumer, err := r.client.Consume(topic, client.ConsumeConfig{ExitAtEnd: true})
-	r.must(err)
 	read := model.Read{Reader: model.Consumer}
-	err = collect(&read, consumer.Records(r.newContext()), 0)
-	read.Partial = err != nil
+	_, err := r.readFrom(topic, &read, client.ConsumeConfig{}, 0)
 	return read, err
 }
 
@@ -109,7 +126,7 @@ func (r *run) export(t *model.Topic) model.Read {
 		Headers    []struct{ Value string }
 	}
 	to := r.world.Bucket(r.uniqueName("export"))
-	r.command(commandTime, []string{"export", t.Name, "--format", "jsonl", "--to", to.URL}, exitGap)
+	code := r.command(commandTime, []string{"export", t.Name, "--format", "jsonl", "--to", to.URL}, exitGap)
 	var rows []row
 	for name, data := range r.readObjects(to) {
 		if !strings.HasPrefix(name, "date=") {
@@ -121,7 +138,7 @@ func (r *run) export(t *model.Topic) model.Read {
 		}
 	}
 	slices.SortFunc(rows, func(a, b row) int { return cmp.Compare(a.Sequence, b.Sequence) })
-	read := model.Read{Reader: model.Export}
+	read := model.Read{Reader: model.Export, Gap: code == exitGap}
 	for i, row := range rows {
 		if i > 0 && row.Sequence == rows[i-1].Sequence {
 			r.violate("order", "two rows of the export of %s have the sequence %d", t.Name, row.Sequence)
@@ -178,16 +195,14 @@ func (r *run) copyNulls(s step) string {
 }
 
 func (r *run) resumeCursor(s step) string {
-	t, cfg := r.model.Topic(s[1]), client.ConsumeConfig{ExitAtEnd: true}
+	t, cfg, read := r.model.Topic(s[1]), client.ConsumeConfig{}, model.Read{Reader: model.Cursor}
 	if r.cursors[t] != "" {
 		cfg.From = client.Cursor(r.cursors[t])
 	}
-	consumer, err := r.client.Consume(t.Name, cfg)
+	cursor, err := r.readFrom(t.Name, &read, cfg, number(s[2]))
 	r.must(err)
-	read := model.Read{Reader: model.Cursor}
-	r.must(collect(&read, consumer.Records(r.newContext()), number(s[2])))
 	r.compare(t, read)
 	t.Commit(read, true)
-	r.cursors[t] = consumer.Cursor()
+	r.cursors[t] = cursor
 	return ""
 }

@@ -56,7 +56,11 @@ func (r *run) restore(s step) string {
 			t.AllowEarlierPositions()
 		}
 	}
-	checkLags := r.watchKafkaLags()
+	for _, t := range r.model.Topics {
+		r.noteErasures(t)
+		t.CompleteTrims()
+	}
+	checkLags, checkSettings := r.watchKafkaLags(), r.watchSettings(s[1])
 	r.writeUnflushed()
 	r.world.PowerLoss(r.cluster.Running()...)
 	r.model.LoseDisks(func(*model.Record) bool { return false })
@@ -98,6 +102,7 @@ func (r *run) restore(s step) string {
 	checkTarget()
 	r.checkSurvivors()
 	checkLags()
+	checkSettings()
 	r.createPolicies() // as the command advises; until then, their topics are not in this cluster's bucket
 	return ""
 }
@@ -125,6 +130,25 @@ func (r *run) watchKafkaLags() (check func()) {
 				if now := readLag(t); now != nil && *now < *before {
 					r.violate("lag", "a restore has reduced the lag in %s from %d to %d", t.Name, *before, *now)
 				}
+			}
+		}
+	}
+}
+
+// watchSettings returns a check that restored topics keep what they keep now, and not more. It
+// checks nothing if the target has policies of its own, because those apply if they keep more.
+func (r *run) watchSettings(target string) (check func()) {
+	hasPolicies := slices.Contains([]string{"same-policies", "unbound", "compacting", "expiring"}, target)
+	kept := map[*model.Topic]model.Keeps{}
+	for _, t := range r.model.Topics {
+		if t.HasPolicy() && !t.IsHeld() && !hasPolicies {
+			kept[t] = t.Effective()
+		}
+	}
+	return func() {
+		for t, was := range kept {
+			if now := t.Effective(); t.HasPolicy() && (now.Age != was.Age || now.Compacts != was.Compacts) {
+				r.violate("surprise", "%s kept %+v, and after its restore %+v", t.Name, was, now)
 			}
 		}
 	}
@@ -166,7 +190,7 @@ func (r *run) misdirect(step) string {
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &policy})
 	r.send(t, t.Write("misdirected", r.newValue(), model.Native))
 	r.flush(nil)
-	if _, err := try(r, r.admin.AdoptTopic, &v1.AdoptTopicRequest{Topic: t.Name}); err == nil {
+	if _, err := try(r, r.admin.AdoptTopic, &v1.AdoptTopicRequest{Topic: t.Name}); !r.isRefused(err) {
 		r.violate("source", "%s was adopted although its policy names its source", t.Name)
 	}
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &t.Policy})

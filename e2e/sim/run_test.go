@@ -33,7 +33,11 @@ type run struct {
 	names int // for uniqueName
 
 	faults         sync.WaitGroup // those that have yet to strike
-	expectedErrors []string       // messages in the brokers' logs
+	earliestHeal   time.Time
+	injecting      bool // the present step is one of disturbances
+	faulty         bool // there has been such a step since healed
+	healed         time.Time
+	expectedErrors []string // messages in the brokers' logs
 	cursors        map[*model.Topic]string
 	inFlight       []*model.Record // those of startWriter
 	sources        []*source
@@ -58,6 +62,11 @@ type site struct {
 // withoutWriter lists the kinds that no write can outlast.
 var withoutWriter = []string{"restore", "recover", "recover-several", "day"}
 
+// disturbances lists the kinds during and after which a call can fail temporarily.
+var disturbances = strings.Fields(`restore restore-as recover recover-several recover-early add-broker remove-broker
+	split-shard cancel-split late-commit move-bucket day power-loss kill restart interrupt-start blank-disk cut
+	reset-connections disk slow-disk corrupt-replica corrupt-objects lose-objects bucket bucket-outage`)
+
 // withoutPolicy lists the kinds that a deleted policy stays deleted for.
 var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep restore split-shard
 	wait day power-loss kill restart blank-disk cut reset-connections disk bucket heal`)
@@ -81,10 +90,12 @@ func runScript(t *testing.T, w *world.World, s script) {
 		if !slices.Contains(withoutPolicy, step[0]) {
 			r.createPolicies()
 		}
+		r.injecting = slices.Contains(disturbances, step[0])
 		if skipped := findKind(step[0]).do(r, step); skipped != "" {
 			fmt.Print(": skipped, because ", skipped)
 		}
 		fmt.Println()
+		r.faulty, r.injecting = r.faulty || r.injecting, false
 		awaitWriter()
 		r.must(w.Err())
 	}

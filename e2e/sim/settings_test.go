@@ -140,7 +140,7 @@ func (r *run) deletePolicy(s step) string {
 	}
 	_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: force})
 	if err = ignoreNotFound(err); used && !force {
-		if err == nil {
+		if !r.isRefused(err) {
 			r.violate("protection", "the policy %s was deleted although it is in use", name)
 		}
 		return "the policy is in use"
@@ -244,7 +244,7 @@ func (r *run) override(s step) string {
 	}
 	change := model.Change{Shown: []string{t.Name}}
 	if t.Protected {
-		if change.Shown = nil; err != nil {
+		if change.Shown = nil; r.isRefused(err) {
 			return protected
 		}
 	}

@@ -202,7 +202,7 @@ func (r *run) checkRefusalOfDeletedKey(t *model.Topic, key string) {
 func (r *run) isProtected(t *model.Topic, err error) bool {
 	if !t.Protected {
 		r.must(err)
-	} else if err == nil {
+	} else if !r.isRefused(err) {
 		r.violate("protection", "the protected topic %s has accepted a deletion", t.Name)
 	}
 	return t.Protected
@@ -276,8 +276,9 @@ func (r *run) eraseAtLimit(s step) string {
 func (r *run) trim(s step) string {
 	t := r.model.Topic(s[1])
 	var err error
+	removes := func(*model.Place) bool { return true }
 	if s[2] == "kafka" && t.Partitions > 0 {
-		if err = r.trimWithKafka(t); errors.Is(err, kerr.PolicyViolation) && !t.Protected && t.Effective().Compacts {
+		if removes, err = r.trimWithKafka(t); errors.Is(err, kerr.PolicyViolation) && !t.Protected && t.Effective().Compacts {
 			return "Kafka refuses to trim a topic that is only compacted"
 		}
 	} else {
@@ -286,7 +287,9 @@ func (r *run) trim(s step) string {
 	if r.isProtected(t, err) {
 		return protected
 	}
-	t.Trim()
+	if t.Trim(removes); r.isCalm() {
+		t.CompleteTrims()
+	}
 	return ""
 }
 
@@ -297,7 +300,7 @@ func (r *run) compact(s step) string {
 		return "no topic is compacted"
 	}
 	_, err := try(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
-	if err != nil && t.Protected {
+	if t.Protected && !t.Keeps().Compacts && r.isRefused(err) {
 		return "compaction is held"
 	}
 	r.must(err)
@@ -307,17 +310,11 @@ func (r *run) compact(s step) string {
 // checkRewritten reads a topic after its passes and erasures, which wait for offline brokers.
 func (r *run) checkRewritten(s step) string {
 	r.heal(nil)
-	t := r.model.Topic(s[1])
-	r.awaitRewrites(t)
-	for _, e := range r.erasures {
-		for i := 0; e.topic == t && i < len(e.records); i++ {
-			e.records[i].MarkErased()
-		}
-	}
+	r.awaitRewrites(r.model.Topic(s[1]))
 	return r.checkStep(s)
 }
 
-// awaitRewrites waits for the requested passes and the erasures of a topic.
+// awaitRewrites waits for the requested passes and the erasures of a topic, and checks the erasures.
 func (r *run) awaitRewrites(t *model.Topic) {
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
@@ -329,4 +326,5 @@ func (r *run) awaitRewrites(t *model.Topic) {
 		}
 		return err
 	})
+	r.checkErasures(t)
 }

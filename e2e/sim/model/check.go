@@ -43,6 +43,8 @@ type Read struct {
 	Key string
 	// Partial means that the reader has stopped before the end.
 	Partial bool
+	// Gap means that the reader was told of removed records, and Loss that it was told of lost ones.
+	Gap, Loss bool
 }
 
 // position has the IDs that a reader has received. They are true if they must not come again.
@@ -89,6 +91,9 @@ func (t *Topic) HasOnePlace(key string, reader Reader) bool {
 func (t *Topic) Check(read Read) error {
 	t.permitRemovals()
 	returned, err := t.checkReturned(read)
+	if err == nil {
+		err = t.checkGaps(read, returned)
+	}
 	if err != nil || read.Partial {
 		return err
 	}
@@ -113,6 +118,44 @@ func (t *Topic) Check(read Read) error {
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		if err := t.checkRow(read, key); err != nil {
 			return err
+		}
+	}
+	return nil
+}
+
+// checkGaps requires a reason for a gap, and a gap where a cursor skips an expired record.
+func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
+	if !t.damaged && (read.Loss || read.Gap && !t.MayShrink()) {
+		return Violate("gap", "the %s of %s reports a gap without a reason (lost: %v)", read.Reader, t.Name, read.Loss)
+	}
+	if read.Reader != Cursor {
+		return nil
+	}
+	for _, r := range t.records {
+		r.reported = r.reported || r.expires && (read.Gap || t.positions[Cursor] == nil)
+		_, earlier := t.positions[Cursor][r.ID]
+		if r.expires && !r.cleaned && !r.marker && !r.reported && !earlier && !returned[r.ID] && !read.Partial {
+			return Violate("gap", "the cursor of %s skips record %d without a gap", t.Name, r.ID)
+		}
+	}
+	return nil
+}
+
+// MayShrink reports whether the removal of any record was permitted.
+func (t *Topic) MayShrink() bool {
+	return slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate != must })
+}
+
+// CheckAgreement requires that earlier reads have the records that a later one has returned, even
+// if their removal is permitted.
+func (t *Topic) CheckAgreement(earlier []Read, later Read) error {
+	for _, read := range earlier {
+		for _, s := range later.Records {
+			isSame := func(o Seen) bool { return o.ID == s.ID }
+			if s.ID != 0 && (read.Key == "" || s.Key == read.Key) && !slices.ContainsFunc(read.Records, isSame) {
+				return Violate("lost", "the %s of %s lacks record %d, which a later %s returns",
+					read.Reader, t.Name, s.ID, later.Reader)
+			}
 		}
 	}
 	return nil

@@ -19,6 +19,7 @@ func (c *Cluster) Flush() {
 // passed to CheckSalvaged.
 func (c *Cluster) LoseDisks(survives func(*Record) bool) {
 	for _, t := range c.Topics {
+		t.damaged = true
 		if t.permitRemovals(); !t.HasPolicy() { // a flush leaves it out
 			t.AllowEarlierPositions()
 		}
@@ -53,10 +54,24 @@ func (c *Cluster) Restore() {
 	}
 }
 
-// dropLost forgets the records at risk that a consumer has not returned.
+// dropLost forgets the records at risk that a consumer has not returned. A lost record supersedes
+// nothing, so the last one that remains of its key must be there.
 func (t *Topic) dropLost(returned map[int]bool) {
+	last := map[string]*Record{}
+	defer func() {
+		for _, r := range last {
+			if r != nil && r.outdated && r.fate == may {
+				r.fate, r.cleaned, r.outdated = must, false, false
+			}
+		}
+	}()
 	t.records = slices.DeleteFunc(t.records, func(r *Record) bool {
 		lost := r.atRisk && !returned[r.ID]
+		if !lost {
+			last[r.Key] = r
+		} else if r.fate != must && !r.outdated { // it may have survived, and superseded the others first
+			last[r.Key] = nil
+		}
 		if lost && r.rescued && r.fate == must && t.Keeps().hasNoLimit() {
 			t.leftOut = append(t.leftOut, r)
 		}

@@ -58,6 +58,7 @@ type Topic struct {
 	received  map[Reader]position // since its creation, with redelivery allowed
 	offsets   map[Place]int       // the record IDs that Kafka clients have seen
 	floor     int64               // above the offsets of the deleted topics with its name
+	damaged   bool                // a disaster may have left holes in it
 	leftOut   []*Record           // by a recovery, although a survivor has them
 }
 
@@ -101,12 +102,16 @@ type Record struct {
 	marker  bool  // an erasure has written it, so readers cannot identify it
 	expires bool  // retention or a trim can remove it
 	cleaned bool  // compaction or an erasure can remove it
-	shadow  bool  // Kafka consumers can also get shadow tombstones for it
-	lasting bool  // as a tombstone, it hides a value in another partition, and is never purged
-	flushed bool
-	atRisk  bool // a disaster may have lost it
-	rescued bool // a disk that has survived the disaster has it
-	place   *Place
+	// outdated means that nothing but a later record of its key permits its removal.
+	outdated bool
+	trimmed  bool // a trim has reported its removal
+	reported bool // the cursor has had a gap for it, or began after its expiry
+	shadow   bool // Kafka consumers can also get shadow tombstones for it
+	lasting  bool // as a tombstone, it hides a value in another partition, and is never purged
+	flushed  bool
+	atRisk   bool // a disaster may have lost it
+	rescued  bool // a disk that has survived the disaster has it
+	place    *Place
 }
 
 // Create adds a topic, in place of any with its name.
@@ -219,16 +224,42 @@ func (t *Topic) Renumber() {
 	}
 }
 
-// Trim permits the removal of all present records.
-func (t *Topic) Trim() {
+// Trim permits the removal of all present records. It has reported that of the records for whose
+// place, which is nil if unknown, removes returns true.
+func (t *Topic) Trim(removes func(*Place) bool) {
 	for _, r := range t.records {
 		r.expire()
+		r.trimmed = r.trimmed || removes(r.place)
 	}
 }
 
-func (r *Record) expire() { r.fate, r.expires = max(r.fate, may), true }
+// CompleteTrims requires the absence of the trimmed records, because all brokers know the trims.
+func (t *Topic) CompleteTrims() {
+	for _, r := range t.records {
+		if r.trimmed {
+			r.fate = gone
+		}
+	}
+}
 
-func (r *Record) clean() { r.fate, r.cleaned = max(r.fate, may), true }
+// CompletePass requires the absence of the superseded values, because a compaction pass has covered
+// all records.
+func (t *Topic) CompletePass() {
+	for _, r := range t.records {
+		isLater := func(o *Record) bool { return o.ID > r.ID && o.fate == must }
+		if r.Value != "" && slices.ContainsFunc(t.listKey(r.Key), isLater) && t.HasOnePlace(r.Key, Kafka) {
+			r.fate = gone
+		}
+	}
+}
+
+func (r *Record) expire() { r.fate, r.expires, r.outdated = max(r.fate, may), true, false }
+
+func (r *Record) clean() { r.fate, r.cleaned, r.outdated = max(r.fate, may), true, false }
+
+func (r *Record) supersede() {
+	r.fate, r.cleaned, r.outdated = max(r.fate, may), true, r.outdated || r.fate == must
+}
 
 // Erase permits the removal of a key's records, and returns them.
 func (t *Topic) Erase(key string) []*Record {

@@ -33,6 +33,8 @@ func (f *fixture) loseDisks(survives bool) {
 
 func (f *fixture) consume(ids ...int) error { return f.Check(f.read(Consumer, ids...)) }
 
+func (f *fixture) trim() { f.Trim(func(*Place) bool { return true }) }
+
 // set changes the policy without a confirmation, and lets time pass.
 func (f *fixture) set(p Policy, then time.Duration, shown ...string) error {
 	err := f.cluster.Apply(Change{Sent: f.now, Shown: shown}, func() { f.cluster.Policies["default"] = p })
@@ -57,7 +59,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		"compaction":       {"", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2) }},
 		"a deleted row":    {"table", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2, 3) }},
 		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
-		"a trimmed record": {"returned", func(f *fixture) error { f.Trim(); f.consume(); return f.consume(1) }},
+		"a trimmed record": {"returned", func(f *fixture) error { f.trim(); f.consume(); return f.consume(1) }},
 		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", &Seen{1, "a", "x", nil}) }},
 		"a disaster":       {"", func(f *fixture) error { f.loseDisks(false); return f.consume(1) }},
 		"a skipped record": {"order", func(f *fixture) error { return f.Check(f.readPart(Group, 2)) }},
@@ -79,7 +81,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			return f.consume(2)
 		}},
 		"compaction across partitions": {"lost", func(f *fixture) error {
-			f.Trim()
+			f.trim()
 			f.SetLayout(2, false)
 			f.Write("c", "v", 0)
 			last := f.Write("c", "w", 1)
@@ -111,7 +113,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			return f.consume(1)
 		}},
 		"a newer value that expires first": {"returned", func(f *fixture) error {
-			f.Trim()
+			f.trim()
 			f.consume(1)
 			return f.consume(1)
 		}},
@@ -120,6 +122,24 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.Write("c", "", 1)
 			f.set(table, HoldTime, "t")
 			return f.consume(2)
+		}},
+		"an idle trim": {"returned", func(f *fixture) error { f.trim(); f.CompleteTrims(); return f.consume(4) }},
+		"an idle pass": {"returned", func(f *fixture) error { f.CompletePass(); return f.consume(1, 2, 4) }},
+		"a false loss": {"gap", func(f *fixture) error { return f.Check(Read{Reader: Consumer, Loss: true}) }},
+		"a silent skip": {"gap", func(f *fixture) error {
+			f.Commit(f.read(Cursor, 1), true)
+			f.trim()
+			return f.Check(f.read(Cursor))
+		}},
+		"readers that disagree": {"lost", func(f *fixture) error {
+			return f.CheckAgreement([]Read{f.read(Export, 2)}, f.read(Consumer, 1, 2))
+		}},
+		"a value that only a lost one has superseded": {"lost", func(f *fixture) error {
+			f.cluster.Flush()
+			f.Write("a", "w", Native)
+			f.set(table, HoldTime, "t")
+			f.loseDisks(false)
+			return f.consume()
 		}},
 		"a lost commit": {"duplicate", func(f *fixture) error {
 			f.Commit(f.read(Group, 1), true)

@@ -152,7 +152,9 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 func (t *Topic) permitRemovals() {
 	keeps, size, later := t.Keeps(), int64(0), map[string][]*Record{}
 	for _, r := range t.records {
-		size += int64(len(r.Value)) + recordOverhead
+		if r.fate != gone || r.cleaned { // a rewritten segment can count with its former size
+			size += int64(len(r.Value)) + recordOverhead
+		}
 	}
 	hasGroup := slices.Contains(slices.Collect(maps.Values(t.positions[Group])), true)
 	for _, r := range slices.Backward(t.records) {
@@ -164,8 +166,10 @@ func (t *Topic) permitRemovals() {
 			r.expire()
 		}
 		isPurged := r.Value == "" && age >= keeps.TombstoneAge && !awaited && !r.lasting
-		if keeps.Compacts && (isPurged || slices.ContainsFunc(later[r.Key], supersedes)) {
+		if keeps.Compacts && isPurged {
 			r.clean()
+		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {
+			r.supersede()
 		}
 		later[r.Key] = append(later[r.Key], r)
 	}

@@ -107,7 +107,6 @@ func (s *scenario) newCluster(cfg setup) *fixture {
 	c, err := s.NewCluster(world.ClusterConfig{
 		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones,
 		Configure: func(c *broker.Config) {
-			c.EagerHeads = true // as in the server command
 			if !cfg.bucket {
 				c.Bucket = ""
 			}

@@ -67,7 +67,7 @@ func (c *Cluster) newBroker(zone string) *Broker {
 		Raft: at(raftPort), Gossip: at(gossipPort), Kafka: at(kafkaPort),
 		// Small sizes save CPU time. All timers have their defaults.
 		Vnodes: 2, DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
-		DisableConsole: true,
+		DisableConsole: true, EagerHeads: true,
 	}
 	if zone != "" {
 		b.Config.Attributes = map[string]string{zones.Attribute: zone}

@@ -7,8 +7,9 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// Kill ends the processes of brokers as SIGKILL does: their connections are reset, and all their
-// writes reach the disks. It returns when they can be started again, a few seconds later.
+// Kill ends the processes of brokers as SIGKILL does: their connections are reset, and their
+// unsynced writes stay in the page cache. It returns when they can be started again, a few seconds
+// later.
 func (w *World) Kill(brokers ...*Broker) {
 	w.power.Lock()
 	for _, b := range brokers {
@@ -16,7 +17,7 @@ func (w *World) Kill(brokers ...*Broker) {
 			p.sockets.Kill()
 		}
 	}
-	w.crashDisks(brokers, func(memfs.Unit) bool { return true })
+	w.crashDisks(brokers, (*memfs.FS).Clone)
 }
 
 // PowerLoss cuts the power of brokers at one moment. Their hosts fall silent, and each unsynced
@@ -38,28 +39,42 @@ func (w *World) PowerLossDuringSync(d *Disk, timeout time.Duration, brokers ...*
 	return w.cutPower(brokers)
 }
 
+// PowerLossAfterStall stalls all syncs of the brokers, and cuts their power some time after the next
+// one on a disk has begun. What they acknowledge before its sync thus reaches the clients. It needs
+// IsExact.
+func (w *World) PowerLossAfterStall(d *Disk, timeout, stall time.Duration, brokers ...*Broker) (lost int) {
+	for _, b := range brokers {
+		b.Data.SetDelay(time.Hour)
+		b.Raft.SetDelay(time.Hour)
+	}
+	d.AwaitSync(timeout)
+	w.Sleep(stall)
+	return w.PowerLoss(brokers...)
+}
+
 // cutPower is called with w.power held, and releases it.
 func (w *World) cutPower(brokers []*Broker) (lost int) {
 	for _, b := range brokers {
 		b.Host.PowerOff()
 	}
-	w.crashDisks(brokers, func(memfs.Unit) bool {
+	keep := func(memfs.Unit) bool {
 		kept := w.rng.IntN(2) == 0
 		if !kept {
 			lost++
 		}
 		return kept
-	})
+	}
+	w.crashDisks(brokers, func(files *memfs.FS) *memfs.FS { return files.CrashClone(keep) })
 	return lost
 }
 
 // crashDisks is called with w.power held, and releases it. A goroutine cannot be killed, so the old
 // processes shut down without network and buckets, on disks that are discarded.
-func (w *World) crashDisks(brokers []*Broker, keep func(memfs.Unit) bool) {
+func (w *World) crashDisks(brokers []*Broker, clone func(*memfs.FS) *memfs.FS) {
 	images := map[*Disk]*memfs.FS{}
 	for _, b := range brokers {
 		for _, d := range []*Disk{b.Data, b.Raft} {
-			images[d] = d.volume.Load().files.CrashClone(keep)
+			images[d] = clone(d.volume.Load().files)
 		}
 	}
 	w.power.Unlock()

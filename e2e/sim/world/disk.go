@@ -1,11 +1,13 @@
 package world
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"iter"
 	"path"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -202,19 +204,39 @@ func (d *Disk) FS() vfs.FS {
 	return root
 }
 
-// Files yields the path and a copy of the content of every file on the disk.
+// Files yields the path and a copy of the content of every file on the disk. It omits the unused
+// end of a preallocated file, which would take most of the time of a search.
 func (d *Disk) Files() iter.Seq2[string, []byte] {
 	return func(yield func(string, []byte) bool) {
-		disk := memdisk.Mounts{d.point: d.volume.Load().files.CrashClone(func(memfs.Unit) bool { return true })}
-		d.check(disk.WalkDir(d.point, func(name string, e fs.DirEntry, err error) error {
+		files := d.volume.Load().files.Clone()
+		d.check(memdisk.Mounts{d.point: files}.WalkDir(d.point, func(name string, e fs.DirEntry, err error) error {
 			if err != nil || e.IsDir() {
 				return err
 			}
-			data, err := disk.ReadFile(name)
+			data, err := readUsedPart(files, strings.TrimPrefix(name, d.point+"/"))
 			if err == nil && !yield(name, data) {
 				return fs.SkipAll
 			}
 			return err
 		}))
 	}
+}
+
+func readUsedPart(files *memfs.FS, name string) ([]byte, error) {
+	const chunk = 64 << 10
+	f, err := files.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	size, err := f.Size()
+	for data := make([]byte, min(size, chunk)); size > chunk && err == nil; size -= chunk {
+		if _, err = f.ReadAt(data, size-chunk); bytes.Count(data, []byte{0}) < chunk {
+			break
+		}
+	}
+	data := make([]byte, size)
+	if size > 0 && err == nil {
+		_, err = f.ReadAt(data, 0)
+	}
+	return data, errors.Join(err, f.Close())
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"hash/crc32"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -115,6 +116,36 @@ func (f *FS) CrashClone(keep func(Unit) bool) *FS {
 	if c.opts.Capacity > 0 {
 		c.root.walk(map[*inode]bool{}, func(n *inode) { c.used += n.usedBytes() })
 	}
+	return c
+}
+
+// Clone returns the file system as the next process finds it after a kill: every change is visible,
+// but no more durable than before. The clone has f's options, but no locks or hook.
+func (f *FS) Clone() *FS {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	c, clones := &FS{opts: f.opts, seq: f.seq, nextID: f.nextID}, map[*inode]*inode{}
+	for _, n := range f.reachableInodes() {
+		clones[n] = &inode{
+			id: n.id, path: n.path, dir: n.dir, links: n.links, unsynced: n.unsynced,
+			vol: n.vol.share(), dur: n.dur.share(), marks: slices.Clone(n.marks), sizes: slices.Clone(n.sizes),
+			entries: maps.Clone(n.entries), durable: maps.Clone(n.durable), pending: slices.Clone(n.pending),
+		}
+	}
+	for _, n := range clones {
+		for _, names := range []map[string]*inode{n.entries, n.durable} {
+			for name, original := range names {
+				names[name] = clones[original]
+			}
+		}
+		for i := range n.pending {
+			n.pending[i].ino = clones[n.pending[i].ino]
+		}
+		if c.opts.Capacity > 0 && n.links > 0 {
+			c.used += n.usedBytes()
+		}
+	}
+	c.root = clones[f.root]
 	return c
 }
 

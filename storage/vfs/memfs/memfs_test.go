@@ -400,6 +400,19 @@ func TestCloneHasNoLocksAndNoHook(t *testing.T) {
 	}
 }
 
+func TestCloneKeepsChangesUnsynced(t *testing.T) {
+	f := New(Options{})
+	file := create(t, f, "x", []byte("written"))
+	c, before := f.Clone(), f.Dump()
+	must(t, errors.Join(file.Sync(), f.SyncDir(".")))
+	if got := c.Dump(); got != before || len(c.Unsynced()) == 0 {
+		t.Errorf("the clone is\n%swant\n%s", got, before)
+	}
+	if _, err := c.CrashClone(nil).Stat("x"); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("the file has survived a power loss of the clone: %v", err)
+	}
+}
+
 // TestClonesInParallel lets clones and the original change shared pages at once; the race detector
 // judges.
 func TestClonesInParallel(t *testing.T) {
