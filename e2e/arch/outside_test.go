@@ -90,7 +90,7 @@ func findWaysOutside(t *testing.T, name string, src any) string {
 	for node := range ast.Preorder(file) {
 		imported, name := resolve(node)
 		outside := waysOutside[imported] != nil && waysOutside[imported].MatchString(name)
-		if literal, ok := node.(*ast.CompositeLit); ok {
+		if literal := toLiteral(node); literal != nil {
 			imported, name = resolve(literal.Type)
 			fields := connectors[path.Base(imported)+"."+name]
 			outside = fields != nil && !slices.ContainsFunc(literal.Elts, func(e ast.Expr) bool {
@@ -104,6 +104,23 @@ func findWaysOutside(t *testing.T, name string, src any) string {
 	}
 	slices.Sort(found)
 	return strings.Join(slices.Compact(found), " ")
+}
+
+// toLiteral returns the literal that a node is, or that has the same value as new(T) or var v T.
+func toLiteral(node ast.Node) *ast.CompositeLit {
+	switch n := node.(type) {
+	case *ast.CompositeLit:
+		return n
+	case *ast.CallExpr:
+		if name, ok := n.Fun.(*ast.Ident); ok && name.Name == "new" {
+			return &ast.CompositeLit{Type: n.Args[0]}
+		}
+	case *ast.ValueSpec:
+		if len(n.Values) == 0 {
+			return &ast.CompositeLit{Type: n.Type}
+		}
+	}
+	return nil
 }
 
 func TestBrokerReachesTheOutsideOnlyThroughDeps(t *testing.T) {
@@ -133,8 +150,10 @@ func TestOutsideCheckFindsCallsAndDefaultConnectors(t *testing.T) {
 	const src = `package p
 import ("net"; "net/http"; system "os")
 var allowed = []any{net.Listener(nil), system.ErrNotExist, http.Client{Transport: t}, http.Header{}}
-var forbidden = []any{net.Listen, new(net.Dialer), system.ReadFile("x"), &http.Transport{Proxy: nil}}`
-	if got, want := findWaysOutside(t, "p.go", src), "http.Transport net.Dialer net.Listen os.ReadFile"; got != want {
+var forbidden = []any{net.Listen, new(net.Dialer), system.ReadFile("x"), &http.Transport{Proxy: nil}}
+var zero http.Client`
+	const want = "http.Client http.Transport net.Dialer net.Listen os.ReadFile"
+	if got := findWaysOutside(t, "p.go", src); got != want {
 		t.Errorf("found %q, want %q", got, want)
 	}
 }
