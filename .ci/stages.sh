@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, and $name to the stage
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $seed, and $name to the stage
 # The stages of .ci/run. Each installs what it needs, so that it can run alone.
 
 # Usage: need WHAT COMMAND...
@@ -124,8 +124,8 @@ stage_quickstarts() {
 stage_chaos_long() {
   need "the chaos tests" fault_tools
   fault_tools >/dev/null || return 0
-  timeout --foreground 12m make chaos DURATION=1s
-  timeout --foreground 8m make chaos DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=wipe-zone,throttle-zone
+  timeout --foreground 12m make chaos SEED="$seed" DURATION=1s
+  timeout --foreground 8m make chaos SEED="$seed" DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=wipe-zone,throttle-zone
 }
 
 # Needs a C compiler. Left out: single-threaded state machines and codecs, and tests that drive
@@ -136,8 +136,9 @@ stage_race() {
   make test RACE=1 PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
 }
 
-# Each failure prints its seed, which `make sim-cluster SEED=n` repeats exactly.
-stage_sim() { compile make sim-cluster SEEDS=200; }
+# Each failure prints its seed, which `make sim-cluster SEED=n` repeats exactly. Its clock is
+# simulated, so it can use the CPU time that other stages leave.
+stage_sim() { compile nice -n 12 make sim-cluster SEED="$seed" SEEDS=200; }
 
 stage_mutations() { make invariants; }
 

@@ -13,7 +13,7 @@ import (
 // The real stages are replaced by ones that fail if $FAIL names them, and lack a prerequisite if
 // $SKIP does.
 const fakeStages = `
-fake() { need "a tool" test "$name" != "${SKIP:-}"; [[ " ${FAIL:-} " != *" $name "* ]]; }
+fake() { echo "seed $seed"; need "a tool" test "$name" != "${SKIP:-}"; [[ " ${FAIL:-} " != *" $name "* ]]; }
 for stage in $(compgen -A function stage_); do eval "$stage() { fake; }"; done
 `
 
@@ -35,6 +35,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	if exec.Command("bash", "-c", "true & wait -n").Run() != nil {
 		t.Skip(".ci/run needs Bash 4.3")
 	}
+	seeds := map[string]bool{}
 	// run returns the stages that were started, and checks those that are reported as failed.
 	run := func(command string, failed ...string) (started []string) {
 		t.Helper()
@@ -50,14 +51,16 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 		if (err != nil) != (len(failed) > 0) || !slices.Equal(find(`=== FAILED: ([\w-]+)`), failed) {
 			t.Fatalf("%s: %v\n%s", command, err, out)
 		}
+		seeds[find(`seed (\d+)`)[0]] = true
 		return find(`=== ([\w-]+): started`)
 	}
 	if started := run("FAIL=generated bash .ci/run", "generated"); slices.Contains(started, "test") {
 		t.Errorf("the gate continued with %v", started)
 	}
+	clear(seeds)
 	all := run("FAIL='generated race' SKIP=long bash .ci/run full", "generated", "race")
-	if got := strings.Join(run("bash .ci/run resume"), " "); got != "generated long race" {
-		t.Errorf("resumed with %q", got)
+	if got := strings.Join(run("bash .ci/run resume"), " "); got != "generated long race" || len(seeds) != 1 {
+		t.Errorf("resumed with %q, and the seeds were %v", got, seeds)
 	}
 	write("untracked.go", "")
 	if got := run("bash .ci/run resume"); len(got) != len(all) || !slices.Contains(all, "fuzz") {

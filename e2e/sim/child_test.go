@@ -23,7 +23,7 @@ const (
 	// scriptVariable passes a script to the process that runs it.
 	scriptVariable = "SIMULATION_SCRIPT"
 	// childLimit ends a process that spins. It is real time.
-	childLimit = 10 * time.Minute
+	childLimit = 20 * time.Minute
 )
 
 var (
