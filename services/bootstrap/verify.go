@@ -140,25 +140,29 @@ func (n *Node) newJoinRequest() *intrav1.JoinRequest {
 }
 
 // JoinAgain asks the peers to admit this broker after ErrUnknownMember. The broker must have no
-// Raft replicas. Errors: storage.ErrUnavailable, with the last refusal.
-func (n *Node) JoinAgain(ctx context.Context) error {
-	var mu sync.Mutex // guards the next two variables
+// Raft replicas, and must create them with the generation that is returned. Errors:
+// storage.ErrUnavailable, with the last refusal.
+func (n *Node) JoinAgain(ctx context.Context) (generation uint32, _ error) {
+	req := n.newJoinRequest()
+	req.Start = n.cfg.Start[:] // see discovery.Applicant.Again
+	var mu sync.Mutex          // guards generation and the next two variables
 	admitted, refusal := false, ""
 	n.callAllPeers(ctx, maxVerifyTimeout, func(ctx context.Context, _ string, c *connect.Client) {
 		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return
 		}
-		res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, n.newJoinRequest())
+		res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, req)
 		mu.Lock()
 		defer mu.Unlock()
 		admitted = admitted || err == nil && res.GetRefused() == ""
 		refusal = cmp.Or(res.GetRefused(), refusal)
+		generation = max(generation, res.GetGeneration())
 	})
 	if !admitted {
-		return fmt.Errorf("join the recovered cluster: %.300s: %w",
+		return 0, fmt.Errorf("join the recovered cluster: %.300s: %w",
 			cmp.Or(refusal, "no broker responded"), storage.ErrUnavailable)
 	}
-	return nil
+	return generation, nil
 }
 
 // CheckNotReplaced returns an error if a clone has registered under this broker's id, as can happen

@@ -185,10 +185,11 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		deps.TLS = b.net.source
 	}
 	b.setStartupStepFunc(b.describeRegistration)
-	err = b.openGroups(ctx, cluster, cfg, deps)
+	err = b.openGroups(ctx, cluster, 0, cfg, deps)
 	if errors.Is(err, bootstrap.ErrUnknownMember) {
-		if err = b.joinAgain(ctx); err == nil {
-			err = b.openGroups(ctx, cluster, cfg, deps)
+		var generation uint32
+		if generation, err = b.joinAgain(ctx); err == nil {
+			err = b.openGroups(ctx, cluster, generation, cfg, deps)
 		}
 	}
 	if err != nil {
@@ -211,7 +212,8 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 
 // openGroups verifies this start, and waits for the root group.
 func (b *Broker) openGroups(
-	ctx context.Context, cluster storage.ClusterID, cfg controlplane.Config, deps controlplane.Deps,
+	ctx context.Context, cluster storage.ClusterID, minGeneration uint32, cfg controlplane.Config,
+	deps controlplane.Deps,
 ) error {
 	generation, err := b.node.VerifyStart(ctx)
 	if err != nil {
@@ -234,7 +236,7 @@ func (b *Broker) openGroups(
 			Broker:        b.self,
 			Bootstrapping: m.Founding,
 			Joining:       m.Joining,
-			Generation:    generation,
+			Generation:    max(generation, minGeneration),
 			Start:         b.start,
 		}, deps)
 		if err != nil {

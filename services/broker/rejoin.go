@@ -88,20 +88,21 @@ func (b *Broker) compareHistory(ctx context.Context, peer storage.BrokerID) erro
 
 // joinAgain makes this broker a new member of a recovered cluster that does not know it. It keeps
 // its ID and its segments, so that upkeep saves the records that the cluster lacks (INV-F4). The
-// admission comes last, so the next start repeats these steps after a crash.
-func (b *Broker) joinAgain(ctx context.Context) error {
+// admission comes last, so the next start repeats these steps after a crash. It returns the
+// generation of the new replicas.
+func (b *Broker) joinAgain(ctx context.Context) (generation uint32, _ error) {
 	if _, err := b.dir.Update(func(m *datadir.Marker) { m.Joining = true }); err != nil {
-		return err
+		return 0, err
 	}
 	dir := filepath.Clean(b.cfg.RaftPath())
 	owner, err := controlplane.ReadDirOwner(b.deps.Disks, dir)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	if owner != "" {
 		backup := dir + ".before-rejoin-" + time.Now().UTC().Format("20060102T150405")
 		if err := renameDir(b.deps.Disks, dir, backup); err != nil {
-			return fmt.Errorf("a cluster recovery has left out this broker, so it needs a new Raft directory: "+
+			return 0, fmt.Errorf("a cluster recovery has left out this broker, so it needs a new Raft directory: "+
 				"move the content of %s away, keep it, and start the broker again: %w", dir, err)
 		}
 		b.log.WarnContext(ctx, "a cluster recovery has left out this broker; joining again",

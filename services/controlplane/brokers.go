@@ -2,6 +2,7 @@ package controlplane
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -34,6 +35,8 @@ type AdmitRequest struct {
 	Boot         storage.Boot
 	JournalGroup uint64
 	Start        metadata.Nonce
+	// Again means that the broker had replicas in a history that a cluster recovery left out.
+	Again bool
 }
 
 // Admission is what a broker needs to open its control plane as a member.
@@ -89,6 +92,11 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 			return Admission{}, err
 		}
 	}
+	if req.Again {
+		if err := c.skipGenerations(ctx, req.Broker); err != nil {
+			return Admission{}, err
+		}
+	}
 	st := c.core.root.state.Load()
 	b, ok := st.Broker(req.Broker)
 	if !ok {
@@ -106,6 +114,22 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 		}
 	}
 	return a, nil
+}
+
+// skipGenerations raises the lowest replica number of an admitted broker as far as possible. Other
+// survivors can still be replicating the omitted history to its former replica IDs (INV-F4). Their
+// cluster gets the same request, and changes nothing because the broker has started there.
+func (c Brokers) skipGenerations(ctx context.Context, id storage.BrokerID) error {
+	for {
+		b, known := c.core.CachedState().Broker(id)
+		if !known || b.Boot > 0 || b.Generation >= root.MaxGeneration {
+			return nil
+		}
+		err := c.core.applyRoot(ctx, &root.RetireReplicas{ID: id, ExpectGeneration: b.Generation})
+		if err != nil && !errors.Is(err, storage.ErrConflict) { // all members do this concurrently
+			return err
+		}
+	}
 }
 
 // addToRoot adds a broker to the root group if necessary. The reconciler would too, but this lets

@@ -85,6 +85,38 @@ func TestUnknownSurvivorsWithAQuorumJoinTheRecoveredCluster(t *testing.T) {
 	})
 }
 
+// The first survivor rejoins while the other two still replicate the omitted history to it.
+func TestUnknownSurvivorRejoinsUnderANewReplicaID(t *testing.T) {
+	inv.Covers(t, "INV-F4")
+	cfg := ClusterConfig{Configure: func(c *broker.Config) { c.ReplaceAfter = 5 * time.Second }}
+	withCluster(t, cfg, func(f *fixture) {
+		stale, lost := f.Brokers()[0], f.Brokers()[1:]
+		f.Sleep(3 * time.Second)
+		var survivors []*Broker
+		for _, b := range f.Brokers() {
+			f.Kill(b)
+			survivors = append(survivors, f.AddBroker(""))
+			f.awaitRemovalFromGroups(b)
+			f.Sleep(3 * time.Second)
+		}
+		f.recoverUncompared(stale, lost)
+		stale.Stop()
+		for _, b := range survivors {
+			b.Start()
+		}
+		f.check(f.AwaitReady())
+		for _, b := range survivors[1:] {
+			f.Net.Cut(stale.Host, b.Host)
+		}
+		stale.Start()
+		f.Sleep(30 * time.Second)
+		f.Net.Heal()
+		f.check(f.AwaitSettled())
+		f.createTopic("new")
+		f.awaitTopics("new", "t")
+	})
+}
+
 // A recovery cannot see that brokers behind a partition are running, and have a quorum.
 func TestBrokersThatWereDeclaredLostStopAfterAPartition(t *testing.T) {
 	inv.Covers(t, "INV-F4")

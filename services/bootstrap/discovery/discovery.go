@@ -126,6 +126,9 @@ type Applicant struct {
 	Attributes             map[string]string
 	// Start is the start to register. Its Boot is 0 if the broker only requests admission.
 	Start Start
+	// Again means that a cluster recovery has left it out. Its request has a start nonce but no
+	// boot, which older versions take for a plain admission.
+	Again bool
 }
 
 // Start is one start of a broker that has a disk.

@@ -80,6 +80,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 		API:        req.GetApiAddress(),
 		Gossip:     req.GetGossipAddress(),
 		Attributes: req.GetAttributes(),
+		Again:      req.GetBoot() == 0 && len(req.GetStart()) > 0,
 	}
 	if req.GetBoot() > 0 {
 		n.Start = Start{
