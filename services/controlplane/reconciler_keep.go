@@ -29,8 +29,11 @@ type Omitted struct {
 // The replica may be replaced only if it returns nil (INV-F4).
 func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) error {
 	c := rc.core
-	log, omitted, err := rc.checkOmitted(shard, recoveries)
-	if !omitted || c.deps.KeepOmitted == nil {
+	if omitted, err := rc.checkOmitted(shard, recoveries...); !omitted || c.deps.KeepOmitted == nil {
+		return err
+	}
+	log, err := c.host.Committed(shard, rc.lastApplied(shard))
+	if err != nil {
 		return err
 	}
 	if !c.host.HasApplied(shard, log, c.listReplicas()) {
@@ -45,21 +48,34 @@ func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) erro
 	return c.deps.KeepOmitted(state)
 }
 
-// checkOmitted reports whether a recovery has left out entries of a local replica, and then returns
-// its log.
-func (rc *Reconciler) checkOmitted(shard uint64, recoveries []raft.Recovery) (log raft.Committed, _ bool, err error) {
+// checkOmitted reports whether a recovery has left out entries of a local replica.
+func (rc *Reconciler) checkOmitted(shard uint64, recoveries ...raft.Recovery) (bool, error) {
 	recoveries = slices.DeleteFunc(slices.Clone(recoveries), func(r raft.Recovery) bool { return r.Shard != shard })
 	if len(recoveries) == 0 || !rc.core.host.Running(shard) {
-		return log, false, nil
+		return false, nil
 	}
-	var applied uint64
+	log, err := rc.core.host.CommittedEnd(shard, rc.lastApplied(shard))
+	return err == nil && slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }), err
+}
+
+func (rc *Reconciler) lastApplied(shard uint64) uint64 {
 	for _, r := range rc.core.listReplicas() {
 		if r.Shard == shard {
-			applied = r.Applied
+			return r.Applied
 		}
 	}
-	log, err = rc.core.host.Committed(shard, applied)
-	return log, err == nil && slices.ContainsFunc(recoveries, func(r raft.Recovery) bool { return r.Omits(log) }), err
+	return 0
+}
+
+// listOwnRecoveries returns the stored recoveries, without those that omit this broker's own log.
+// Such a recovery began another history, and a survivor can store it before a different one is
+// continued. The members of this history would take it as a reason to leave.
+func (rc *Reconciler) listOwnRecoveries() ([]raft.Recovery, error) {
+	all, err := rc.core.host.ReadRecoveries()
+	return slices.DeleteFunc(all, func(r raft.Recovery) bool {
+		omitted, _ := rc.checkOmitted(r.Shard, r) // if in doubt, a survivor must hear of it
+		return omitted
+	}), err
 }
 
 // ErrSuperseded means that this broker has served a history that a cluster recovery left out, and
@@ -80,6 +96,9 @@ func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) err
 	if len(a.Recoveries) == 0 {
 		return nil
 	}
+	if a.Removed { // it was declared lost while unreachable, so its next start is refused
+		return rc.stopAsSuperseded(nil)
+	}
 	if !rc.seeking.CompareAndSwap(false, true) {
 		return fmt.Errorf("a replica is rejoining: %w", storage.ErrUnavailable)
 	}
@@ -87,11 +106,9 @@ func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) err
 	var pending error
 	next := map[uint64]raft.Numbered{}
 	for _, r := range rc.core.listReplicas() {
-		_, omitted, err := rc.checkOmitted(r.Shard, a.Recoveries)
+		omitted, err := rc.checkOmitted(r.Shard, a.Recoveries...)
 		switch n := a.Numbers[r.Shard]; {
 		case !omitted:
-		case a.Removed: // it was declared lost while unreachable, so its next start is refused
-			return rc.stopAsSuperseded(nil)
 		case r.Leader == 0 || n <= rc.core.host.Numbers.Number(r.Shard):
 			err = ErrOmitted
 		default:

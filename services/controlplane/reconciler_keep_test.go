@@ -1,12 +1,14 @@
 package controlplane
 
 import (
+	"errors"
 	"slices"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -100,4 +102,47 @@ func TestBrokerJoinsARecoveredGroupOnlyWithItsRecoveries(t *testing.T) {
 	}
 	cl.set(func() { cl.cut[added.id] = false })
 	testwait.Until(t, "the broker is ready", isReady)
+}
+
+// A survivor can store a recovery before it replaces its replicas, and then be recovered itself.
+func TestRecoveryOfAnotherHistoryIsNotPassedOn(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-F4")
+	cl := three(t)
+	left := cl.nodes[0]
+	other := Recovery{Shard: raft.RootShard, Term: 1, Entry: 1, Replica: 7}
+	if err := left.cp.host.AddRecoveries([]Recovery{other}); err != nil {
+		t.Fatal(err)
+	}
+	for _, p := range cl.nodes {
+		p.kill()
+	}
+	done, err := left.recovered(nil, true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cl.start(left)
+	added := cl.add()
+	cl.start(added)
+	cl.agree(nil)
+	reported, err := left.cp.Reconciler.Numbers(t.Context(), added.id)
+	if err != nil || len(reported.Recoveries) != len(done.Recovered) {
+		t.Errorf("the broker passes on %+v, want only its own recoveries: %v", reported.Recoveries, err)
+	}
+	if err := added.cp.Reconciler.LeaveOmittedHistory(t.Context(), reported); errors.Is(err, ErrOmitted) {
+		t.Errorf("a member of the recovered cluster: %v", err)
+	}
+}
+
+// The recovery may have kept the whole log of brokers that were idle behind a partition.
+func TestBrokerThatWasDeclaredLostStopsEvenIfNothingIsOmitted(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-F4")
+	cl := newCluster(t)
+	lost := cl.add()
+	cl.start(lost)
+	reported := Assignment{Removed: true, Recoveries: []Recovery{{Shard: raft.RootShard, Term: 1000, Replica: 7}}}
+	if err := lost.cp.Reconciler.LeaveOmittedHistory(t.Context(), reported); !errors.Is(err, ErrSuperseded) {
+		t.Errorf("the broker keeps running: %v", err)
+	}
 }

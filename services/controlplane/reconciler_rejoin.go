@@ -48,7 +48,7 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 			numbers[shard] = ms.Number(b, rec.Generation)
 		}
 	}
-	recoveries, err := rc.core.host.ReadRecoveries() // last, because a join may have just completed
+	recoveries, err := rc.listOwnRecoveries() // last, because a join may have just completed
 	if err != nil {
 		return Assignment{}, err
 	}
@@ -192,7 +192,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 				continue
 			}
 			next[shard] = raft.Numbered{Number: n, Joining: true}
-			_, omitted, _ := rc.checkOmitted(shard, assignment.Recoveries)
+			omitted, _ := rc.checkOmitted(shard, assignment.Recoveries...)
 			superseded = superseded || omitted && rc.core.registered.Load()
 		}
 		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}

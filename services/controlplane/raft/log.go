@@ -23,27 +23,42 @@ type Committed struct {
 	InSnapshot map[uint64]bool
 }
 
-// Committed reads the local replica's log without contacting peers. The library reports the commit
-// index of the replica's start, so pass the last applied entry if it can have advanced since.
-func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
+// CommittedEnd is Committed with only Term, Entry and InSnapshot, which need no scan of the log.
+func (h *Host) CommittedEnd(shard, applied uint64) (out Committed, err error) {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
 		return out, err
 	}
 	state, m := log.NodeState()
+	out.InSnapshot = map[uint64]bool{}
+	maps.Copy(out.InSnapshot, m.Removed)
+	for id := range m.Addresses {
+		out.InSnapshot[id] = true
+	}
+	_, last := log.GetRange()
+	out.Entry = max(min(last, max(state.Commit, applied)), log.Snapshot().Index)
+	out.Term, err = log.Term(out.Entry)
+	return out, err
+}
+
+// Committed reads the local replica's log without contacting peers. The library reports the commit
+// index of the replica's start, so pass the last applied entry if it can have advanced since.
+func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
+	log, err := h.nh.GetLogReader(shard)
+	if err == nil {
+		out, err = h.CommittedEnd(shard, applied)
+	}
+	if err != nil {
+		return out, err
+	}
+	_, m := log.NodeState()
 	nodes, version := maps.Clone(m.Addresses), m.ConfigChangeId
 	if nodes == nil {
 		nodes = map[uint64]string{}
 	}
-	out.InSnapshot = map[uint64]bool{}
-	maps.Copy(out.InSnapshot, m.Removed)
-	for id := range nodes {
-		out.InSnapshot[id] = true
-	}
-	next, last := log.GetRange()
-	last = min(last, max(state.Commit, applied))
-	for next = max(next, log.Snapshot().Index+1); next <= last; {
-		entries, err := log.Entries(next, last+1, logChunk)
+	next, _ := log.GetRange()
+	for next = max(next, log.Snapshot().Index+1); next <= out.Entry; {
+		entries, err := log.Entries(next, out.Entry+1, logChunk)
 		if err != nil || len(entries) == 0 {
 			return out, fmt.Errorf("read the log from entry %d on: %w", next, errors.Join(err, storage.ErrCorrupt))
 		}
@@ -71,9 +86,7 @@ func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 		}
 	}
 	out.Voters, out.Version = h.replicasOf(nodes), version
-	out.Entry = max(last, log.Snapshot().Index)
-	out.Term, err = log.Term(out.Entry)
-	return out, err
+	return out, nil
 }
 
 // HasApplied reports whether the local replica of a group has applied all entries of log.
