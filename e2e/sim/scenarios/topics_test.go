@@ -4,9 +4,11 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
@@ -145,12 +147,7 @@ func TestDelayedDeletionSparesANewTopic(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{configure: func(c *broker.Config) { c.Vnodes = 1 }}, func(f *fixture) {
 		f.awaitSettled()
-		var leader []*world.Broker
-		for _, g := range f.statusAt(f.pickAny()).GetGroups() {
-			if g.GetVnode() == 0 {
-				leader = slices.DeleteFunc(f.Brokers(), func(b *world.Broker) bool { return idOf(b) != g.GetLeader() })
-			}
-		}
+		leader := f.findShardLeader(f.pickAny())
 		others := without(f.Brokers(), leader[0])
 		api := f.adminOf(others[0])
 		f.isolate(leader, others)
@@ -163,6 +160,50 @@ func TestDelayedDeletionSparesANewTopic(t *testing.T) {
 		f.Sleep(faultDuration)
 		call(f, api.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	})
+}
+
+// A rejection leaves nothing in the metadata that would stop a copy. The former leader gets that
+// copy after it has learned of its successor.
+func TestRefusedDeletionDoesNotApplyLater(t *testing.T) {
+	inv.Covers(t, "INV-M12")
+	skipIfShort(t)
+	simulate(t, setup{configure: func(c *broker.Config) { c.Vnodes = 1 }}, func(f *fixture) {
+		created := call(f, f.admin().CreateTopic,
+			&v1.CreateTopicRequest{Name: topic, Nonce: topic, DeletionProtection: true})
+		deletion := &v1.DeleteTopicRequest{Name: topic, Uid: created.GetTopic().GetUid()}
+		f.awaitSettled()
+		former := f.findShardLeader(f.pickAny())
+		others := without(f.Brokers(), former...)
+		f.isolate(former, others)
+		var calls sync.WaitGroup
+		for _, b := range others {
+			calls.Go(func() {
+				_, err := f.adminOf(b).DeleteTopic(f.ctx, deletion)
+				if !strings.Contains(fmt.Sprint(err), "deletion_protection") {
+					f.t.Errorf("the deletion of a protected topic: %v", err)
+				}
+			})
+		}
+		calls.Wait()
+		call(f, f.adminOf(others[0]).UpdateTopic, &v1.UpdateTopicRequest{Name: topic, DeletionProtection: new(false)})
+		follower := without(others, f.findShardLeader(others[0])...)
+		f.Net.Heal()
+		f.isolate(former, follower)
+		f.Sleep(time.Second)
+		f.Net.Heal()
+		f.Sleep(faultDuration)
+		call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+	})
+}
+
+// findShardLeader returns the leader of vnode 0 according to one broker.
+func (f *fixture) findShardLeader(at *world.Broker) (leader []*world.Broker) {
+	for _, g := range f.statusAt(at).GetGroups() {
+		if g.GetVnode() == 0 {
+			leader = slices.DeleteFunc(f.Brokers(), func(b *world.Broker) bool { return idOf(b) != g.GetLeader() })
+		}
+	}
+	return leader
 }
 
 func TestTopicModelDetectsViolations(t *testing.T) {

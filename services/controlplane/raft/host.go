@@ -380,7 +380,8 @@ func (h *Host) WithCommandTimeout(ctx context.Context) (context.Context, context
 
 // Propose retries cmd, which must be idempotent, until it is applied or ctx ends.
 // storage.ErrUnavailable means that it was not accepted; storage.ErrOutcomeUnknown means that it
-// may still be applied.
+// may still be applied. Once it has a result, no earlier copy applies anymore, unless that was sent
+// to a broker of a version without the filter in package rafttransport.
 func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
 	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()

@@ -21,6 +21,7 @@ import (
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -198,6 +199,9 @@ type tcpTransport struct {
 	messages raftio.MessageHandler
 	chunks   raftio.ChunkHandler
 
+	accepted  atomic.Uint64 // numbers the inbound connections
+	proposals proposalFilter
+
 	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
 	wg   sync.WaitGroup
@@ -241,7 +245,8 @@ func (t *tcpTransport) accept(l net.Listener) {
 		switch {
 		case err == nil:
 			wait = backoff.First
-			t.wg.Go(func() { t.serve(c) })
+			number := t.accepted.Add(1)
+			t.wg.Go(func() { t.serve(c, number) })
 			continue
 		case errors.Is(err, net.ErrClosed) || t.ctx.Err() != nil:
 			return
@@ -274,7 +279,7 @@ func (t *tcpTransport) trackConn(c net.Conn) (forget func(), ok bool) {
 }
 
 // serve reads frames until the connection ends. A malformed frame closes only that connection.
-func (t *tcpTransport) serve(c net.Conn) {
+func (t *tcpTransport) serve(c net.Conn, number uint64) {
 	defer func() { _ = c.Close() }() // only the close marker is ever written
 	forget, ok := t.trackConn(c)
 	if !ok {
@@ -304,7 +309,7 @@ func (t *tcpTransport) serve(c net.Conn) {
 			}
 			return
 		}
-		if !t.deliver(c, kind, payload) {
+		if !t.deliver(c, number, kind, payload) {
 			return
 		}
 		if buf = payload[:0]; cap(buf) > maxReusedBuffer {
@@ -314,15 +319,11 @@ func (t *tcpTransport) serve(c net.Conn) {
 }
 
 // deliver passes a payload to dragonboat, which copies it, and reports whether to keep reading.
-func (t *tcpTransport) deliver(c net.Conn, kind int, payload []byte) bool {
+func (t *tcpTransport) deliver(c net.Conn, number uint64, kind int, payload []byte) bool {
 	switch kind {
 	case kindMessages:
 		var m pb.MessageBatch
-		if err := m.Unmarshal(payload); err != nil {
-			return false
-		}
-		t.messages(m)
-		return true
+		return m.Unmarshal(payload) == nil && t.proposals.deliver(number, m, t.messages)
 	case kindSnapshot:
 		var chunk pb.Chunk
 		return chunk.Unmarshal(payload) == nil && t.chunks(chunk)
