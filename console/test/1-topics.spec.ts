@@ -81,6 +81,8 @@ test("a topic's labels and policy are changed, after a preview", async ({ ui, pa
   await expect(ui.fact("Labels")).toContainText("team=other");
   await ui.fact("Labels").getByRole("button").click();
   await ui.dialog.getByRole("textbox").fill("team=b\nquery=x=1");
+  const raiseVersion = () => cluster.admin.updateTopic({ name: "rebound", deletionProtection: false });
+  await page.route(/UpdateTopic$/, (route) => raiseVersion().then(() => route.continue()), { times: 1 });
   await ui.button("Save").click();
   await expect(ui.fact("Labels")).toContainText("query=x=1team=b");
 

@@ -1,3 +1,4 @@
+import { MalachiError, Reason } from "@malachilog/client";
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
@@ -103,17 +104,27 @@ export function ResizeTopic({ topic }: { topic: Topic }): ReactNode {
   );
 }
 
+const maxUpdateAttempts = 10;
+
 /**
- * Returns the topic's current version, unless its policy or labels have changed since it was shown.
- * The version that was shown would not do, because brokers raise it too.
+ * Updates a topic, unless its policy or labels have changed since it was shown. Brokers raise its
+ * version too, so that is read first, and a conflict is retried.
  */
-async function readVersion(shown: Topic): Promise<bigint> {
+async function updateIfUnchanged(shown: Topic, change: Parameters<typeof admin.updateTopic>[0]): Promise<void> {
   const describe = (t: Topic): string => JSON.stringify([t.uid, t.policy, Object.entries(t.labels).toSorted()]);
-  const { topic } = await admin.describeTopic({ name: shown.name, page: { pageSize: 1 } }, slow);
-  if (!topic || describe(topic) !== describe(shown)) {
-    throw new Error("The topic was changed in the meantime. Close this dialog and start again.");
+  for (let attempt = 1; ; attempt++) {
+    const { topic } = await admin.describeTopic({ name: shown.name, page: { pageSize: 1 } }, slow);
+    if (!topic || describe(topic) !== describe(shown)) {
+      throw new Error("The topic was changed in the meantime. Close this dialog and start again.");
+    }
+    try {
+      await admin.updateTopic({ ...change, expectMetaVersion: topic.metaVersion }, slow);
+      return;
+    } catch (error) {
+      const isConflict = error instanceof MalachiError && error.reason === Reason.CONFLICT;
+      if (!isConflict || attempt === maxUpdateAttempts) throw error;
+    }
   }
-  return topic.metaVersion;
 }
 
 /** Shows what another policy would do to the topic's data, and binds the topic to it. */
@@ -135,9 +146,7 @@ export function BindTopic({ topic }: { topic: Topic }): ReactNode {
       submit="Apply"
       confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
-      action={async () => {
-        await admin.updateTopic({ name, policy, confirmDeletion, expectMetaVersion: await readVersion(shown) }, slow);
-      }}
+      action={() => updateIfUnchanged(shown, { name, policy, confirmDeletion })}
     >
       <PolicyField current={current} onChange={setPolicy} />
       {policy !== current && <Effects preview={preview} />}
@@ -158,7 +167,7 @@ export function LabelTopic({ topic }: { topic: Topic }): ReactNode {
       disabled={!isEditable}
       action={async (field) => {
         const labels = Object.fromEntries(parsePairs(field("labels")));
-        await admin.updateTopic({ name, labels: { labels }, expectMetaVersion: await readVersion(shown) }, slow);
+        await updateIfUnchanged(shown, { name, labels: { labels } });
       }}
     >
       <LabelsField initial={pairs.map((pair) => pair.join("=")).join("\n")} />

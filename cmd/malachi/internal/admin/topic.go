@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -324,16 +325,15 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			return err
 		}
 		defer s.Quit()
-		if len(set) > 0 || len(unset) > 0 {
-			if err := mergeLabels(cmd.Context(), s, req, set, unset); err != nil {
-				return err
-			}
-		}
 		most := session.CallTimeout
 		if resizes {
 			most = session.LongCall
 		}
-		resp, err := session.AskFor(cmd.Context(), s, most, "update topic", api.UpdateTopic, req)
+		resp, err := updateWithLabels(req, set, unset, func() (*v1.DescribeTopicResponse, error) {
+			return describeTopic(cmd.Context(), s, req.GetName())
+		}, func() (*v1.UpdateTopicResponse, error) {
+			return session.AskFor(cmd.Context(), s, most, "update topic", api.UpdateTopic, req)
+		})
 		if err != nil {
 			return err
 		}
@@ -437,29 +437,50 @@ A policy with compaction or a retention of 0 always needs confirmation or --yes.
 	return cmd
 }
 
-// mergeLabels applies the changes to the topic's current labels, because the API replaces the whole
-// set. It makes req conditional on the version that it read.
-func mergeLabels(
-	ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, set map[string]string, unset []string,
-) error {
-	cur, err := describeTopic(ctx, s, req.GetName())
-	if err != nil {
-		return err
+// maxLabelAttempts limits the updates that a busy topic can make fail.
+const maxLabelAttempts = 10
+
+// updateWithLabels adds the changes of labels to req, and calls send. The API replaces the whole
+// set, so req becomes conditional on the version that was read. Brokers raise that version too, so
+// a conflict is retried while the labels stay the same.
+func updateWithLabels(
+	req *v1.UpdateTopicRequest, set map[string]string, unset []string,
+	describe func() (*v1.DescribeTopicResponse, error), send func() (*v1.UpdateTopicResponse, error),
+) (*v1.UpdateTopicResponse, error) {
+	if len(set) == 0 && len(unset) == 0 {
+		return send()
 	}
-	all := map[string]string{}
-	maps.Copy(all, cur.GetTopic().GetLabels())
+	cur, err := describe()
+	if err != nil {
+		return nil, err
+	}
+	read, all := cur.GetTopic(), map[string]string{}
+	maps.Copy(all, read.GetLabels())
 	for _, k := range unset {
 		if _, ok := all[k]; !ok {
-			return exit.Usage("--unset-label %s: topic %s has no such label", k, req.GetName())
+			return nil, exit.Usage("--unset-label %s: topic %s has no such label", k, req.GetName())
 		}
 		delete(all, k)
 	}
 	maps.Copy(all, set)
 	req.Labels = &v1.LabelSet{Labels: all}
-	if req.GetExpectMetaVersion() == 0 {
-		req.ExpectMetaVersion = cur.GetTopic().GetMetaVersion()
+	if req.GetExpectMetaVersion() != 0 {
+		return send()
 	}
-	return nil
+	for attempt := 1; ; attempt++ {
+		req.ExpectMetaVersion = read.GetMetaVersion()
+		resp, err := send()
+		if !errors.Is(err, storage.ErrConflict) || attempt == maxLabelAttempts {
+			return resp, err
+		}
+		cur, _ = describe() // if it fails, the UID differs
+		now := cur.GetTopic()
+		if now.GetUid() != read.GetUid() || now.GetMetaVersion() == read.GetMetaVersion() ||
+			!maps.Equal(now.GetLabels(), read.GetLabels()) {
+			return nil, err
+		}
+		read = now
+	}
 }
 
 func newTopicDelete(std terminal.Streams) *cobra.Command {
