@@ -48,6 +48,10 @@ func (s *Service) GetClusterStatus(
 		e.Blocked, err = s.ListBlockedRanges(ctx, &v1.ListBlockedRangesRequest{})
 		return err
 	})
+	calls.Go(func() error {
+		e.IncompleteTopic, e.IncompleteSegment = s.deps.Examiner.findIncomplete(ctx)
+		return nil
+	})
 	if req.GetPage() != nil {
 		calls.Go(func() (err error) {
 			out, err = s.describeCluster(ctx, req.GetPage())
@@ -138,6 +142,19 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		}
 	}
 	return out
+}
+
+// findIncomplete names a sealed segment without a complete replica, if it finds one.
+func (x *Examiner) findIncomplete(ctx context.Context) (topic, segment string) {
+	if x.View.deps.State().Name == "disk_hung" { // the search could touch the disk
+		return "", ""
+	}
+	ctx, cancel := context.WithTimeout(ctx, examineTimeout)
+	defer cancel()
+	if t, seg := x.View.deps.Repair.FindIncomplete(ctx); seg != nil {
+		return t.Name, seg.ID.String()
+	}
+	return "", ""
 }
 
 // examineAll returns the observations of the brokers that respond, by broker ID.

@@ -77,6 +77,8 @@ type Copies interface {
 	upkeep.Copies
 	// Assemble reports what can be recovered by combining all replicas of a segment and its object.
 	Assemble(context.Context, *metadata.Segment) (heal.Assembled, error)
+	// IsShort reports whether a broker confirms that its replica is missing or incomplete.
+	IsShort(context.Context, storage.BrokerID, *metadata.Segment) bool
 }
 
 // Deps are the collaborators of a Service.

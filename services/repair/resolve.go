@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/upkeep"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -208,6 +209,33 @@ func (s *Service) verifyPrefix(
 func (s *Service) isDecommissioned(b storage.BrokerID) bool {
 	rec, known := s.deps.ControlPlane.CachedState().Broker(b)
 	return !known || rec.State == root.BrokerDecommissioning
+}
+
+// maxSizeChecks limits the segments that FindIncomplete asks about. Repair removes the intact ones
+// from its candidates.
+const maxSizeChecks = 32
+
+// FindIncomplete returns a sealed segment without an object that has lost a replica, and whose
+// other replicas are incomplete. It returns nil if it finds none before ctx ends. The result is
+// only a hint: Resolve decides what is lost.
+func (s *Service) FindIncomplete(ctx context.Context) (*metadata.Topic, *metadata.Segment) {
+	isLost := func(b storage.BrokerID) bool {
+		return s.deps.ControlPlane.CachedState().WasRemoved(b) || s.isDecommissioned(b) && s.deps.Absent(b) > 0
+	}
+	checks := 0
+	for t, seg := range upkeep.Sealed(s.listTopics(false)) {
+		if seg.Object != nil || seg.DeleteTime() != 0 || !slices.ContainsFunc(seg.Replicas, isLost) {
+			continue
+		}
+		mayBeComplete := func(b storage.BrokerID) bool { return !isLost(b) && !s.deps.Copies.IsShort(ctx, b, seg) }
+		if !slices.ContainsFunc(seg.Replicas, mayBeComplete) {
+			return t, seg
+		}
+		if checks++; checks == maxSizeChecks || ctx.Err() != nil {
+			break
+		}
+	}
+	return nil, nil
 }
 
 // resolveOpen reports on an open segment, and with giveUp seals it without its lost replicas.

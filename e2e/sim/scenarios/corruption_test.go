@@ -231,3 +231,30 @@ func TestResolveKeepsTheIntactBatchesOfACompactedSegment(t *testing.T) {
 		}
 	})
 }
+
+// A recovery sees only the disk of its own broker, so it cannot rule out an incomplete replica.
+func TestStatusNamesASegmentWithoutACompleteReplica(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		_, sealed := f.writeSegments(2)
+		lost := f.Brokers()[:2]
+		survivors := []*world.Broker{f.Brokers()[2], f.addStopped(1)[0]}
+		f.start(survivors[1])
+		f.awaitSettled()
+		for _, b := range f.Brokers() {
+			b.Stop()
+		}
+		f.runRecover(survivors[0], lostFlag(lost)+" --without-comparing --yes", true)
+		f.rewriteReplica(survivors[0], sealed[1], func(data []byte) []byte { return data[:len(data)/3] })
+		f.start(survivors...)
+		status := func() string { return f.RunCommand(f.ctx, "cluster", "status").Stdout }
+		f.until("the status names the command", func() bool {
+			return strings.Contains(strings.Join(strings.Fields(status()), " "),
+				"malachi segment resolve "+topic+" "+sealed[1].GetId())
+		})
+		req := &v1.ResolveSegmentRequest{Topic: topic, Segment: sealed[1].GetId()}
+		req.LostFrom = call(f, f.admin().ResolveSegment, req).CanLoseFrom
+		call(f, f.admin().ResolveSegment, req)
+		f.until("the cause is gone", func() bool { return !strings.Contains(status(), "no complete replica") })
+	})
+}

@@ -98,6 +98,17 @@ func (a *assessment) checkReplication() {
 	}
 }
 
+// checkIncomplete reports the under-replication that no repair can end.
+func (a *assessment) checkIncomplete() {
+	if topic := a.IncompleteTopic; topic != "" {
+		c := a.add("MalachiCopiesMissing", "A segment of topic %s has no complete replica left, so consumers "+
+			"cannot read past it.", topic)
+		c.Topic = topic
+		c.Detail = fmt.Sprintf("Run `malachi segment resolve %s %s` to see what is missing, and how to accept "+
+			"the loss.", topic, a.IncompleteSegment)
+	}
+}
+
 // checkHosts checks the disk space, salvaged data, clock and certificate of each broker.
 func (a *assessment) checkHosts() {
 	for _, b := range a.Status.GetBrokers() {

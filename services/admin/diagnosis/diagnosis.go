@@ -28,6 +28,8 @@ type Evidence struct {
 	TieringPaused bool
 	// Holds lists the topics whose deletion is held, starting with the hold that ends first.
 	Holds *v1.Reductions
+	// IncompleteTopic and IncompleteSegment name a sealed segment without a complete replica.
+	IncompleteTopic, IncompleteSegment string
 }
 
 // assessment holds the facts that several checks share, and the causes found so far.
@@ -52,6 +54,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	if !brokersExplain {
 		a.checkReplication()
 	}
+	a.checkIncomplete()
 	a.checkHosts()
 	a.checkTiering()
 	a.checkCompaction()

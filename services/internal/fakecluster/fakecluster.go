@@ -547,6 +547,9 @@ func (w *Cluster) Heal(_ context.Context, seg *metadata.Segment) error {
 // CheckCopy fakes the healer method.
 func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return nil }
 
+// IsShort reports no replica as incomplete.
+func (w *Cluster) IsShort(context.Context, storage.BrokerID, *metadata.Segment) bool { return false }
+
 // Assemble fakes the healer method.
 func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assembled, error) {
 	w.Mu.Lock()

@@ -134,7 +134,10 @@ func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *source
 		out.copies = append(out.copies, source{
 			name:   "broker " + b.String(),
 			broker: b,
-			raw:    func(pos int64, n int) ([]byte, error) { return c.readRaw(ctx, b, seg.ID, pos, n) },
+			raw: func(pos int64, n int) ([]byte, error) {
+				data, _, err := c.readRaw(ctx, b, seg.ID, pos, n)
+				return data, err
+			},
 		})
 	}
 	if seg.Object != nil && c.deps.Objects != nil {
@@ -191,19 +194,18 @@ func (f *sources) findFirstBatch(why error) (int, error) {
 	return 0, why
 }
 
-// readRaw reads unverified bytes of a broker's replica.
+// readRaw reads unverified bytes of a broker's replica, and returns its total size.
 func (c *Copies) readRaw(
 	ctx context.Context, b storage.BrokerID, id storage.SegmentID, pos int64, n int,
-) (data []byte, err error) {
+) (data []byte, total int64, err error) {
 	if b == c.deps.Self {
-		data, _, err = c.deps.Store.ReadRaw(id, pos, n)
-		return data, err
+		return c.deps.Store.ReadRaw(id, pos, n)
 	}
 	there, err := c.deps.Peer(b)
-	if err == nil {
-		data, _, err = there.ReadRaw(ctx, id, pos, n)
+	if err != nil {
+		return nil, 0, err
 	}
-	return data, err
+	return there.ReadRaw(ctx, id, pos, n)
 }
 
 // readBatchesAt returns the verified batches at a file position from the first source that has

@@ -71,6 +71,13 @@ func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error 
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
 
+// IsShort reports whether a broker confirms that its replica is missing or smaller than the
+// segment. It reads no records.
+func (c *Copies) IsShort(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
+	_, size, err := c.readRaw(ctx, b, seg.ID, 0, 1)
+	return err == nil && size < Recorded(seg).Bytes || errors.Is(err, storage.ErrUnknownSegment)
+}
+
 // listSources returns the other brokers with a replica, impaired ones last. Few repairs run at a
 // time, so each timeout would delay all that follow.
 func (c *Copies) listSources(seg *metadata.Segment) []storage.BrokerID {
