@@ -314,7 +314,7 @@ func (r *run) checkRewritten(s step) string {
 	return r.checkStep(s)
 }
 
-// awaitRewrites waits for the requested passes and the erasures of a topic, and checks the erasures.
+// awaitRewrites waits for the requested passes of a topic, and completes and checks its erasures.
 func (r *run) awaitRewrites(t *model.Topic) {
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})

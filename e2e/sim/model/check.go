@@ -43,7 +43,7 @@ type Read struct {
 	Key string
 	// Partial means that the reader has stopped before the end.
 	Partial bool
-	// Gap means that the reader was told of removed records, and Loss that it was told of lost ones.
+	// Gap means that the reader was told of skipped records, and Loss that some were lost.
 	Gap, Loss bool
 }
 

@@ -39,9 +39,9 @@ func (w *World) PowerLossDuringSync(d *Disk, timeout time.Duration, brokers ...*
 	return w.cutPower(brokers)
 }
 
-// PowerLossAfterStall stalls all syncs of the brokers, and cuts their power some time after the next
-// one on a disk has begun. What they acknowledge before its sync thus reaches the clients. It needs
-// IsExact.
+// PowerLossAfterStall stalls all syncs of the brokers, and cuts their power some time after the
+// next one on a disk has begun. What they acknowledge before its sync thus reaches the clients. It
+// needs IsExact.
 func (w *World) PowerLossAfterStall(d *Disk, timeout, stall time.Duration, brokers ...*Broker) (lost int) {
 	for _, b := range brokers {
 		b.Data.SetDelay(time.Hour)

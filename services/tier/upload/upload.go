@@ -102,7 +102,7 @@ const (
 	recordPause = time.Second
 	// refusedPause is the delay for a topic whose objects the store rejects.
 	refusedPause = time.Minute
-	// Backoff bounds for retrying a corrupt replica. Its repair starts at once, and a flush may wait.
+	// Backoff bounds for retrying a corrupt replica. Its repair usually takes seconds.
 	corruptRetryMin, corruptRetryMax = 5 * time.Second, time.Hour
 )
 
