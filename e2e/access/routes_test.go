@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/fetch/keyroute"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/ops"
@@ -27,7 +27,7 @@ import (
 
 func TestEveryRouteHasARule(t *testing.T) {
 	inv.Covers(t, "INV-O4")
-	services := keyroute.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil)
+	services := fetch.MountKeyRoute(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil)
 	guarded := rpc.Patterns(ingest.Mount(services, nil, nil))
 	operations := ops.New(ops.Config{}, ops.Deps{})
 	guarded = slices.AppendSeq(guarded, maps.Keys(operations.Guarded()))

@@ -79,7 +79,7 @@ func service(path string) string {
 // services/broker.
 var shared = []string{
 	"services/internal/slots",
-	"services/rpc", "services/rpc/codec", "services/rpc/decompress", "services/rpc/httperror",
+	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
 	"services/controlplane", "services/controlplane/metadata",
 	"services/controlplane/root", "services/controlplane/watch",
 	"services/controlplane/recovery", "services/replica", "services/repair",

@@ -36,6 +36,7 @@ type ControlPlane interface {
 		ctx context.Context, prefix, after string, limit int, visible func(string) bool,
 	) ([]*metadata.Topic, bool, error)
 	ReadBrokers(context.Context) ([]root.Broker, error)
+	ReadState(context.Context) (*root.State, error)
 	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
 	CachedHolds() []root.Reduction
@@ -78,6 +79,7 @@ type Deps struct {
 	Local        Local
 	Tier         Tier
 	Restore      Restore
+	Compactor    Compactor
 	Examiner     *Examiner
 	ClusterName  string
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
@@ -97,7 +99,7 @@ type Deps struct {
 	Fetch func(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
 }
 
-// Service implements malachiv1connect.AdminServiceHandler.
+// Service implements malachiv1connect.AdminServiceHandler and CompactionServiceHandler.
 type Service struct {
 	Stats
 	deps    Deps

@@ -15,7 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/console"
-	"github.com/malachilog/malachi/services/fetch/keyroute"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/rpc/codec"
@@ -59,7 +59,7 @@ func (b *Broker) startFrontend() {
 	b.setStartupStep("the broker is starting")
 	// The HTTP routes must exist too: after a 404, senders drop their data, and readers take a key
 	// to be absent.
-	starting := rpc.Handler(ingest.Mount(keyroute.Mount(rpc.Services{
+	starting := rpc.Handler(ingest.Mount(fetch.MountKeyRoute(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},

@@ -4,13 +4,11 @@ import (
 	"context"
 
 	"github.com/malachilog/malachi/services/admin"
-	"github.com/malachilog/malachi/services/admin/compactapi"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/fetch/groups"
-	"github.com/malachilog/malachi/services/fetch/keyroute"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
@@ -185,6 +183,27 @@ func (b *Broker) wireAPI() {
 		IsUncommitted:    b.replicas.IsUncommitted,
 		ObserveCondition: b.telemetry.ProducedIf,
 	})
+	adminAPI := admin.New(admin.Deps{
+		ControlPlane: b.cp,
+		Cluster:      b.cp,
+		Vnodes:       b.cp.Splitter,
+		Stats:        b.stats,
+		Peers:        view,
+		Local:        view,
+		Examiner:     b.examiner,
+		ClusterName:  b.cfg.ClusterName,
+		Tier:         b.tier,
+		Restore:      b.tier.Restore,
+		Compactor:    b.tier.Compact,
+		Sweep:        b.tier.Sweep.SweepBuckets,
+		ReadFolded:   b.tier.Buckets.Page,
+		Plan:         b.previewTiering,
+		Version:      b.cfg.Version,
+		Buckets:      b.cfg.BucketAllowlist(),
+		OwnBucket:    b.tier.Topics.Bucket,
+		ClockFault:   b.tier.Topics.ClockFault,
+		Fetch:        pages.Fetch,
+	})
 	b.services = rpc.Services{
 		Produce:     appender,
 		Bundle:      appender,
@@ -192,31 +211,12 @@ func (b *Broker) wireAPI() {
 		Fetch:       pages,
 		Group:       b.groups,
 		Access:      b.users,
-		Compaction:  &compactapi.Service{ControlPlane: b.cp, Compactor: b.tier.Compact},
-		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp,
-			Cluster:      b.cp,
-			Vnodes:       b.cp.Splitter,
-			Stats:        b.stats,
-			Peers:        view,
-			Local:        view,
-			Examiner:     b.examiner,
-			ClusterName:  b.cfg.ClusterName,
-			Tier:         b.tier,
-			Restore:      b.tier.Restore,
-			Sweep:        b.tier.Sweep.SweepBuckets,
-			ReadFolded:   b.tier.Buckets.Page,
-			Plan:         b.previewTiering,
-			Version:      b.cfg.Version,
-			Buckets:      b.cfg.BucketAllowlist(),
-			OwnBucket:    b.tier.Topics.Bucket,
-			ClockFault:   b.tier.Topics.ClockFault,
-			Fetch:        pages.Fetch,
-		}),
+		Compaction:  adminAPI,
+		Admin:       adminAPI,
 	}
 	b.connectCompaction(appender)
 	b.wireKafka(appender, pages)
-	b.services = ingest.Mount(keyroute.Mount(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
+	b.services = ingest.Mount(fetch.MountKeyRoute(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
 func (b *Broker) registerGauges() error {

@@ -10,9 +10,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/fetch/keyroute"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -238,5 +236,5 @@ func getKey(t *testing.T, s *Service) error {
 	req := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
 	req.SetPathValue("topic", "t")
 	req.SetPathValue("key", "k")
-	return keyroute.Mount(rpc.Services{}, s).Routes[0].Serve(httptest.NewRecorder(), req, nil)
+	return s.serveKey(httptest.NewRecorder(), req, nil)
 }

@@ -7,7 +7,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/rpc/httperror"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -16,13 +15,13 @@ func writeJSONError(w http.ResponseWriter, _ *http.Request, err error) {
 	if _, _, detail, _ := rpc.Describe(err); detail.GetMetadata()["limit"] == storage.LimitBody.Name {
 		advice = "; malachi produce --file reads a file of any size"
 	}
-	httperror.WriteJSON(w, err, advice)
+	rpc.WriteJSONError(w, err, advice)
 }
 
 // writeOTLPError responds with a google.rpc.Status, as OTLP requires.
 func writeOTLPError(w http.ResponseWriter, r *http.Request, err error) {
 	code, text, _, _ := rpc.Describe(err)
-	writeOTLP(w, r, httperror.ChooseStatus(w.Header(), err), &status.Status{Code: int32(code), Message: text})
+	writeOTLP(w, r, rpc.ChooseHTTPStatus(w.Header(), err), &status.Status{Code: int32(code), Message: text})
 }
 
 func invalid(format string, args ...any) error {

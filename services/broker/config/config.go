@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
-	"github.com/malachilog/malachi/services/broker/hostport"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
@@ -157,7 +156,7 @@ func (c Config) WithDefaults() Config {
 	if c.Advertise == "" && c.TLS.CA != "" {
 		c.Advertise = c.commonListenHost()
 	}
-	c.Founders, c.Join = hostport.Normalize(c.Founders), hostport.RemoveDuplicates(hostport.Normalize(c.Join))
+	c.Founders, c.Join = normalizeAddresses(c.Founders), removeDuplicates(normalizeAddresses(c.Join))
 	if c.ElectionTimeout == 0 {
 		c.ElectionTimeout = time.Second
 	}
@@ -295,13 +294,13 @@ func (c Config) validateNetwork() (faults []error) {
 	if (c.TLS.Cert == "") != (c.TLS.Key == "") || c.TLS.CA != "" && c.TLS.Cert == "" {
 		fault("tls_cert, tls_key and tls_ca: set tls_cert and tls_key together; tls_ca requires both")
 	}
-	if host, _ := hostport.Suggest(c.Advertise, ""); c.Advertise != "" && !hostport.IsHost(c.Advertise) {
+	if host, _ := suggestAddress(c.Advertise, ""); c.Advertise != "" && !isHost(c.Advertise) {
 		fault("advertise %q: want a host without scheme or port, such as %s", c.Advertise, host)
 	} else if ip := net.ParseIP(c.Advertise); ip != nil && ip.IsUnspecified() {
 		fault("advertise %q is a wildcard address: use this machine's host name or IP address", c.Advertise)
 	}
 	if host, _, _ := net.SplitHostPort(c.KafkaAdvertise); c.KafkaAdvertise != "" &&
-		(!hostport.IsAddress(c.KafkaAdvertise) || net.ParseIP(host).IsUnspecified()) {
+		(!isAddress(c.KafkaAdvertise) || net.ParseIP(host).IsUnspecified()) {
 		fault("kafka_advertise %q: want the host:port at which Kafka clients reach this broker", c.KafkaAdvertise)
 	}
 	if c.Kafka == "" && (c.KafkaAdvertise != "" || c.KafkaAutoCreate) {
@@ -328,7 +327,7 @@ func (c Config) validateNetwork() (faults []error) {
 		}
 		host, port, err := net.SplitHostPort(a.addr)
 		if err != nil {
-			_, address := hostport.Suggest(a.addr, strconv.Itoa(usualPort))
+			_, address := suggestAddress(a.addr, strconv.Itoa(usualPort))
 			fault("%s %q: want host:port, such as %s", a.name, a.addr, address)
 			continue
 		}
@@ -367,9 +366,9 @@ func (c Config) validateBootstrap() (faults []error) {
 		of   []string
 	}{{"founders", c.Founders}, {"join", c.Join}} {
 		for _, a := range l.of {
-			if host, address := hostport.Suggest(a, rpcPort); !hostport.IsAddress(a) && hostport.IsHost(host) {
+			if host, address := suggestAddress(a, rpcPort); !isAddress(a) && isHost(host) {
 				fault("%s %q: want the rpc address of a broker, host:port, such as %s", l.name, a, address)
-			} else if !hostport.IsAddress(a) {
+			} else if !isAddress(a) {
 				fault("%s %q: want the rpc address of a broker, host:port", l.name, a)
 			}
 		}

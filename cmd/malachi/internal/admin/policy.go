@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/internal/compaction"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -63,7 +62,7 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		confirmed, err := confirmReductions(cmd, std, *yes,
 			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Create: true})
 		if err == nil && set.GetCompaction() {
-			err = compaction.Confirm(cmd.Context(), std, confirmed, "the topics of policy "+args[0])
+			err = confirmCompaction(cmd.Context(), std, confirmed, "the topics of policy "+args[0])
 		}
 		if err != nil {
 			return err
@@ -237,7 +236,7 @@ func confirmUpdate(
 	cmd *cobra.Command, std terminal.Streams, yes bool, name string, set *v1.PolicySettings, unset []string,
 ) error {
 	inherits := slices.Contains(unset, "compaction")
-	if err := compaction.ConfirmUpdate(cmd, std, yes, name, set.GetCompaction(), inherits); err != nil {
+	if err := confirmCompactionUpdate(cmd, std, yes, name, set.GetCompaction(), inherits); err != nil {
 		return err
 	}
 	after := &v1.PolicySettings{
@@ -311,7 +310,7 @@ estimated from a sample of each topic.`,
 			for _, t := range resp.GetTopics() {
 				row(t.GetTopic(), sum(t.GetDeleted()), sum(t.GetUploaded()), sum(t.GetEvicted()))
 			}
-			compaction.AddEstimateRows(row, resp.GetTopics())
+			addCompactionEstimates(row, resp.GetTopics())
 		})
 	}
 	return cmd

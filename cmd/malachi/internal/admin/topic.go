@@ -15,12 +15,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/internal/compaction"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/cmd/malachi/internal/vnodes"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/broker"
@@ -38,7 +36,7 @@ const listPage = 1000
 func Commands(std terminal.Streams, deps broker.Deps) []*cobra.Command {
 	return []*cobra.Command{
 		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
-		newCluster(std, deps), newBroker(std), newRange(std), vnodes.Command(std),
+		newCluster(std, deps), newBroker(std), newRange(std), newVnode(std),
 	}
 }
 
@@ -46,8 +44,8 @@ func newTopic(std terminal.Streams) *cobra.Command {
 	return flags.Group("topic", "Create, list, describe, update and delete topics",
 		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
 		newTopicOverride(std),
-		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), compaction.NewCompact(std),
-		compaction.NewErase(std), newTopicDelete(std))
+		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), newTopicCompact(std),
+		newTopicErase(std), newTopicDelete(std))
 }
 
 func parseLabels(words []string) (map[string]string, error) {
@@ -171,7 +169,7 @@ func topicTableWithVnode(resp *v1.DescribeTopicResponse) func(row func(...any)) 
 		last := "VNODE"
 		topicTable(resp.GetTopic())(func(cells ...any) {
 			row(append(cells, last)...)
-			last = vnodes.FormatID(resp.Vnode)
+			last = formatVnodeID(resp.Vnode)
 		})
 	}
 }
@@ -213,7 +211,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 				row()
 				row("Key index: " + describeIndexProgress(stats.GetUnindexedOffsets(), stats.GetRecords()))
 			}
-			compaction.AddStatusRows(cmd.Context(), s, args[0], row)
+			addCompactionRows(cmd.Context(), s, args[0], row)
 		})
 	}
 	return cmd
@@ -421,7 +419,7 @@ A policy with compaction or a retention of 0 always needs confirmation or --yes.
 			return err
 		}
 		if policy.GetPolicy().GetEffective().GetCompaction() {
-			if err := compaction.Confirm(cmd.Context(), std, confirmed, "topic "+args[0]); err != nil {
+			if err := confirmCompaction(cmd.Context(), std, confirmed, "topic "+args[0]); err != nil {
 				return err
 			}
 		}

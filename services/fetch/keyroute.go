@@ -1,5 +1,4 @@
-// Package keyroute serves the last record of a key over plain HTTP.
-package keyroute
+package fetch
 
 import (
 	"context"
@@ -12,30 +11,23 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/rpc/httperror"
 	"github.com/malachilog/malachi/storage"
 )
 
 // maxLookupTime is how long the key route starts further scans.
 const maxLookupTime = 10 * time.Second
 
-// Reader is the fetch service.
-type Reader interface {
-	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
-}
-
-type route struct{ Reader }
-
-// Mount adds the HTTP route for the last record of a key to services.
-func Mount(services rpc.Services, from Reader) rpc.Services {
+// MountKeyRoute adds the HTTP route for the last record of a key to services. s may be nil if the
+// route is never served.
+func MountKeyRoute(services rpc.Services, s *Service) rpc.Services {
 	services.Routes = append(services.Routes, rpc.Route{
-		Pattern: "GET /v1/topics/{topic}/keys/{key...}", Limit: storage.LimitGuest, Serve: route{from}.serveKey,
-		Fail: func(w http.ResponseWriter, _ *http.Request, err error) { httperror.WriteJSON(w, err, "") },
+		Pattern: "GET /v1/topics/{topic}/keys/{key...}", Limit: storage.LimitGuest, Serve: s.serveKey,
+		Fail: func(w http.ResponseWriter, _ *http.Request, err error) { rpc.WriteJSONError(w, err, "") },
 	})
 	return services
 }
 
-func (s route) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]byte, error)) error {
+func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]byte, error)) error {
 	ctx := r.Context()
 	ticket := admission.From(ctx)
 	w.Header().Set("Cache-Control", "no-store")
@@ -72,7 +64,7 @@ func (s route) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]byte
 
 // findLastOfKey returns nil only after it has searched the key's whole history. lost reports that
 // the search has passed lost records.
-func (s route) findLastOfKey(
+func (s *Service) findLastOfKey(
 	ctx context.Context, topic, key, before string,
 ) (_ *v1.FetchedRecord, lost bool, _ error) {
 	req := &v1.ReadLastRequest{

@@ -1,5 +1,4 @@
-// Package compactapi implements the public CompactionService. It has no state or goroutines.
-package compactapi
+package admin
 
 import (
 	"context"
@@ -25,29 +24,16 @@ type Compactor interface {
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
 }
 
-// ControlPlane reads the metadata.
-type ControlPlane interface {
-	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
-	ReadState(context.Context) (*root.State, error)
-	CachedState() *root.State
-}
-
-// Service implements malachiv1connect.CompactionServiceHandler.
-type Service struct {
-	ControlPlane ControlPlane
-	Compactor    Compactor
-}
-
-// readTopic reads a topic, which must have the UID unless that is empty.
-func (s *Service) readTopic(ctx context.Context, name, uid string) (*metadata.Topic, error) {
-	if err := metadata.ValidTopicName(name); err != nil {
-		return nil, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
+// readTopicWithUID reads a topic, which must have the UID unless that is empty.
+func (s *Service) readTopicWithUID(ctx context.Context, name, uid string) (*metadata.Topic, error) {
+	if err := validName(name); err != nil {
+		return nil, err
 	}
 	want, err := storage.ParseTopicUID(uid)
 	if uid != "" && err != nil {
 		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "uid", Cause: err}
 	}
-	t, err := s.ControlPlane.ReadTopic(ctx, name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil && uid != "" && t.UID != want {
 		return nil, fmt.Errorf("topic %s with UID %s: %w", name, want, storage.ErrTopicNotFound)
 	}
@@ -56,11 +42,11 @@ func (s *Service) readTopic(ctx context.Context, name, uid string) (*metadata.To
 
 // CompactTopic requests a pass over all records of a topic.
 func (s *Service) CompactTopic(ctx context.Context, req *v1.CompactTopicRequest) (*v1.CompactTopicResponse, error) {
-	t, err := s.readTopic(ctx, req.GetTopic(), "")
+	t, err := s.readTopic(ctx, req.GetTopic())
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CompactTopicResponse{Uid: t.UID.String()}, s.Compactor.RequestPass(ctx, t.Name)
+	return &v1.CompactTopicResponse{Uid: t.UID.String()}, s.deps.Compactor.RequestPass(ctx, t.Name)
 }
 
 // EraseKey starts an erasure. Its errors must not contain the key.
@@ -74,31 +60,31 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	case len(key) > storage.MaxKeyBytes:
 		return nil, storage.LimitKey.Exceeded(len(key))
 	}
-	t, err := s.readTopic(ctx, req.GetTopic(), req.GetUid())
+	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
 	if err == nil {
-		t, err = s.Compactor.CheckErasable(ctx, t.Name, t.UID)
+		t, err = s.deps.Compactor.CheckErasable(ctx, t.Name, t.UID)
 	}
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.ControlPlane.CachedState(), t)}
+	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.deps.ControlPlane.CachedState(), t)}
 	if req.GetDryRun() {
 		return out, nil
 	}
 	if err := admission.From(ctx).CheckHealth(); err != nil { // an erasure writes records
 		return nil, err
 	}
-	out.ErasureId, err = s.Compactor.Erase(ctx, t, key)
+	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, key)
 	return out, err
 }
 
 // GetCompaction reports on a topic's compaction and erasures.
 func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionRequest) (*v1.GetCompactionResponse, error) {
-	t, err := s.readTopic(ctx, req.GetTopic(), req.GetUid())
+	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
 	if err != nil {
 		return nil, err
 	}
-	st, err := s.ControlPlane.ReadState(ctx) // a caller stops waiting if compaction is off
+	st, err := s.deps.ControlPlane.ReadState(ctx) // a caller stops waiting if compaction is off
 	if err != nil {
 		return nil, err
 	}
@@ -118,13 +104,13 @@ func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionReques
 		out.OutOfReach = listOutOfReach(st, t)
 	}
 	if out.Enabled || t.Compaction.Attempt != 0 {
-		s.addActivity(ctx, t, out)
+		s.addCompactionActivity(ctx, t, out)
 	}
 	return out, nil
 }
 
-func (s *Service) addActivity(ctx context.Context, t *metadata.Topic, out *v1.GetCompactionResponse) {
-	a, err := s.Compactor.ReadActivity(ctx, t)
+func (s *Service) addCompactionActivity(ctx context.Context, t *metadata.Topic, out *v1.GetCompactionResponse) {
+	a, err := s.deps.Compactor.ReadActivity(ctx, t)
 	if err != nil {
 		out.WaitsFor = "the topic's coordinator does not respond"
 		return

@@ -1,6 +1,4 @@
-// Package compaction implements `topic compact` and `topic erase`, and what other commands show and
-// ask about compaction. It has no state.
-package compaction
+package admin
 
 import (
 	"cmp"
@@ -24,15 +22,13 @@ import (
 )
 
 const (
-	// sealTimeout bounds calls that can seal every range of a topic.
-	sealTimeout            = 5 * time.Minute
 	compactionPollInterval = 500 * time.Millisecond
 	// statusTimeout keeps `topic describe` quick while the root group has no leader.
 	statusTimeout = 5 * time.Second
 )
 
-// NewCompact returns the command `topic compact`.
-func NewCompact(std terminal.Streams) *cobra.Command {
+// newTopicCompact returns the command `topic compact`.
+func newTopicCompact(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "compact TOPIC", Short: "Compact a topic now",
 		Long: `Seal a topic's open segments, and delete all but the last record of each key.
@@ -120,8 +116,8 @@ func describePass(st *v1.GetCompactionResponse) string {
 	return fmt.Sprintf("a pass is %d%% done", min(99, 100*p.GetDoneBytes()/max(1, p.GetTotalBytes())))
 }
 
-// AddStatusRows adds nothing for a topic without compaction or erasures.
-func AddStatusRows(ctx context.Context, s *session.Session, topic string, row func(...any)) {
+// addCompactionRows adds nothing for a topic without compaction or erasures.
+func addCompactionRows(ctx context.Context, s *session.Session, topic string, row func(...any)) {
 	// The caller may lack the grant, and older brokers the call.
 	st, _ := session.Invoke(ctx, s, statusTimeout, "describe compaction", s.Compaction().GetCompaction,
 		&v1.GetCompactionRequest{Topic: topic})
@@ -152,15 +148,15 @@ func AddStatusRows(ctx context.Context, s *session.Session, topic string, row fu
 	}
 }
 
-// Confirm asks before compaction is turned on. The argument of describes the topics.
-func Confirm(ctx context.Context, std terminal.Streams, yes bool, of string) error {
+// confirmCompaction asks before compaction is turned on. The argument of describes the topics.
+func confirmCompaction(ctx context.Context, std terminal.Streams, yes bool, of string) error {
 	terminal.Say(std.Err, "malachi: compaction deletes all but the last record of each key in %s", of)
 	return flags.Confirm(ctx, std, yes, "Turn it on? Deleted records cannot be brought back.")
 }
 
-// ConfirmUpdate asks before an update that turns a policy's compaction on, directly or by
+// confirmCompactionUpdate asks before an update that turns a policy's compaction on, directly or by
 // inheritance.
-func ConfirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name string, on, inherits bool) error {
+func confirmCompactionUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name string, on, inherits bool) error {
 	describe := func(name string) (*v1.DescribePolicyResponse, error) {
 		return session.Call(cmd, "describe policy", malachiv1connect.AdminServiceClient.DescribePolicy,
 			&v1.DescribePolicyRequest{Name: name})
@@ -180,13 +176,13 @@ func ConfirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name stri
 		return err
 	}
 	if now.GetPolicy().GetName() == "default" {
-		return Confirm(cmd.Context(), std, yes, "all topics that inherit it")
+		return confirmCompaction(cmd.Context(), std, yes, "all topics that inherit it")
 	}
-	return Confirm(cmd.Context(), std, yes, "the topics of policy "+name)
+	return confirmCompaction(cmd.Context(), std, yes, "the topics of policy "+name)
 }
 
-// AddEstimateRows describes the topics for which a change turns compaction on.
-func AddEstimateRows(row func(...any), effects []*v1.PolicyEffect) {
+// addCompactionEstimates describes the topics for which a change turns compaction on.
+func addCompactionEstimates(row func(...any), effects []*v1.PolicyEffect) {
 	first := true
 	for _, t := range effects {
 		e := t.GetCompaction()

@@ -1,5 +1,4 @@
-// Package httperror writes the errors of plain HTTP routes, whose clients act on the status.
-package httperror
+package rpc
 
 import (
 	"encoding/json"
@@ -8,8 +7,6 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-
-	"github.com/malachilog/malachi/services/rpc"
 )
 
 // permanentStatus has the statuses of errors that a retry does not fix.
@@ -21,11 +18,12 @@ var permanentStatus = map[connect.Code]int{
 	connect.CodeResourceExhausted: http.StatusRequestEntityTooLarge,
 }
 
-// ChooseStatus returns the status of an error, and sets Retry-After if it is retryable. Senders
-// decide by the status alone, so 429 never means a fixed limit, unlike in Connect.
-func ChooseStatus(header http.Header, err error) int {
-	code, _, detail, _ := rpc.Describe(err)
-	if !rpc.Retryable(err) {
+// ChooseHTTPStatus returns the status of an error on a plain HTTP route, and sets Retry-After if it
+// is retryable. Senders decide by the status alone, so 429 never means a fixed limit, unlike in
+// Connect.
+func ChooseHTTPStatus(header http.Header, err error) int {
+	code, _, detail, _ := Describe(err)
+	if !Retryable(err) {
 		if permanent, ok := permanentStatus[code]; ok {
 			return permanent
 		}
@@ -39,11 +37,11 @@ func ChooseStatus(header http.Header, err error) int {
 	return http.StatusServiceUnavailable
 }
 
-// WriteJSON responds with an error, and appends advice to its message.
-func WriteJSON(w http.ResponseWriter, err error, advice string) {
-	code, text, detail, _ := rpc.Describe(err)
+// WriteJSONError fails a request on a plain HTTP route, and appends advice to the message.
+func WriteJSONError(w http.ResponseWriter, err error, advice string) {
+	code, text, detail, _ := Describe(err)
 	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(ChooseStatus(w.Header(), err))
+	w.WriteHeader(ChooseHTTPStatus(w.Header(), err))
 	_ = json.NewEncoder(w).Encode(struct { // the status alone is correct
 		Code           string            `json:"code"`
 		Message        string            `json:"message"`

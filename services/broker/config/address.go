@@ -1,5 +1,4 @@
-// Package hostport checks and normalizes the addresses in a configuration.
-package hostport
+package config
 
 import (
 	"net"
@@ -9,9 +8,9 @@ import (
 	"strings"
 )
 
-// Normalize converts addresses to the form that brokers advertise: trimmed, lowercase and
-// with canonical IP addresses. It drops empty entries.
-func Normalize(addresses []string) (out []string) {
+// normalizeAddresses converts addresses to the form that brokers advertise: trimmed, lowercase
+// and with canonical IP addresses. It drops empty entries.
+func normalizeAddresses(addresses []string) (out []string) {
 	for _, a := range addresses {
 		a = strings.ToLower(strings.TrimSpace(a))
 		if ip, err := netip.ParseAddrPort(a); err == nil {
@@ -24,8 +23,8 @@ func Normalize(addresses []string) (out []string) {
 	return out
 }
 
-// RemoveDuplicates keeps the first occurrence of each string.
-func RemoveDuplicates(in []string) (out []string) {
+// removeDuplicates keeps the first occurrence of each string.
+func removeDuplicates(in []string) (out []string) {
 	for _, a := range in {
 		if !slices.Contains(out, a) {
 			out = append(out, a)
@@ -34,22 +33,22 @@ func RemoveDuplicates(in []string) (out []string) {
 	return out
 }
 
-// IsAddress reports whether a is host:port with a non-zero port.
-func IsAddress(a string) bool {
+// isAddress reports whether a is host:port with a non-zero port.
+func isAddress(a string) bool {
 	host, port, err := net.SplitHostPort(a)
 	n, perr := strconv.ParseUint(port, 10, 16)
-	return err == nil && perr == nil && n > 0 && IsHost(host)
+	return err == nil && perr == nil && n > 0 && isHost(host)
 }
 
-// IsHost reports whether h can be a host name or IP address. It allows underscores, which container
+// isHost reports whether h can be a host name or IP address. It allows underscores, which container
 // names often have.
-func IsHost(h string) bool {
+func isHost(h string) bool {
 	_, err := netip.ParseAddr(h)
 	return err == nil || h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t")
 }
 
-// Suggest guesses the intended host:port from a URL, a bare host or a bare port.
-func Suggest(s, port string) (host, address string) {
+// suggestAddress guesses the intended host:port from a URL, a bare host or a bare port.
+func suggestAddress(s, port string) (host, address string) {
 	if _, rest, ok := strings.Cut(s, "://"); ok {
 		s = rest
 	}

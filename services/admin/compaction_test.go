@@ -1,4 +1,4 @@
-package compactapi
+package admin
 
 import (
 	"context"
@@ -53,11 +53,11 @@ func (failingCompactor) ReadActivity(context.Context, *metadata.Topic) (*intrav1
 }
 
 func TestTenantSeesACompactionFailureWithoutItsDetails(t *testing.T) {
-	s := &Service{Compactor: failingCompactor{}}
+	s := New(Deps{Compactor: failingCompactor{}})
 	for _, seesAll := range []bool{true, false} {
 		ctx := admission.WithListFilter(t.Context(), func(_, _ string) bool { return seesAll })
 		out := &v1.GetCompactionResponse{}
-		s.addActivity(ctx, &metadata.Topic{Name: "shop"}, out)
+		s.addCompactionActivity(ctx, &metadata.Topic{Name: "shop"}, out)
 		if out.Error == "" || strings.Contains(out.Error, "bank") != seesAll {
 			t.Errorf("sees all topics: %v, error %q", seesAll, out.Error)
 		}

@@ -1,4 +1,4 @@
-package compaction
+package admin
 
 import (
 	"context"
@@ -20,8 +20,8 @@ import (
 // lookupTimeout limits the search for a key before it is erased.
 const lookupTimeout = 5 * time.Second
 
-// NewErase returns the command `topic erase`.
-func NewErase(std terminal.Streams) *cobra.Command {
+// newTopicErase returns the command `topic erase`.
+func newTopicErase(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "erase TOPIC", SuggestFor: []string{"forget", "delete-key"},
 		Short: "Erase all records of a key",

@@ -1,5 +1,4 @@
-// Package vnodes implements the commands for metadata shards.
-package vnodes
+package admin
 
 import (
 	"context"
@@ -20,7 +19,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -31,11 +29,8 @@ const (
 	splitCallAttempts = 3
 )
 
-// api has the methods of AdminService, for session.Call.
-type api = malachiv1connect.AdminServiceClient
-
-// Command returns `malachi vnode`.
-func Command(std terminal.Streams) *cobra.Command {
+// newVnode returns `malachi vnode`.
+func newVnode(std terminal.Streams) *cobra.Command {
 	return flags.Group("vnode", "List and split vnodes (metadata shards)",
 		newVnodeList(std), newVnodeSplit(std), newVnodeAdd(std), newVnodeCancel(std))
 }
@@ -45,13 +40,13 @@ func vnodeTable(vnodes ...*v1.Vnode) func(row func(...any)) {
 		row("VNODE", "STATE", "FIRST HASH", "TOKEN", "TOPICS", "LEADER", "SPLIT FROM", "WAITS FOR")
 		for _, v := range vnodes {
 			row(v.GetId(), strings.ToLower(v.GetState().String()), v.GetFirstHash(), v.GetToken(), v.GetTopics(),
-				v.GetLeader(), FormatID(v.Source), v.GetWaits())
+				v.GetLeader(), formatVnodeID(v.Source), v.GetWaits())
 		}
 	}
 }
 
-// FormatID returns "" for a missing ID.
-func FormatID(id *int32) string {
+// formatVnodeID returns "" for a missing ID.
+func formatVnodeID(id *int32) string {
 	if id == nil {
 		return ""
 	}
