@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/access"
 )

@@ -15,10 +15,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
 )
 

@@ -139,9 +139,6 @@ func violations(all []pkg) (out []string) {
 			if ours {
 				switch {
 				case strings.HasPrefix(to, "gen/"), from == tierTest:
-				case to == "internal/testcluster":
-					out = append(out, from+" imports "+to+", which is for tests")
-				case from == "internal/testcluster": // it runs brokers
 				case strings.HasPrefix(from, "internal/") && strings.HasPrefix(to, "internal/"):
 				case strings.HasPrefix(from, "internal/"):
 					out = append(out, from+" imports "+to+": internal packages may import only each other")

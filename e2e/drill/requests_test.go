@@ -17,8 +17,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/e2e/testcluster"
 )
 
 // Each client gets a broker, the name of a topic and group, and a first number. It produces 100

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testwait"
 )

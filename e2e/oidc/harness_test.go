@@ -19,8 +19,8 @@ import (
 
 	"golang.org/x/oauth2/clientcredentials"
 
+	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"

@@ -15,8 +15,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"

@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/e2e/testcluster"
 )
 
 // exitDataDir is the exit code for a rejected data directory.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"
 )
