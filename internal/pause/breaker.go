@@ -6,9 +6,6 @@ import (
 	"time"
 )
 
-// WarnInterval is the minimum time between two warnings of the same kind.
-const WarnInterval = time.Minute
-
 // Breaker is a circuit breaker whose open period doubles with each consecutive failure. It is safe
 // for concurrent use.
 type Breaker struct {

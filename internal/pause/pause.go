@@ -1,4 +1,5 @@
-// Package pause provides cancelable sleeps, exponential backoff and a circuit breaker.
+// Package pause provides cancelable sleeps, exponential backoff, a circuit breaker and a limiter for
+// warnings.
 package pause
 
 import (

@@ -5,13 +5,11 @@ import (
 	"errors"
 	"log/slog"
 	"regexp"
-	"strings"
-	"sync"
 	"time"
 
 	"connectrpc.com/connect/v2"
 
-	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -44,24 +42,14 @@ type Metrics interface {
 // Reporter counts and logs rejected records and refused requests, which many senders do not show.
 // It is safe for concurrent use. A nil Reporter reports nothing.
 type Reporter struct {
-	log     *slog.Logger
-	metrics Metrics
-
-	mu       sync.Mutex
-	warnings map[[2]string]*topicWarnings // by message and cause
-}
-
-// topicWarnings is ordered by the time of the last warning.
-type topicWarnings = lru.Map[string, *warningState]
-
-type warningState struct {
-	logged     time.Time
-	suppressed int
+	log      *slog.Logger
+	metrics  Metrics
+	warnings pause.Limiter
 }
 
 // NewReporter returns a Reporter that writes to log and metrics.
 func NewReporter(log *slog.Logger, metrics Metrics) *Reporter {
-	return &Reporter{log: log, metrics: metrics, warnings: map[[2]string]*topicWarnings{}}
+	return &Reporter{log: log, metrics: metrics, warnings: pause.Limiter{MaxSubjects: maxLoggedTopics}}
 }
 
 // rejections are the records of one request that are left out.
@@ -133,32 +121,8 @@ var errorSummary = regexp.MustCompile(`^((line|log record) \d+: )?[^:]{0,200}`)
 func (r *Reporter) warn(ctx context.Context, message, cause, topic, text string, attrs ...any) {
 	const maxTopicBytes = 256 // the name has not been validated
 	topic = topic[:min(len(topic), maxTopicBytes)]
-	if suppressed, due := r.countWarning([2]string{message, cause}, topic); due {
+	if suppressed, due := r.warnings.Count(message+" "+cause, topic, logInterval, time.Now()); due {
 		r.log.WarnContext(ctx, message, append(attrs, "topic", access.Redact(topic),
 			"cause", cause, "error", errorSummary.FindString(text), "suppressed", suppressed)...)
 	}
-}
-
-// countWarning reports whether a warning is due, and how many were suppressed since the last one.
-func (r *Reporter) countWarning(kind [2]string, topic string) (suppressed int, due bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.warnings[kind] == nil {
-		r.warnings[kind] = new(topicWarnings)
-	}
-	topics, now := r.warnings[kind], time.Now()
-	switch state := topics.Peek(topic); {
-	case state != nil && now.Sub(state.logged) < logInterval:
-		state.suppressed++
-		return 0, false
-	case state != nil:
-		suppressed = state.suppressed
-	case topics.Len() == maxLoggedTopics:
-		if now.Sub(topics.Oldest().logged) < logInterval {
-			return 0, false
-		}
-		topics.RemoveOldest()
-	}
-	topics.Put(strings.Clone(topic), &warningState{logged: now})
-	return suppressed, true
 }

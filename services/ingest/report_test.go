@@ -44,11 +44,6 @@ func TestWarningsAreLimitedPerTopic(t *testing.T) {
 				t.Errorf("logged %d lines", strings.Count(text, "\n"))
 			}
 		}
-		for kind, topics := range r.warnings {
-			if topics.Len() > maxLoggedTopics {
-				t.Errorf("%v: %d topics are kept", kind, topics.Len())
-			}
-		}
 	})
 }
 

@@ -77,7 +77,7 @@ type Server struct {
 	nodes       atomic.Pointer[Nodes]
 	connections atomic.Int64
 	jumps       atomic.Uint64
-	warnings    warnings
+	warnings    pause.Limiter
 	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
@@ -89,6 +89,7 @@ type Server struct {
 func New(cfg Config, deps Deps) *Server {
 	s := &Server{
 		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
+		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics},
 	}
 	s.draining, s.startDrain = context.WithCancel(context.Background())
 	Register(s, API{Max: 3, public: true}, s.listVersions)

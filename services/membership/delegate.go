@@ -55,7 +55,7 @@ func (d *delegate) MergeRemoteState([]byte, bool) {}
 func (d *delegate) checkSameCluster(n *memberlist.Node) error {
 	cluster, id, _, _, err := decodeMeta(n.Meta)
 	if err != nil {
-		if d.logLimiter.allow("meta "+n.Address(), 10*time.Minute) {
+		if d.warnings.AllowFor("meta", n.Address(), 10*time.Minute) {
 			d.log.Warn("ignoring a gossip peer that is not a compatible broker", "address", n.Address(), "error", err)
 		}
 		return err
@@ -63,7 +63,7 @@ func (d *delegate) checkSameCluster(n *memberlist.Node) error {
 	if cluster == d.cfg.Cluster {
 		return nil
 	}
-	if d.logLimiter.allow("cluster "+cluster.String(), 10*time.Minute) {
+	if d.warnings.AllowFor("cluster", cluster.String(), 10*time.Minute) {
 		d.log.Warn(
 			"a broker of another cluster gossips with this one and is refused: correct its seeds, or this broker's",
 			"address", n.Address(), "its_cluster", cluster.String(), "its_broker", id.String(),
@@ -196,7 +196,7 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 func (d *delegate) logDuplicateBroker(
 	id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string,
 ) {
-	if d.logLimiter.allow("rival "+id.String(), time.Minute) {
+	if d.warnings.AllowFor("rival", id.String(), time.Minute) {
 		d.log.Error("two processes run with one broker id; the higher boot takes precedence: stop the other, "+
 			"whose data directory was cloned or rolled back",
 			"broker", id.String(), "boot", uint64(boot), "gossip", at, "other_boot", uint64(otherBoot),

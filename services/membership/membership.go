@@ -30,6 +30,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -167,8 +168,8 @@ type Membership struct {
 	name   string
 	opened time.Time
 
-	logLimiter logLimiter
-	wakeup     chan struct{} // signals Run
+	warnings pause.Limiter
+	wakeup   chan struct{} // signals Run
 
 	mu          sync.Mutex
 	gossip      string    // own address

@@ -110,7 +110,7 @@ func (m *Membership) savePeersFile() {
 		m.mu.Lock()
 		m.dirty = true
 		m.mu.Unlock()
-		if m.logLimiter.allow("book", bookWarnEvery) {
+		if m.warnings.AllowFor("book", "", bookWarnEvery) {
 			m.log.Warn("failed to write the file of known brokers; retrying", "file", m.cfg.PeersFile, "error", err)
 		}
 	}

@@ -54,9 +54,9 @@ type PresenceDeps struct {
 // Queries are safe for concurrent use and never block. Run owns the goroutines. There is no
 // persistent state.
 type Presence struct {
-	deps       PresenceDeps
-	logLimiter logLimiter
-	isolated   atomic.Bool
+	deps     PresenceDeps
+	warnings pause.Limiter
+	isolated atomic.Bool
 
 	mu     sync.Mutex
 	probes map[storage.BrokerID]*probeState
@@ -194,7 +194,7 @@ func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	cancel()
 	p.recordProbe(id, began, err)
 	if missed := p.deps.Missed(id); err == nil && missed > responseValidFor && // not just rejoining
-		p.logLimiter.allow("unseen "+id.String(), gossipWarnInterval) {
+		p.warnings.AllowFor("unseen", id.String(), gossipWarnInterval) {
 		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as "+
 			"alive: check the gossip_keys and gossip ports of both",
 			"broker", id.String(), "unseen_for", missed.Round(time.Second).String())

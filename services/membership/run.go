@@ -7,7 +7,6 @@ import (
 	"net"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
@@ -98,7 +97,7 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 		asked[t] = a
 	}
 	if _, alone, _ := m.missingBrokers(); alone && len(failed) > 0 && ctx.Err() == nil &&
-		m.logLimiter.allow("alone", time.Minute) {
+		m.warnings.Allow("alone") {
 		m.log.WarnContext(ctx, "no other broker is found by gossip; retrying", "tried", strings.Join(failed, ", "))
 	}
 }
@@ -281,7 +280,7 @@ func (m *Membership) logKeyMismatch(at string) {
 	if err != nil {
 		host = at
 	}
-	if m.logLimiter.allow("key "+host, 10*time.Minute) {
+	if m.warnings.AllowFor("key", host, 10*time.Minute) {
 		m.log.Warn("gossip with this address can't be read: the keys of the two sides differ, or one has none",
 			"address", at)
 	}
@@ -302,7 +301,7 @@ func (l *memberlistWriter) Write(b []byte) (int, error) {
 	case incoming && isKeyMismatch(text): // join logs outgoing failures
 		m.logKeyMismatch(from)
 	case containsAny(text, "UDP probes failed", "without encryption", "queue full"):
-		if m.logLimiter.allow(stripDigits(text), time.Minute) {
+		if m.warnings.AllowFor("library", stripDigits(text), time.Minute) {
 			m.log.Warn("gossip: " + text)
 		}
 	default:
@@ -329,27 +328,4 @@ func oneLine(err error) string {
 	s := strings.Join(strings.Fields(err.Error()), " ")
 	s = strings.TrimPrefix(s, "1 error occurred: * ")
 	return s[:min(len(s), 200)]
-}
-
-// logLimiter rate-limits log messages by key. The zero value is ready.
-type logLimiter struct {
-	mu   sync.Mutex
-	last map[string]time.Time
-}
-
-// maxLogKeys bounds the limiter, which resets when it is full.
-const maxLogKeys = 256
-
-func (r *logLimiter) allow(what string, every time.Duration) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	now := time.Now()
-	if t, ok := r.last[what]; ok && now.Sub(t) < every {
-		return false
-	}
-	if r.last == nil || len(r.last) >= maxLogKeys {
-		r.last = map[string]time.Time{}
-	}
-	r.last[what] = now
-	return true
 }

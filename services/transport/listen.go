@@ -5,18 +5,15 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
 
 // handshakeByte is how a TLS connection begins; no HTTP request does.
 const handshakeByte = 0x16
-
-// mismatchLogInterval rate-limits a listener's TLS mismatch warnings.
-const mismatchLogInterval = time.Minute
 
 // LogTLSMismatches wraps a raw listener to log, at most once a minute, plaintext peers on a TLS
 // port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port
@@ -31,10 +28,7 @@ type mismatchListener struct {
 	tls  bool
 	deps Deps
 
-	mu         sync.Mutex
-	lastLogged time.Time
-	suppressed int
-	hasLogged  bool
+	warnings pause.Limiter
 }
 
 // Accept implements net.Listener.
@@ -86,18 +80,10 @@ func (c *mismatchConn) Read(b []byte) (int, error) {
 }
 
 func (l *mismatchListener) logMismatch(peer string) {
-	now := l.deps.Now()
-	l.mu.Lock()
-	if l.hasLogged && now.Sub(l.lastLogged) < mismatchLogInterval {
-		l.suppressed++
-		l.mu.Unlock()
+	more, due := l.warnings.Count("mismatch", "", pause.WarnInterval, l.deps.Now())
+	if !due {
 		return
 	}
-	more := l.suppressed
-	l.lastLogged = now
-	l.suppressed = 0
-	l.hasLogged = true
-	l.mu.Unlock()
 	text := "a peer without TLS called a TLS port and is refused: give it the TLS files, or the right address"
 	if !l.tls {
 		text = "a peer with TLS called a port without TLS and is refused: give this broker the TLS files, " +

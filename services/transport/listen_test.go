@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -137,7 +138,7 @@ func TestTLSMismatchIsLogged(t *testing.T) {
 			log.count("peer=127.0.0.1") != 1 {
 			t.Fatalf("three strangers: %s", log.text())
 		}
-		now = now.Add(mismatchLogInterval)
+		now = now.Add(pause.WarnInterval)
 		send(c.bad)
 		if log.count(c.line) != 2 || log.count("more_before=2") != 1 {
 			t.Fatalf("a minute later: %s", log.text())

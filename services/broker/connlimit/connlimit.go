@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -26,7 +27,7 @@ type Listener struct {
 	Log   *slog.Logger
 
 	open     atomic.Int64
-	warnedAt atomic.Int64 // time of the last warning, in Unix nanoseconds
+	warnings pause.Limiter
 }
 
 // Accept implements net.Listener.
@@ -54,8 +55,7 @@ func (l *Listener) acceptFrom(source net.Listener) (net.Conn, error) {
 		}
 		l.open.Add(-1)
 		_ = c.Close() // nothing was sent
-		if now := time.Now().UnixNano(); now-l.warnedAt.Load() > int64(time.Minute) {
-			l.warnedAt.Store(now)
+		if l.warnings.Allow("full") {
 			l.Log.Warn("too many connections; new ones are closed: raise the limit of open files, "+
 				"see `malachi doctor limits`", "connections", l.Limit)
 		}

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/lni/dragonboat/v4/logger"
+
+	"github.com/malachilog/malachi/internal/pause"
 )
 
 // Dragonboat's logger is global and can be set only once. It forwards to the logger of the most
@@ -34,7 +36,7 @@ func routeRaftLog(l *slog.Logger) {
 
 // raftLines allows each format string once per repeatAfter. A peer with a replaced disk can
 // otherwise cause hundreds of lines per second.
-var raftLines limiter
+var raftLines pause.Limiter
 
 const repeatAfter = 30 * time.Second
 
@@ -45,24 +47,6 @@ const startupGrace = 10 * time.Second
 // raftSince is when a control plane was opened last, in Unix nanoseconds.
 var raftSince atomic.Int64
 
-type limiter struct {
-	mu   sync.Mutex
-	last map[string]time.Time
-}
-
-func (l *limiter) allow(form string, now time.Time) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if last, ok := l.last[form]; ok && now.Sub(last) < repeatAfter {
-		return false
-	}
-	if l.last == nil {
-		l.last = map[string]time.Time{}
-	}
-	l.last[form] = now
-	return true
-}
-
 // raftLogger is the logger of one dragonboat package. Repeated warnings and errors are demoted to
 // Debug, except for disk errors and panics.
 type raftLogger string
@@ -72,7 +56,7 @@ func (l raftLogger) write(level slog.Level, format string, args []any) {
 	switch {
 	case slices.ContainsFunc(args, isDiskError): // always needs an operator
 	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < startupGrace,
-		level == slog.LevelWarn && l.isRoutine(format), !raftLines.allow(format, now):
+		level == slog.LevelWarn && l.isRoutine(format), !raftLines.AllowFor(format, "", repeatAfter):
 		level = slog.LevelDebug
 	case l == "transport": // every failed dial to a restarting peer is logged
 		level = slog.LevelWarn

@@ -78,13 +78,12 @@ func New(cfg Config, deps Deps) *Service {
 
 // Run folds entries until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var lastWarning time.Time
+	var warnings pause.Limiter
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		if !s.topics.Leads(t.UID) {
 			return
 		}
-		if err := s.FoldTopic(ctx, t); err != nil && ctx.Err() == nil && time.Since(lastWarning) > pause.WarnInterval {
-			lastWarning = time.Now()
+		if err := s.FoldTopic(ctx, t); err != nil && ctx.Err() == nil && warnings.Allow("fold") {
 			s.deps.Logger.Log(ctx, s.buckets.LogLevel(), "failed to fold segment entries; will retry",
 				"topic", t.Name, "error", err)
 		}

@@ -16,7 +16,6 @@ import (
 	"context"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -70,10 +69,10 @@ type Service struct {
 	blocks  blockCache
 	buffers sync.Pool // of *scanBuffers
 
-	failed      failures       // brokers, runs, segments and ranges
-	unreadable  failures       // segments and former buckets, which builds and merges work around
-	brokenRuns  chan brokenRun // found by lookups
-	lastWarning atomic.Int64
+	failed     failures       // brokers, runs, segments and ranges
+	unreadable failures       // segments and former buckets, which builds and merges work around
+	brokenRuns chan brokenRun // found by lookups
+	warnings   pause.Limiter
 }
 
 // New returns the service. It does no I/O.
@@ -169,15 +168,9 @@ func (s *Service) CountLocalBacklog(uid storage.TopicUID) (n uint64) {
 
 // warn logs a failure, unless another one was logged recently.
 func (s *Service) warn(ctx context.Context, subject string, err error) {
-	if now := time.Now().UnixNano(); ctx.Err() == nil && now-s.lastWarning.Load() > int64(pause.WarnInterval) {
-		s.lastWarning.Store(now)
-		s.deps.Logger.WarnContext(
-			ctx,
+	if ctx.Err() == nil && s.warnings.Allow("unavailable") {
+		s.deps.Logger.WarnContext(ctx,
 			"a part of the key index is unavailable; reads by key scan it until a retry succeeds",
-			"part",
-			subject,
-			"error",
-			err,
-		)
+			"part", subject, "error", err)
 	}
 }

@@ -22,10 +22,10 @@ type syncer struct {
 	queues map[root.Place]*queue
 	topics map[storage.TopicUID]*syncState // queued or running
 	// Latest manifests; the topic's worker owns the inner map.
-	written    map[storage.TopicUID]map[root.Place]manifestState
-	groups     map[storage.TopicUID]*groupBackup // of the topics that this broker leads
-	lastWarned time.Time
+	written map[storage.TopicUID]map[root.Place]manifestState
+	groups  map[storage.TopicUID]*groupBackup // of the topics that this broker leads
 
+	warnings      pause.Limiter
 	lastGroupPoll time.Time // owned by Run
 
 	// Owned by the worker that syncs the cluster manifest.
@@ -112,12 +112,8 @@ func (s *Service) drainQueue(ctx context.Context, at root.Place, q *queue) {
 		} else {
 			delete(u.topics, uid)
 		}
-		tell := err != nil && ctx.Err() == nil && time.Since(u.lastWarned) > pause.WarnInterval
-		if tell {
-			u.lastWarned = time.Now()
-		}
 		u.mu.Unlock()
-		if tell {
+		if err != nil && ctx.Err() == nil && u.warnings.Allow("sync") {
 			s.log.Log(ctx, s.buckets.LogLevel(), "failed to sync metadata to a bucket", "topic", name, "error", err)
 		}
 	}

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -20,7 +19,6 @@ import (
 // verifies the object itself, because the uploader may have seen a different bucket, such as an
 // unshared directory.
 func (s *Service) evictLoop(ctx context.Context) {
-	var lastWarning time.Time
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		for seg := range topics.SealedSegments(t) {
 			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil ||
@@ -31,9 +29,8 @@ func (s *Service) evictLoop(ctx context.Context) {
 			if ctx.Err() != nil {
 				return
 			}
-			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) &&
-				!errors.Is(err, claim.ErrWaiting) && now.Sub(lastWarning) > pause.WarnInterval {
-				lastWarning = now
+			if err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrWaiting) &&
+				s.warnings.Allow("evict") {
 				s.log.WarnContext(ctx, "failed to evict a local replica",
 					"topic", t.Name, "segment", seg.ID.String(), "error", err)
 			}
@@ -82,8 +79,7 @@ func (s *Service) diskPressureLoop(ctx context.Context) {
 // tiering is paused it only logs a warning.
 func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	if s.topics.Paused() {
-		if now := time.Now(); now.Sub(s.lastFullWarning) > pause.WarnInterval {
-			s.lastFullWarning = now
+		if s.warnings.Allow("full") {
 			s.log.WarnContext(ctx, "disk space is low, but local replicas cannot be evicted while tiering is paused",
 				"needed", room, "what_to_do", "malachi tiering resume")
 		}

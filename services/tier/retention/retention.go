@@ -56,17 +56,13 @@ type Service struct {
 	log    *slog.Logger
 	topics *topics.View
 
-	lastFullWarning time.Time // owned by diskPressureLoop
-
-	// Owned by retentionLoop.
-	lastWarning      time.Time
-	lastLimitWarning map[storage.TopicUID]time.Time
+	warnings pause.Limiter
 }
 
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
 	return &Service{
-		deps: deps, log: deps.Logger, topics: deps.Topics, lastLimitWarning: map[storage.TopicUID]time.Time{},
+		deps: deps, log: deps.Logger, topics: deps.Topics,
 	}
 }
 
@@ -85,9 +81,7 @@ func (s *Service) retentionLoop(ctx context.Context) {
 		if !s.topics.Leads(t.UID) {
 			return
 		}
-		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil &&
-			time.Since(s.lastWarning) > pause.WarnInterval {
-			s.lastWarning = time.Now()
+		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && s.warnings.Allow("enforce") {
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
 	}, nil, nil)
@@ -183,11 +177,9 @@ const limitWarningInterval = time.Hour
 func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
 	most := metadata.MaxSegmentsAt(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
-		delete(s.lastLimitWarning, t.UID)
 		return false
 	}
-	if now := time.Now(); now.Sub(s.lastLimitWarning[t.UID]) >= limitWarningInterval {
-		s.lastLimitWarning[t.UID] = now
+	if s.warnings.AllowFor("limit", t.UID.String(), limitWarningInterval) {
 		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes",
 			"topic", t.Name, "segments", t.Segments(), "most", most,
 			"what_to_do", metadata.SegmentLimitHelp)

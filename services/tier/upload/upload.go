@@ -68,6 +68,7 @@ type Service struct {
 	buckets  *buckets.Buckets
 	queue    queue
 	throttle throttle
+	warnings pause.Limiter
 	attempts sync.Map // the keys are the running *attempt
 }
 
@@ -166,8 +167,7 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 		p := s.topics.Policy(j.topic)
 		b, err := s.buckets.Get(ctx, p.Bucket)
 		if err != nil {
-			if now.Sub(u.lastWarned) > pause.WarnInterval {
-				u.lastWarned = now
+			if s.warnings.Allow("bucket") {
 				s.log.WarnContext(ctx, "bucket cannot be used: segments stay local until it can",
 					"bucket", p.Bucket, "error", err)
 			}
@@ -281,9 +281,8 @@ func (s *Service) uploadOne(
 
 // queue tracks pending and running uploads. The Run loop owns the fields above mu.
 type queue struct {
-	wanted     map[storage.TopicUID][]job // by topic, oldest seal first
-	since      map[storage.SegmentID]time.Time
-	lastWarned time.Time // about an unusable bucket
+	wanted map[storage.TopicUID][]job // by topic, oldest seal first
+	since  map[storage.SegmentID]time.Time
 
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]*buckets.Bucket
