@@ -15,8 +15,8 @@ const WarnInterval = time.Minute
 // Limiter limits how often messages are logged. The zero value is ready, and it is safe for
 // concurrent use. Messages must come from a fixed set; what varies is a message's subject.
 type Limiter struct {
-	// MaxSubjects is for how many subjects a message is allowed within its interval; default 256. It
-	// bounds memory and the log, because a caller may choose the subject.
+	// MaxSubjects is for how many subjects a message is allowed within its interval; default 256.
+	// It bounds memory and the log, because a caller may choose the subject.
 	MaxSubjects int
 
 	mu       sync.Mutex

@@ -121,23 +121,5 @@ func writePeersFile(fs vfs.FS, name string, b peersFile) error {
 	if err != nil {
 		return err
 	}
-	temp := name + ".tmp"
-	if err := fs.Remove(temp); err != nil && !vfs.IsNotExist(err) {
-		return err
-	}
-	f, err := fs.Create(temp)
-	if err != nil {
-		return err
-	}
-	_, err = f.WriteAt([]byte(string(body)+"\n"+sumLine(string(body))), 0)
-	if err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err != nil {
-		return err
-	}
-	if err := fs.Rename(temp, name); err != nil {
-		return err
-	}
-	return fs.SyncDir(".")
+	return vfs.ReplaceWith(fs, name, []byte(string(body)+"\n"+sumLine(string(body))))
 }

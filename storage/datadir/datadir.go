@@ -21,7 +21,7 @@ import (
 
 const (
 	markerName = "MALACHI"
-	tempName   = markerName + ".tmp"
+	tempName   = markerName + vfs.TempSuffix
 	lockName   = "LOCK"
 	spareName  = "SPARE"
 	// spareBytes covers the writes needed at startup: the marker and the Raft log entries for
@@ -253,29 +253,12 @@ func (m Marker) Encode() ([]byte, error) {
 	return fmt.Appendf(b, "\ncrc32c %08x\n", crc32.Checksum(b, castagnoli)), nil
 }
 
-func (d *Dir) writeMarker(m Marker) (err error) {
+func (d *Dir) writeMarker(m Marker) error {
 	b, err := m.Encode()
 	if err != nil {
 		return err
 	}
-	if err := d.fs.Remove(tempName); err != nil && !vfs.IsNotExist(err) {
-		return fmt.Errorf("write marker: %w", err)
-	}
-	f, err := d.fs.Create(tempName)
-	if err != nil {
-		return fmt.Errorf("write marker: %w", err)
-	}
-	_, err = f.WriteAt(b, 0)
-	if err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err != nil {
-		return fmt.Errorf("write marker: %w", err)
-	}
-	if err := d.fs.Rename(tempName, markerName); err != nil {
-		return fmt.Errorf("write marker: %w", err)
-	}
-	if err := d.fs.SyncDir("."); err != nil {
+	if err := vfs.ReplaceWith(d.fs, markerName, b); err != nil {
 		return fmt.Errorf("write marker: %w", err)
 	}
 	return nil

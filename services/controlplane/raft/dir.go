@@ -166,24 +166,10 @@ func completeGeneration(disks machine.Disks, dir string, generation uint32) erro
 }
 
 // replaceFile writes a file atomically and durably.
-func replaceFile(disks machine.Disks, path string, data []byte) (err error) {
-	tmp := path + ".tmp"
-	f, err := disks.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o644)
-	if err != nil {
-		return fmt.Errorf("replace %s: %w", path, err)
-	}
-	_, err = f.Write(data)
+func replaceFile(disks machine.Disks, path string, data []byte) error {
+	dir, err := disks.OpenRoot(filepath.Dir(path))
 	if err == nil {
-		err = f.Sync()
-	}
-	if cerr := f.Close(); err == nil {
-		err = cerr
-	}
-	if err == nil {
-		err = disks.Rename(tmp, path)
-	}
-	if err == nil {
-		err = syncDir(disks, filepath.Dir(path))
+		err = errors.Join(vfs.ReplaceWith(dir, filepath.Base(path), data), dir.Close())
 	}
 	if err != nil {
 		return fmt.Errorf("replace %s: %w", path, err)

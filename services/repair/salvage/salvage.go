@@ -105,22 +105,10 @@ func (d Dir) saveFile(name string, fill func(vfs.File) error) error {
 }
 
 func (d Dir) writeFile(target string, fill func(vfs.File) error) error {
-	temp := target + ".tmp"
 	if err := d.FS.MkdirAll(DirName); err != nil {
 		return err
 	}
-	_ = d.FS.Remove(temp) // left by a crash; Create reports any obstacle
-	f, err := d.FS.Create(temp)
-	if err != nil {
-		return err
-	}
-	if err = fill(f); err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err != nil {
-		return errors.Join(err, d.FS.Remove(temp))
-	}
-	return d.FS.Rename(temp, target)
+	return vfs.Replace(d.FS, target, fill)
 }
 
 // ControlPlane reads the metadata.

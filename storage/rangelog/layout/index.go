@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/segment"
@@ -94,38 +93,15 @@ func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error
 
 // replaceFooter makes a file of the first pos bytes of f and footer, and puts it in the place of
 // name once it verifies.
-func replaceFooter(fsys vfs.FS, name string, f vfs.File, pos int64, footer []byte) (err error) {
-	temp := name + tempSuffix
-	if err := fsys.Remove(temp); err != nil && !vfs.IsNotExist(err) {
-		return err
-	}
-	out, err := fsys.Create(temp)
-	if err != nil {
-		return err
-	}
-	defer func() {
+func replaceFooter(fsys vfs.FS, name string, f vfs.File, pos int64, footer []byte) error {
+	return vfs.Replace(fsys, name, func(out vfs.File) error {
+		_, err := io.Copy(io.NewOffsetWriter(out, 0), io.NewSectionReader(f, 0, pos))
 		if err == nil {
-			return
+			_, err = out.WriteAt(footer, pos)
 		}
-		if left := fsys.Remove(temp); !vfs.IsNotExist(left) {
-			err = errors.Join(err, left)
+		if err == nil {
+			_, _, err = segment.Verify(out, pos+int64(len(footer)), nil)
 		}
-	}()
-	_, err = io.Copy(io.NewOffsetWriter(out, 0), io.NewSectionReader(f, 0, pos))
-	if err == nil {
-		_, err = out.WriteAt(footer, pos)
-	}
-	if err == nil {
-		err = out.Sync()
-	}
-	if err == nil {
-		_, _, err = segment.Verify(out, pos+int64(len(footer)), nil)
-	}
-	if err = errors.Join(err, out.Close()); err != nil {
 		return err
-	}
-	if err := fsys.Rename(temp, name); err != nil {
-		return err
-	}
-	return fsys.SyncDir(path.Dir(name))
+	})
 }

@@ -18,8 +18,8 @@ import (
 const (
 	JournalDir  = "journal"
 	SegmentsDir = "segments"
-	HealSuffix  = ".heal" // a replica that is not yet verified
-	tempSuffix  = ".tmp"  // a file whose index is being rebuilt
+	HealSuffix  = ".heal"        // a replica that is not yet verified
+	tempSuffix  = vfs.TempSuffix // a file whose index is being rebuilt
 	fileSuffix  = ".seg"
 )
 
