@@ -1,5 +1,5 @@
-// Package pause provides cancelable sleeps, exponential backoff, a circuit breaker and a limiter for
-// warnings.
+// Package pause provides cancelable sleeps, exponential backoff, a circuit breaker and a limiter
+// for warnings.
 package pause
 
 import (

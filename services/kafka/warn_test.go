@@ -13,7 +13,7 @@ import (
 func TestWarningsAreLimitedByMessageAndTopic(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
-		s := &Server{deps: Deps{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
+		s := New(Config{}, Deps{Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		for range 2 {
 			for i := range 100 {
 				s.warn(t.Context(), "elastic", "topic", fmt.Sprint(i/2))
