@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -129,6 +130,9 @@ func (s *Service) previewAllTopics(ctx context.Context, p *preview) error {
 	}
 	// Like the change itself, this does not depend on every metadata shard.
 	topics, complete := s.deps.Cluster.ReadOrCachedTopics(ctx)
+	if err := admission.From(ctx).CheckHealth(); err != nil && !complete { // the other brokers can read all
+		return err
+	}
 	for t := range topics {
 		add(t)
 	}
