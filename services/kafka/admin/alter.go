@@ -120,6 +120,11 @@ func (s service) alterTopic(
 		return gate.CheckProtection(ctx, s.ControlPlane, t, t.Policy, set)
 	}
 	_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic, update)
+	if err != nil && update.ExpectMetaVersion != 0 { // a new segment raises the version too
+		if now, _ := s.readTopic(ctx, c, t.Name, access.Manage); now != nil && now.MetaVersion != t.MetaVersion {
+			return s.alterTopic(ctx, c, asked, dryRun)
+		}
+	}
 	return err
 }
 
