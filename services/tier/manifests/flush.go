@@ -61,12 +61,13 @@ func (s *Service) Flush(ctx context.Context) error {
 // flushOrphans updates the manifests of topics without a policy in the default bucket. It skips the
 // current ones, so that a flush which times out and is repeated makes progress.
 func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error {
-	hasPolicy := func(t *metadata.Topic) bool { return s.topics.Policy(t).Resolved }
-	unbound := slices.DeleteFunc(slices.Collect(all.Topics()), hasPolicy)
-	if len(unbound) == 0 {
-		return nil
+	var unbound []*metadata.Topic
+	url := ""
+	for t := range all.Topics() {
+		if p := s.topics.Policy(t); !p.Resolved {
+			unbound, url = append(unbound, t), p.Bucket
+		}
 	}
-	url := s.topics.Policy(unbound[0]).Bucket
 	if url == "" || s.topics.Paused() || s.buckets.ClaimLost(url) {
 		return nil
 	}
@@ -82,13 +83,14 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 	for _, ref := range listed {
 		versions[ref.Topic] = ref.Version
 	}
-	hasty, cancel := context.WithTimeout(ctx, trimTimeout)
-	defer cancel()
 	var writes errgroup.Group
 	writes.SetLimit(workersPerBucket)
 	for _, t := range unbound {
 		writes.Go(func() error {
-			if versions[t.UID] >= t.MetaVersion || !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) {
+			hasty, cancel := context.WithTimeout(ctx, trimTimeout) // a former bucket may no longer exist
+			defer cancel()
+			if version := versions[t.UID]; version >= t.MetaVersion ||
+				version == 0 && !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) {
 				return nil
 			}
 			return s.updateManifest(ctx, b, t)
