@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/repair/salvage"
@@ -182,6 +183,10 @@ func (b *Broker) wireAPI() {
 
 		IsUncommitted:    b.replicas.IsUncommitted,
 		ObserveCondition: b.telemetry.ProducedIf,
+		Former: former.New(former.Deps{
+			History: b.replicas.History(), Topic: b.cp.CachedActiveTopic,
+			RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
+		}),
 	})
 	adminAPI := admin.New(admin.Deps{
 		ControlPlane: b.cp,

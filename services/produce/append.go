@@ -50,9 +50,10 @@ type Request struct {
 	// does.
 	AllowPartial bool
 
-	scope       string       // of Producer
-	conditional *conditional // nil unless the call is ProduceIf
-	named       []*v1.Record // all records, if any of them names a partition
+	scope       string          // of Producer
+	conditional *conditional    // nil unless the call is ProduceIf
+	named       []*v1.Record    // all records, if any of them names a partition
+	placedBy    *metadata.Topic // nil unless deduplication depends on its placement
 }
 
 // Order lets a caller overlap calls whose batches must stay in order.
@@ -124,6 +125,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		}
 		c := newCall(s, t, writes, strict)
 		c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
+		c.placedBy, c.named = req.placedBy, req.named != nil
 		if c.run(ctx); c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}
@@ -178,7 +180,10 @@ func (s *Service) prepareWrites(
 		w.mayDelete = w.header.Version > 1 && !w.header.Pinned && req.Transcoded == nil
 	}
 	ticket.Charge(decoded)
-	if err = s.checkFeatures(ctx, t, req, writes); err == nil && t.IsPinned() {
+	if err = s.findResends(ctx, ticket, t, req, writes); err != nil {
+		return nil, "", err
+	}
+	if err = s.checkFeatures(ctx, t, req, writes); err == nil {
 		warning, err = s.placeWrites(ctx, ticket, t, req, writes)
 	}
 	return writes, warning, err

@@ -28,6 +28,7 @@ type write struct {
 	placed    bool     // it was divided by partition, and not by slice
 	copied    bool     // other partitions have stored some of its tombstones
 	mayDelete bool     // it can have tombstones that name no partition
+	resend    resend
 
 	state         state
 	segment       *metadata.Segment // where it was last submitted
@@ -67,6 +68,8 @@ type call struct {
 	conditional    *conditional                                 // may be nil
 	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
 	order          Order                                        // may be nil
+	placedBy       *metadata.Topic                              // see Request
+	named          bool                                         // a record names a partition
 	pending        int                                          // writes and parts without an outcome
 	retries        []*write                                     // to send in the next round
 	retriesChanged bool                                         // some retries may have become ready

@@ -12,6 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -20,8 +21,9 @@ import (
 
 // The destinations of a record, besides the number of a partition.
 const (
-	bySlice int32 = -1 // the range whose slice holds its key
-	nowhere int32 = -2 // it is a tombstone, and other partitions have got it
+	bySlice           = former.BySlice // the range whose slice holds its key
+	nowhere     int32 = -2             // it is a tombstone, and other partitions have got it
+	inFirstPart int32 = -3             // it is stored in the first part of its resend; the other parts are below
 )
 
 // namedPartition returns the partition that a record of a write names, or nil.
@@ -95,8 +97,8 @@ func (r *Request) pinsRecords(t *metadata.Topic) bool {
 	return t.Partitions.Count > 0 && (r.named != nil || t.Partitions.Partitioner != partition.XXHash)
 }
 
-// placeWrites prepares the writes of a request for a topic with pinned ranges. It returns a warning
-// for the writer, or "".
+// placeWrites divides the writes of a request by partition, and sets their stored records apart. It
+// returns a warning for the writer, or "".
 func (s *Service) placeWrites(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
 ) (warning string, err error) {
@@ -107,8 +109,7 @@ func (s *Service) placeWrites(
 			s.warn(ctx, t, describeDisagreement(t))
 		}
 		return "", nil
-	case t.Partitions.Count == 0 && t.Partitions.Partitioner != partition.XXHash:
-		// Until the ranges are merged, a key's slice does not follow the partition that it was in.
+	case isBecomingElastic(t):
 		return "", newBecomingElasticError(t)
 	}
 	var deletes deletions
@@ -126,12 +127,14 @@ func (s *Service) placeWrites(
 	}
 	pins := req.pinsRecords(t)
 	for _, w := range writes {
-		if w.header.Pinned || !pins && len(deletes.notAtHome) == 0 {
+		if w.header.Pinned || !pins && len(deletes.notAtHome) == 0 && len(w.resend.stored) == 0 {
 			continue
 		}
 		keyless, one := w.header.KeylessPosition(), []int32{bySlice}
-		parts, err := divideWrite(w, "partition", func(i int32, r *batch.Record) []int32 {
+		parts, err := divideWrite(w, w.resend.nextPurpose, func(i int32, r *batch.Record) []int32 {
 			switch named := req.namedPartition(w, i); {
+			case w.resend.isStored(i):
+				one[0] = inFirstPart - int32(w.resend.stored[i])
 			case named == nil && r.Tombstone && r.Key != nil && deletes.notAtHome[string(r.Key)]:
 				one[0] = nowhere
 			case pins:
@@ -176,7 +179,9 @@ func (s *Service) warn(ctx context.Context, t *metadata.Topic, warning string) {
 
 // divideWrite builds one part for each destination that place returns for a record, in the order of
 // their first records. The part for nowhere has no batch.
-func divideWrite(w *write, purpose string, place func(i int32, r *batch.Record) []int32) (parts []*write, _ error) {
+func divideWrite(
+	w *write, purpose func(number int32) string, place func(i int32, r *batch.Record) []int32,
+) (parts []*write, _ error) {
 	var d batch.Decoder
 	h, _ := d.Open(w.data) // Err reports a failure
 	builders, keyless := map[int32]*builder{}, h.KeylessPosition()
@@ -197,13 +202,17 @@ func divideWrite(w *write, purpose string, place func(i int32, r *batch.Record) 
 	}
 	for to, b := range builders {
 		o := batch.Options{Codec: h.Codec, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: h.Slice}
-		switch to {
-		case nowhere:
-			b.write.header.Records = uint32(b.Records())
+		switch p := b.write; {
+		case to <= inFirstPart:
+			stored := w.resend.parts[inFirstPart-to]
+			p.data, p.state, p.appendTime, p.duplicate = stored.Data, written, stored.AppendTime, true
+			fallthrough
+		case to == nowhere:
+			p.header.Records = uint32(b.Records())
 			continue
-		case bySlice:
-		default:
-			o.Pinned, o.Slice, o.Producer = true, partition.WidestSlice(to), derivePinnedID(h.Producer, purpose, to)
+		case to != bySlice:
+			o.Pinned, o.Slice = true, partition.WidestSlice(to)
+			o.Producer = derivePinnedID(h.Producer, purpose(to), to)
 		}
 		if err := b.buildBatch(o); err != nil {
 			return nil, err
@@ -227,7 +236,7 @@ func derivePinnedID(id storage.ProducerID, purpose string, number int32) storage
 
 // adoptParts replaces a write that is not sent yet with the result of divideWrite.
 func (w *write) adoptParts(parts []*write, now storage.Time) {
-	if w.placed = true; len(parts) == 1 && parts[0].data != nil {
+	if w.placed = true; len(parts) == 1 && parts[0].data != nil && parts[0].state != written {
 		w.header, w.data = parts[0].header, parts[0].data
 		return
 	}

@@ -5,6 +5,7 @@
 //   - conditional.go appends only if a key has not changed.
 //   - request.go validates the request and turns it into batches.
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.
+//   - resend.go finds the records that an earlier attempt has stored in other partitions.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
 //   - classify.go decides which errors are retried.
@@ -24,6 +25,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -79,6 +81,8 @@ type Deps struct {
 	ReadLast func(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 	// Scan is fetch.Service.ScanRange. It is required for partitioned topics.
 	Scan holders.Scan
+	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
+	Former *former.Loader
 	// Logger may be nil.
 	Logger *slog.Logger
 	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If

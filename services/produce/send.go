@@ -26,6 +26,9 @@ const maxLookups = 8
 // accept it now, the write is queued for a retry without delaying the others.
 func (c *call) sendWrite(ctx context.Context, w *write) {
 	t, r, err := c.findRange(w)
+	if err == nil {
+		err = c.checkPlacement(t)
+	}
 	if err == nil && ctx.Err() != nil {
 		err = wrapBlocked(wrapTimeout(w.err)) // the caller would never learn the outcome
 	}
@@ -47,6 +50,9 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 	}
 	w.rangeID = r.ID
 	head, sure := r.Open, false
+	if w.nextSegment != nil && c.placedBy != nil && t.Segment(w.nextSegment.ID) == nil {
+		w.nextSegment = nil // it can belong to a later placement
+	}
 	if w.nextSegment != nil && w.nextSegment.ID.Range == r.ID && (head == nil || w.nextSegment.ID.Seq >= head.ID.Seq) {
 		head, sure = w.nextSegment, true
 	}

@@ -26,7 +26,7 @@ func TestStoredPartOfAFailedBatchGetsShadowTombstones(t *testing.T) {
 	}
 	for _, indexes := range [][]int32{nil, {2, 5, 9}} { // a client's batch, and plain records
 		w := &write{data: data, indexes: indexes, mayDelete: true}
-		parts, err := divideWrite(w, "partition", func(i int32, _ *batch.Record) []int32 { return []int32{i} })
+		parts, err := divideWrite(w, w.resend.nextPurpose, func(i int32, _ *batch.Record) []int32 { return []int32{i} })
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -58,7 +58,7 @@ func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[strin
 			case r.Key == nil:
 			case !r.Tombstone:
 				valued[string(r.Key)] = true
-			case req.namedPartition(w, i) == nil && !seen[string(r.Key)]:
+			case req.namedPartition(w, i) == nil && !w.resend.isStored(i) && !seen[string(r.Key)]:
 				seen[string(r.Key)], keys = true, append(keys, slices.Clone(r.Key))
 			}
 		}
@@ -93,8 +93,8 @@ func (s *Service) deleteElsewhere(
 		if len(targets) == 0 || w.header.Pinned {
 			continue
 		}
-		parts, err := divideWrite(w, "tombstone", func(i int32, r *batch.Record) []int32 {
-			if !r.Tombstone || r.Key == nil || req.namedPartition(w, i) != nil {
+		parts, err := divideWrite(w, func(int32) string { return "tombstone" }, func(i int32, r *batch.Record) []int32 {
+			if !r.Tombstone || r.Key == nil || req.namedPartition(w, i) != nil || w.resend.isStored(i) {
 				return nil
 			}
 			return targets[string(r.Key)]

@@ -302,6 +302,9 @@ func (s *Service) ControlOffsets(id storage.SegmentID) []storage.Offset {
 	return p.dedup.written
 }
 
+// History returns the reader of the producer tables in sealed segments.
+func (s *Service) History() *history.History { return s.history }
+
 // captureTable returns the final table of a fenced segment, for a successor on this broker. The
 // caller must hold mu.
 func (p *primary) captureTable() *history.Table {

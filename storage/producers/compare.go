@@ -2,6 +2,8 @@ package producers
 
 import (
 	"bytes"
+	"crypto/sha256"
+	"fmt"
 	"slices"
 
 	"github.com/malachilog/malachi/storage/batch"
@@ -27,6 +29,25 @@ func Contains(stored, resent []byte) (bool, error) {
 		}
 	}
 	return want.Err() == nil, want.Err()
+}
+
+// Digest identifies what Contains compares of a record.
+type Digest [sha256.Size]byte
+
+// DigestRecords returns the digest of each record of a batch.
+func DigestRecords(b []byte) (out []Digest, _ error) {
+	var d batch.Decoder
+	var content []byte
+	_, _ = d.Open(b) // Err reports a failure
+	for r := new(batch.Record); d.Next(r); {
+		content = fmt.Appendf(content[:0], "%t %t %t %d %d %s%s",
+			r.Key == nil, r.Tombstone, r.Erase, len(r.Key), len(r.Value), r.Key, r.Value)
+		for _, h := range r.Headers {
+			content = fmt.Appendf(content, "%t %d %d %s%s", h.Null, len(h.Key), len(h.Value), h.Key, h.Value)
+		}
+		out = append(out, sha256.Sum256(content))
+	}
+	return out, d.Err()
 }
 
 func sameContent(a, b *batch.Record) bool {

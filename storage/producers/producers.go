@@ -10,6 +10,7 @@
 package producers
 
 import (
+	"iter"
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
@@ -92,6 +93,19 @@ func NewTable() *Table { return &Table{byProducer: map[storage.ProducerID]*strea
 
 // Len is the number of marks.
 func (t *Table) Len() int { return t.marks }
+
+// All yields every mark with its producer.
+func (t *Table) All() iter.Seq2[storage.ProducerID, Mark] {
+	return func(yield func(storage.ProducerID, Mark) bool) {
+		for s := t.oldest; s != nil; s = s.newer {
+			for _, m := range s.marks {
+				if !yield(s.id, m) {
+					return
+				}
+			}
+		}
+	}
+}
 
 // Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at
 // is the original's location. A batch without a producer ID is New.

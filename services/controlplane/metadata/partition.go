@@ -3,6 +3,7 @@ package metadata
 import (
 	"cmp"
 	"fmt"
+	"math/bits"
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
@@ -43,9 +44,66 @@ func (t *Topic) PartitionOf(r *Range) *int32 {
 // it had that many.
 func (t *Topic) IsRepartitioned() bool {
 	return t.Partitions.Count > 1 && slices.ContainsFunc(t.ranges, func(r *Range) bool {
-		return r.SealedEnd.Holds(r.Start) &&
-			(!r.Partition.Pinned || r.Slice != partition.SliceOf(r.Partition.Number, t.Partitions.Count))
+		return r.SealedEnd.Holds(r.Start) && t.hasOtherLayout(r)
 	})
+}
+
+// hasOtherLayout reports whether a range was made for another number of partitions than t has.
+func (t *Topic) hasOtherLayout(r *Range) bool {
+	if t.Partitions.Count == 0 {
+		return r.Partition.Pinned
+	}
+	return !r.Partition.Pinned || r.Slice != partition.SliceOf(r.Partition.Number, t.Partitions.Count)
+}
+
+// MostPartitions returns the highest number of partitions that the topic has had.
+func (t *Topic) MostPartitions() (most int32) {
+	for _, r := range t.ranges {
+		if r.Partition.Pinned { // a later conversion resets Partition.Number
+			most = max(most, int32(bits.Reverse64(uint64(r.Slice.First())))+1)
+		}
+	}
+	return most
+}
+
+// Placement identifies how a topic places the records of native producers. It is comparable.
+type Placement struct {
+	partitions partition.Topic
+	update     uint64 // the version of the last update, which can have undone a change of the partitioner
+}
+
+// Placement returns the topic's placement.
+func (t *Topic) Placement() Placement {
+	p := Placement{partitions: t.Partitions}
+	if n := len(t.updates); n > 0 && t.mayHaveChangedPartitioner() {
+		p.update = t.updates[n-1].version
+	}
+	return p
+}
+
+// mayHaveChangedPartitioner allows for any update of a topic with one partition, where a change of
+// the partitioner is not recorded.
+func (t *Topic) mayHaveChangedPartitioner() bool {
+	p := t.Partitions
+	return p.PartitionerChanged || p.Count == 1 && p.Partitioner != partition.XXHash && len(t.updates) > 0
+}
+
+// MayHaveMovedKeys reports whether the topic can have placed a native request differently at some
+// time after since. named says whether any of its records names a partition.
+func (t *Topic) MayHaveMovedKeys(named bool, since storage.Time) bool {
+	switch {
+	case t.mayHaveChangedPartitioner():
+		return true
+	case t.Partitions.Partitioner == partition.XXHash && !named: // keys follow their slices
+		return false
+	}
+	newest := t.ranges[len(t.ranges)-1] // it is not older than the last change
+	first := newest.Open
+	if len(newest.Closed) > 0 {
+		first = newest.Closed[0]
+	}
+	return (first == nil || first.CreateTime == 0 || first.CreateTime >= since) &&
+		slices.ContainsFunc(t.ranges, t.hasOtherLayout)
 }
 
 // needsPartitionerLevel reports whether a command has a partitioner.

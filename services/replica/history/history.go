@@ -148,6 +148,16 @@ func (h *History) LoadInitialTable(
 	return producers.Join(slice, table), nil
 }
 
+// Window returns how long after the last seal a range remembers its producers.
+func (h *History) Window() time.Duration { return max(MinWindow, h.cfg.ProducerExpiry) }
+
+// LoadTable returns the read-only producer table that precedes a segment, which need not exist. The
+// earlier segments of its range must be sealed in t.
+func (h *History) LoadTable(ctx context.Context, t *metadata.Topic, next storage.SegmentID) (*producers.Table, error) {
+	now := storage.Time(h.deps.Now().UnixNano())
+	return h.loadRangeTable(ctx, t, t.Range(next.Range), next.Seq, now, map[storage.RangeID]*producers.Table{})
+}
+
 // loadRangeTable returns the table at the end of the range's last non-empty segment before the
 // given sequence number, or else the merged tables of its parents. known memoizes the results,
 // because splits and merges create many paths to one ancestor.
@@ -185,7 +195,7 @@ func (h *History) loadLastTable(
 		switch {
 		case seg.ID.Seq >= before || seg.CountWithData() == 0:
 		case seg.CreateTime == 0, seg.DeleteTime() != 0, seg.Compacted() != nil,
-			now-seg.SealTime > storage.Time(max(MinWindow, h.cfg.ProducerExpiry)):
+			now-seg.SealTime > storage.Time(h.Window()):
 			// Restored, deleted or too old. Compaction spares a segment whose table is still
 			// needed.
 			return producers.NewTable(), nil

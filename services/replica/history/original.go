@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/producers"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
@@ -34,6 +35,22 @@ func (h *History) ReadOriginal(
 	}
 	return nil, fmt.Errorf("read the batch that was stored under this sequence: %s: %w",
 		storage.Text(err), storage.ErrOutcomeUnknown)
+}
+
+// ReadDurable returns the complete batch at a location in a sealed segment, if it is durable.
+// Errors wrap storage.ErrOutcomeUnknown.
+func (h *History) ReadDurable(ctx context.Context, at producers.Location) ([]byte, error) {
+	if err := h.CheckDurable(ctx, at, metadata.MaxReplicas); err != nil {
+		return nil, err
+	}
+	got, err := h.ReadOriginal(ctx, at, func(n int) []byte { return make([]byte, n) })
+	switch {
+	case err != nil:
+		return nil, err
+	case got[0].Header.Kind != batch.KindData:
+		return nil, ErrOriginalRemoved
+	}
+	return got[0].Data, nil
 }
 
 func (h *History) readBatch(

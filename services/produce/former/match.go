@@ -1,0 +1,103 @@
+package former
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+// BySlice is the partition of a batch that was not pinned to one.
+const BySlice int32 = -1
+
+// Marks are the joined producer tables of a topic's ranges. The zero value is empty.
+type Marks struct {
+	partitions int32
+	byProducer map[storage.ProducerID][]producers.Mark
+}
+
+// NewMarks returns empty marks for a topic that never had more than this many partitions.
+func NewMarks(partitions int32) Marks {
+	return Marks{partitions, map[storage.ProducerID][]producers.Mark{}}
+}
+
+// Add includes a table. Several ranges can have inherited the same mark.
+func (m Marks) Add(table *producers.Table) {
+	for id, mark := range table.All() {
+		same := func(o producers.Mark) bool { return o.Location == mark.Location }
+		if !mark.Fence && mark.KafkaRecords == 0 && !slices.ContainsFunc(m.byProducer[id], same) {
+			m.byProducer[id] = append(m.byProducer[id], mark)
+		}
+	}
+}
+
+// Part is a stored batch with records of an earlier attempt.
+type Part struct {
+	producers.Location
+	Partition int32
+	Data      []byte // Find does not set it
+}
+
+// Find returns the parts that have the producer and sequence of a batch. pinnedID returns the
+// producer ID of the n-th part in a partition. Errors: storage.ErrStaleSequence and
+// storage.ErrFencedProducer.
+func (m Marks) Find(h *batch.Header, pinnedID func(partition int32, n int) storage.ProducerID) ([]Part, error) {
+	var parts []Part
+	var err error
+	find := func(id storage.ProducerID, partition int32) (found bool) {
+		for _, mark := range m.byProducer[id] {
+			switch {
+			case mark.Epoch > h.Epoch:
+				err = fmt.Errorf("producer epoch %d: %w", h.Epoch, storage.ErrFencedProducer)
+			case mark.Epoch < h.Epoch:
+			case mark.Sequence > h.Sequence: // it has replaced any mark of this batch
+				err = fmt.Errorf("sequence %d: %w, or written a newer batch", h.Sequence, storage.ErrStaleSequence)
+			case mark.Sequence == h.Sequence:
+				parts, found = append(parts, Part{Location: mark.Location, Partition: partition}), true
+			}
+		}
+		return found
+	}
+	find(h.Producer, BySlice)
+	for partition := range m.partitions {
+		for n := 0; find(pinnedID(partition, n), partition); {
+			n++
+		}
+	}
+	return parts, err
+}
+
+// Match returns the part that holds each record of a batch, by the record's index, and whether the
+// batch and the parts both have records that the other lacks. A stored record counts only once.
+// named returns the partition that a record names, or nil. Errors: those of batch.Decoder.
+func Match(b []byte, parts []Part, named func(i int32) *int32) (stored map[int32]int, differs bool, _ error) {
+	holders, total := map[producers.Digest][]int{}, 0
+	for k, p := range parts {
+		digests, err := producers.DigestRecords(p.Data)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, d := range digests {
+			holders[d] = append(holders[d], k)
+		}
+		total += len(digests)
+	}
+	digests, err := producers.DigestRecords(b)
+	stored = map[int32]int{}
+	for _, namedPass := range []bool{true, false} { // an equal record must not take the place of a named one
+		for i, d := range digests {
+			to, left := named(int32(i)), holders[d]
+			if (to != nil) != namedPass {
+				continue
+			}
+			at := slices.IndexFunc(left, func(k int) bool { return to == nil || parts[k].Partition == *to })
+			if at >= 0 {
+				stored[int32(i)], left[at] = left[at], left[0]
+				holders[d] = left[1:]
+			}
+		}
+	}
+	return stored, len(stored) < min(total, len(digests)), err
+}

@@ -1,0 +1,136 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/former"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+var (
+	errOtherRecords = fmt.Errorf("%w, for other records: give every new request a higher sequence",
+		storage.ErrStaleSequence)
+	// errMovedCondition is no success, because a competing append can have missed the stored one.
+	errMovedCondition = fmt.Errorf("%w, while the key's partition was changing: read the key again: %w",
+		storage.ErrStaleSequence, storage.ErrOutcomeUnknown)
+)
+
+// resend is what earlier attempts have stored of a write. See package former.
+type resend struct {
+	parts  []former.Part
+	stored map[int32]int // the index in parts, by the index of the record
+}
+
+// purposeOf returns the purpose for derivePinnedID of a sequence's n-th part in a partition.
+func purposeOf(n int) string {
+	if n == 0 {
+		return "partition"
+	}
+	return "partition" + strconv.Itoa(n)
+}
+
+// nextPurpose gives the missing records of a partition an ID that has not used their sequence. A
+// broker that knows of more parts than another also knows the part that the other would write, so
+// it has no records left for the partition.
+func (r *resend) nextPurpose(number int32) string {
+	n := 0
+	for _, p := range r.parts {
+		if p.Partition == number {
+			n++
+		}
+	}
+	return purposeOf(n)
+}
+
+func (r *resend) isStored(i int32) bool {
+	_, ok := r.stored[i]
+	return ok
+}
+
+// findResends sets Request.placedBy, and the resend of each idempotent write that
+// the broker places.
+func (s *Service) findResends(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
+) error {
+	if s.deps.Former == nil || req.Transcoded != nil || !slices.ContainsFunc(writes, (*write).dependsOnPlacement) {
+		return nil
+	}
+	req.placedBy = t
+	since := storage.Time(s.deps.Now().Add(-s.deps.Former.History.Window()).UnixNano())
+	if !t.MayHaveMovedKeys(req.named != nil, since) || isBecomingElastic(t) {
+		return nil
+	}
+	marks, err := s.deps.Former.Load(ctx, t)
+	for _, w := range writes {
+		if err == nil && w.dependsOnPlacement() {
+			err = s.findResend(ctx, ticket, marks, req, w)
+		}
+	}
+	return err
+}
+
+func (w *write) dependsOnPlacement() bool { return !w.header.Producer.IsZero() && !w.header.Pinned }
+
+// isBecomingElastic reports whether a key's slice does not yet follow the partition that it was in.
+func isBecomingElastic(t *metadata.Topic) bool {
+	return t.IsPinned() && t.Partitions.Count == 0 && t.Partitions.Partitioner != partition.XXHash
+}
+
+func (s *Service) findResend(
+	ctx context.Context, ticket *admission.Ticket, marks former.Marks, req *Request, w *write,
+) error {
+	parts, err := marks.Find(&w.header, func(number int32, n int) storage.ProducerID {
+		return derivePinnedID(w.header.Producer, purposeOf(n), number)
+	})
+	pins := req.pinsRecords(req.placedBy)
+	if !pins { // the primaries recognize these
+		parts = slices.DeleteFunc(parts, func(p former.Part) bool { return p.Partition == bySlice })
+	}
+	switch cond := req.conditional; {
+	case err != nil || len(parts) == 0:
+		return err
+	case cond != nil && pins && parts[0].Partition == req.placedBy.Partitions.HomeOf(cond.key):
+		return nil // its primary recognizes it
+	case cond != nil:
+		return errMovedCondition
+	}
+	records, size := 0, 0
+	for i := range parts {
+		if parts[i].Data, err = s.deps.Former.History.ReadDurable(ctx, parts[i].Location); err != nil {
+			return err
+		}
+		h, _ := batch.ParseHeader(parts[i].Data) // the read has verified it
+		records, size = records+int(h.Records), size+int(h.PlainBytes)
+		if records > storage.MaxBatchRecords || size > 2*storage.MaxBatchBytes { // more than one request
+			return errOtherRecords
+		}
+		if err := ticket.Reserve(ctx, h.Size()+int(h.PlainBytes)); err != nil {
+			return err
+		}
+	}
+	stored, differs, err := former.Match(w.data, parts, func(i int32) *int32 { return req.namedPartition(w, i) })
+	switch {
+	case err != nil:
+		return fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
+	case differs && req.isStrict(): // the SDKs leave out the records that they know to be stored
+		return errOtherRecords
+	}
+	w.resend = resend{parts, stored}
+	return nil
+}
+
+// checkPlacement refuses to continue with a placement that has ended. t must have the segment that
+// the write goes to, so that a broker with a later placement seals that segment.
+func (c *call) checkPlacement(t *metadata.Topic) error {
+	if c.placedBy != nil && t.Placement() != c.placedBy.Placement() && t.MayHaveMovedKeys(c.named, 0) {
+		return ErrConverted
+	}
+	return nil
+}

@@ -1,0 +1,41 @@
+package produce
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+func TestWriteDoesNotOutlastItsPlacement(t *testing.T) {
+	w, uid := newWorld(t, 1), storage.TopicUID{9}
+	w.must(&metadata.CreateTopic{
+		Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: 2, Partitioner: partition.Murmur2, Time: 1,
+	})
+	w.must(&metadata.OpenSegment{
+		TopicName: "p", Topic: uid, Range: storage.RangeID{Topic: uid}, Nonce: w.nonce(), Header: []byte("h"),
+		Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: 2,
+	})
+	update := func(p *partition.Partitioner) *metadata.Topic {
+		w.must(&metadata.UpdateTopic{
+			Name: "p", UID: uid, Nonce: w.nonce(), ExpectVersion: w.view().TopicByUID(uid).MetaVersion, Partitioner: p,
+			DeletionProtection: new(true),
+		})
+		return w.view().TopicByUID(uid)
+	}
+	c := &call{placedBy: w.view().TopicByUID(uid)}
+	if now := update(nil); c.checkPlacement(now) != nil || now.MayHaveMovedKeys(true, 0) {
+		t.Error("an update of another setting counts as a change of the placement")
+	}
+	for _, p := range []partition.Partitioner{partition.CRC32, partition.Murmur2, partition.CRC32} {
+		now := update(&p)
+		if err := c.checkPlacement(now); !errors.Is(err, ErrConverted) {
+			t.Errorf("after a change to %s: %v", p, err)
+		}
+		if p == partition.CRC32 { // the last change returns to this partitioner
+			c.placedBy = now
+		}
+	}
+}
