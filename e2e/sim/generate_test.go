@@ -55,7 +55,8 @@ var themes = map[string]theme{
 var motifs = map[string][]string{
 	"compaction": {
 		`produce, split, erase, check-rewritten`,
-		`tombstone-retention POLICY 5s confirmed, produce, tombstone, erase, check-rewritten, wait 20s, check`,
+		`tombstone-retention POLICY 5s confirmed, produce TOPIC KEY 4|8, tombstone TOPIC k0|k1 native|kafka,
+		erase TOPIC k2|k3, check-rewritten, wait 20s, check`,
 	},
 	"previews": {
 		`override TOPIC retention.ms=5000 native|kafka, compaction POLICY off CONSENT`,
