@@ -1,16 +1,8 @@
 /** Checks for the arguments of JavaScript callers, which no compiler has seen. */
-import type { Client } from "./client.js";
-import type { Connection } from "./connection.js";
 import { invalid } from "./errors.js";
 
 export function describeType(value: unknown): string {
   return value === null ? "null" : `of type ${typeof value}`;
-}
-
-export function connectionOf(client: Client): Connection {
-  const connection = (client as Partial<Client> | null | undefined)?.connection;
-  if (!connection) throw invalid("the first argument is not a Client: create one with new Client({ servers })");
-  return connection;
 }
 
 export function checkName(name: string, value: unknown): string {

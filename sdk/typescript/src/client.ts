@@ -2,25 +2,23 @@ import type { DescService } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
 import { createClient, type Client as ServiceClient, type Transport } from "@connectrpc/connect";
 import { checkName, checkOptions } from "./arguments.js";
-import { type ClientInput, Connection } from "./connection.js";
+import { BaseClient, type ClientInput, type Connection } from "./connection.js";
 import { Consumer, type HistoryOptions } from "./consumer.js";
 import { invalid } from "./errors.js";
 import { copyBytes } from "./filter.js";
 import { findLast, type GetOptions } from "./lookup.js";
-import type { ConsumerRecord } from "./records.js";
+import type { ConsumerRecord } from "./types.js";
 import { follow } from "./wait.js";
 
 /**
  * A handle to one cluster, to share between producers, consumers and other calls. It does no I/O
  * until the first call, and needs no closing.
  */
-export class Client {
-  /** @internal */
-  readonly connection: Connection;
+export class Client extends BaseClient {
   readonly #transport: Transport;
 
   constructor(options: ClientInput) {
-    this.connection = new Connection(options);
+    super(options);
     this.#transport = failoverTransport(this.connection);
   }
 

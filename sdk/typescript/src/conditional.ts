@@ -1,8 +1,8 @@
 import { create } from "@bufbuild/protobuf";
 import { Code } from "@connectrpc/connect";
-import { checkName, checkOptions, connectionOf } from "./arguments.js";
+import { checkName, checkOptions } from "./arguments.js";
 import type { Client } from "./client.js";
-import type { Connection } from "./connection.js";
+import { type Connection, connectionOf } from "./connection.js";
 import { RecordEncoder, type RecordInput, type TombstoneInput, withRecords } from "./encoder.js";
 import { invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";

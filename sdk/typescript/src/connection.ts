@@ -259,3 +259,21 @@ function wrapLogger(logger: Logger): Logger {
     },
   };
 }
+
+/** The part of `Client` that its consumers need. */
+export abstract class BaseClient {
+  /** @internal */
+  readonly connection: Connection;
+  /** Makes the type nominal, so that no other object passes for a client. */
+  declare private readonly brand: never;
+
+  constructor(options: ClientInput) {
+    this.connection = new Connection(options);
+  }
+}
+
+export function connectionOf(client: BaseClient): Connection {
+  const connection = (client as Partial<BaseClient> | null | undefined)?.connection;
+  if (!connection) throw invalid("the first argument is not a Client: create one with new Client({ servers })");
+  return connection;
+}

@@ -1,9 +1,8 @@
 import { create } from "@bufbuild/protobuf";
 import { timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
-import { checkName, connectionOf, toMilliseconds } from "./arguments.js";
-import type { Client } from "./client.js";
-import type { CallOptions, Connection } from "./connection.js";
+import { checkName, toMilliseconds } from "./arguments.js";
+import { type BaseClient, type CallOptions, type Connection, connectionOf } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
 import { type Filter, Matcher } from "./filter.js";
@@ -14,7 +13,8 @@ import {
   type StartPosition,
   StartPositionSchema,
 } from "./gen/malachi/v1/fetch_pb.js";
-import { checkPageOptions, type ConsumerRecord, openPage, type PageOptions } from "./records.js";
+import { checkPageOptions, openPage, type PageOptions } from "./records.js";
+import type { ConsumerRecord } from "./types.js";
 import { type Abortable, backoffMs, follow, nextTurn, sleep, throwIfAborted } from "./wait.js";
 
 /** The long poll is short because a hung broker is noticed only once a poll is overdue. */
@@ -54,7 +54,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   #cursor: string;
   #ready: Promise<void> | undefined;
 
-  constructor(client: Client, topic: string, options: ConsumerOptions = {}) {
+  constructor(client: BaseClient, topic: string, options: ConsumerOptions = {}) {
     this.#connection = connectionOf(client);
     this.#topic = checkName("topic", topic);
     this.#options = checkPageOptions(options);

@@ -5,7 +5,7 @@
 import type { DescMessage, DescMethodUnary } from "@bufbuild/protobuf";
 import { BinaryReader } from "@bufbuild/protobuf/wire";
 import { type FetchResponse, FetchResponseSchema, ReadLastResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
-import type { ConsumerRecord, EncodedPage } from "./records.js";
+import type { ConsumerRecord, EncodedPage } from "./types.js";
 
 /** Field numbers in proto/malachi/v1. The tests encode the input with the generated code. */
 const field = {

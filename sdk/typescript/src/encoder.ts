@@ -8,13 +8,7 @@ import { checkRange, invalid, MalachiError, placeLevel, stateLevel } from "./err
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
 import type { Tracer } from "./tracer.js";
-
-export interface Header {
-  key: string;
-  value: Uint8Array | string;
-  /** Marks the value as null, which Kafka distinguishes from an empty one. The value must be empty. */
-  null?: boolean | undefined;
-}
+import type { Header } from "./types.js";
 
 /** A record to write. Strings are stored as UTF-8. */
 export interface ProducerRecord {

@@ -5,7 +5,8 @@ import { findExactTime } from "./decoder.js";
 import { invalid } from "./errors.js";
 import { type Filter as FilterMessage, FilterSchema } from "./gen/malachi/v1/fetch_pb.js";
 import type { Logger } from "./log.js";
-import { type ConsumerRecord, type EncodedPage, openPage, type PageOptions } from "./records.js";
+import { openPage, type PageOptions } from "./records.js";
+import type { ConsumerRecord, EncodedPage } from "./types.js";
 
 /** Selects records on the broker. All fields that are set must match. Strings mean their UTF-8. */
 export interface Filter {

@@ -1,8 +1,8 @@
 import { Code } from "@connectrpc/connect";
-import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
+import { checkFunctions, checkName, checkOptions } from "./arguments.js";
 import { countClears, flushSince } from "./clears.js";
 import type { Client } from "./client.js";
-import type { Connection } from "./connection.js";
+import { type Connection, connectionOf } from "./connection.js";
 import { pollWaitMs, type Start, startPosition } from "./consumer.js";
 import { checkRange, invalid, MalachiError } from "./errors.js";
 import { Encoding, Reason } from "./gen/malachi/v1/common_pb.js";
@@ -13,7 +13,8 @@ import { type Handler, type HandleOptions, Retrier } from "./handler.js";
 import type { Mark, MemberConfig, Request } from "./member.js";
 import { Membership } from "./membership.js";
 import { awaitMerge } from "./merge.js";
-import { checkPageOptions, type ConsumerRecord, type PageOptions } from "./records.js";
+import { checkPageOptions, type PageOptions } from "./records.js";
+import type { ConsumerRecord } from "./types.js";
 import { type Abortable, abortable, follow, maxTimerMs, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 export interface GroupOptions extends PageOptions, Abortable {

@@ -5,7 +5,7 @@ import { RecordEncoder } from "./encoder.js";
 import { checkRange, invalid } from "./errors.js";
 import { CountingLog } from "./log.js";
 import { Producer } from "./producer.js";
-import type { ConsumerRecord } from "./records.js";
+import type { ConsumerRecord } from "./types.js";
 import { maxTimerMs, sleep, throwIfAborted } from "./wait.js";
 
 const headerPrefix = "malachi-dead-letter-";

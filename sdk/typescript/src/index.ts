@@ -4,7 +4,7 @@ export { ConditionFailedError, produceIf, type ProduceIfOptions } from "./condit
 export type { ClientInput, ClientOptions } from "./connection.js";
 export { Consumer, type ConsumerOptions, type HistoryOptions, type Page, type Start } from "./consumer.js";
 export type { Credential } from "./credential.js";
-export type { Header, ProducerRecord, RecordInput, TombstoneInput } from "./encoder.js";
+export type { ProducerRecord, RecordInput, TombstoneInput } from "./encoder.js";
 export { MalachiError } from "./errors.js";
 export type { Filter } from "./filter.js";
 export { AccessService } from "./gen/malachi/v1/access_pb.js";
@@ -19,6 +19,7 @@ export type { HandleOptions, Handler } from "./handler.js";
 export type { Logger } from "./log.js";
 export type { GetOptions } from "./lookup.js";
 export { type EnqueueOptions, Producer, type ProducerOptions } from "./producer.js";
-export { type ConsumerRecord, type PageOptions, text } from "./records.js";
+export { type PageOptions, text } from "./records.js";
 export type { Tracer } from "./tracer.js";
+export type { ConsumerRecord, Header } from "./types.js";
 export type { Abortable } from "./wait.js";

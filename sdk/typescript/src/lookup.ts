@@ -5,7 +5,8 @@ import { MalachiError } from "./errors.js";
 import { Matcher } from "./filter.js";
 import { Encoding, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
 import { FetchService } from "./gen/malachi/v1/fetch_pb.js";
-import { checkPageOptions, type ConsumerRecord, type PageOptions } from "./records.js";
+import { checkPageOptions, type PageOptions } from "./records.js";
+import type { ConsumerRecord } from "./types.js";
 import type { Abortable } from "./wait.js";
 
 export type GetOptions = Pick<PageOptions, "failOnGap" | "onGap"> & Abortable;

@@ -7,8 +7,9 @@ import type { DeliveredSchema } from "./gen/malachi/v1/fetch_pb.js";
 import { type Assignment, GroupService, type PollRequestSchema } from "./gen/malachi/v1/group_pb.js";
 import type { KeySlice } from "./gen/malachi/v1/produce_pb.js";
 import { type Location, Member, type MemberConfig, type Position, type Request } from "./member.js";
-import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
+import { openPage, type PageOptions } from "./records.js";
 import { CrashSearch } from "./search.js";
+import type { ConsumerRecord } from "./types.js";
 import { leaseClock } from "./wait.js";
 
 type PollFields = Omit<MessageInitShape<typeof PollRequestSchema>, "$typeName"> & { waitMs: number };

@@ -13,11 +13,11 @@ import {
   type TracerProvider,
 } from "@opentelemetry/api";
 import { Code } from "@connectrpc/connect";
-import type { Header } from "./encoder.js";
 import { MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { text } from "./records.js";
 import type { Tracer } from "./tracer.js";
+import type { Header } from "./types.js";
 
 /** Returns a value for the client's `tracer` option. The default provider is the global one. */
 export function openTelemetry(provider: TracerProvider = trace.getTracerProvider()): Tracer {

@@ -1,9 +1,9 @@
 import { Code } from "@connectrpc/connect";
-import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
+import { checkFunctions, checkName, checkOptions } from "./arguments.js";
 import { type Clear, recordClear, reportFlush } from "./clears.js";
 import type { Client } from "./client.js";
 import { Compressor } from "./compressor.js";
-import type { Connection } from "./connection.js";
+import { type Connection, connectionOf } from "./connection.js";
 import { produceRequest, RecordEncoder, type RecordInput, type TombstoneInput } from "./encoder.js";
 import { canceled, checkRange, fromProduceError, invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";

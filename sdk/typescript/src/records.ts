@@ -2,26 +2,8 @@ import { checkFunctions, checkOptions } from "./arguments.js";
 import { decodeRecords } from "./decoder.js";
 import { checkRange, invalid } from "./errors.js";
 import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
-import type { FetchResponse, ReadLastResponse } from "./gen/malachi/v1/fetch_pb.js";
 import type { Logger } from "./log.js";
-
-/** A stored record. Its arrays are views that keep their page in memory. */
-export interface ConsumerRecord {
-  readonly key: Uint8Array | undefined;
-  readonly value: Uint8Array;
-  /** `null` is true for a header whose value is null, as Kafka has it. That value is empty. */
-  readonly headers: readonly { key: string; value: Uint8Array; null?: boolean }[];
-  /** The producer's timestamp. */
-  readonly time: Date;
-  /** When the broker accepted the record. */
-  readonly appendTime: Date;
-  /** Identifies the record across redeliveries. */
-  readonly id: string;
-  /** True if the record marks its key as deleted. Its value is then empty. */
-  readonly tombstone?: boolean;
-  /** The Kafka partition that holds the record, unless the topic is elastic. Producers ignore it. */
-  readonly partition?: number;
-}
+import type { ConsumerRecord, EncodedPage } from "./types.js";
 
 /** The options that both kinds of consumer share. */
 export interface PageOptions {
@@ -52,9 +34,6 @@ export function text(bytes: Uint8Array | null | undefined): string {
     throw invalid(`the argument of text is of type ${typeof bytes}: use a record's key or value`);
   }
 }
-
-/** A response of a method from `withEncodedRecords`. */
-export type EncodedPage = FetchResponse | ReadLastResponse;
 
 /** Reports the gaps of a page with encoded records, and returns its records. */
 export function openPage(

@@ -1,5 +1,4 @@
-import type { Header } from "./encoder.js";
-import type { ConsumerRecord } from "./records.js";
+import type { ConsumerRecord, Header } from "./types.js";
 
 /** Creates spans. `@malachilog/client/otel` implements it with OpenTelemetry. */
 export interface Tracer {

@@ -11,7 +11,7 @@ from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
-from ._client import AsyncClient, BaseClient, Client, connection_of
+from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
 from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
 from ._fetch import get_cursor, open_page
@@ -166,7 +166,7 @@ class BaseConsumer:
 class Consumer(BaseConsumer):
     """Reads a whole topic, in order per key. `BaseConsumer` lists the arguments."""
 
-    _client_type = Client
+    _client_type = SyncClientBase
 
     def ready(self) -> None:
         """Resolve the start position now, so that "latest" includes all records sent from now."""
@@ -193,7 +193,7 @@ class Consumer(BaseConsumer):
 class AsyncConsumer(BaseConsumer):
     """`Consumer` for asyncio."""
 
-    _client_type = AsyncClient
+    _client_type = AsyncClientBase
 
     async def ready(self) -> None:
         """Resolve the start position now, so that "latest" includes all records sent from now."""

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from typing import Self, TypeVar
 
-from ._client import AsyncClient, Client
+from ._base import AsyncClientBase, SyncClientBase
 from ._consumer import AsyncRestarting, Restarting
 from ._errors import check_count, check_range
 from ._grouploop import BaseGroupConsumer
@@ -25,7 +25,7 @@ _RECORD, _PAGE = Shape(1), Shape(sys.maxsize)
 class GroupConsumer(BaseGroupConsumer):
     """A member of a consumer group. `BaseGroupConsumer` describes it, and lists the arguments."""
 
-    _client_type = Client
+    _client_type = SyncClientBase
 
     def __iter__(self) -> Iterator[Record]:
         return self._run(_RECORD, _only)
@@ -92,7 +92,7 @@ class AsyncGroupConsumer(BaseGroupConsumer):
     finalizes its generator.
     """
 
-    _client_type = AsyncClient
+    _client_type = AsyncClientBase
 
     def _reset(self) -> None:
         super()._reset()

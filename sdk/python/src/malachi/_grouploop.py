@@ -12,7 +12,7 @@ from typing import ClassVar, Literal
 
 from connectrpc.code import Code
 
-from ._client import BaseClient, connection_of
+from ._base import BaseClient, connection_of
 from ._connection import GET_ROUTES, method
 from ._consumer import Start, start_position
 from ._errors import MalachiError, check_callbacks, check_count, check_range, check_type, invalid

@@ -15,7 +15,7 @@ from typing import ClassVar, Self, TypeAlias
 
 from connectrpc.code import Code
 
-from ._client import AsyncClient, BaseClient, Client, connection_of
+from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
 from ._compression import Compressor
 from ._connection import GET_ROUTES, method
 from ._errors import (
@@ -451,7 +451,7 @@ class BaseProducer:
 class Producer(BaseProducer):
     """Writes records to a topic. It is safe for threads. `BaseProducer` lists the arguments."""
 
-    _client_type = Client
+    _client_type = SyncClientBase
 
     def send(
         self,
@@ -519,7 +519,7 @@ class Producer(BaseProducer):
 class AsyncProducer(BaseProducer):
     """`Producer` for asyncio. Canceling a task has the effect that `cancel` has there."""
 
-    _client_type = AsyncClient
+    _client_type = AsyncClientBase
 
     async def send(
         self,
