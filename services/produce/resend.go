@@ -132,5 +132,9 @@ func (c *call) checkPlacement(t *metadata.Topic) error {
 	if c.placedBy != nil && t.Placement() != c.placedBy.Placement() && t.MayHaveMovedKeys(c.named, 0) {
 		return ErrConverted
 	}
+	// A change before the topic's first segment is not recorded, so no retry would find this write.
+	if c.placedBy != nil && t.Partitions.Count > 1 && t.Partitions.Partitioner != c.placedBy.Partitions.Partitioner {
+		return ErrConverted
+	}
 	return nil
 }

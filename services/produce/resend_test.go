@@ -39,3 +39,16 @@ func TestWriteDoesNotOutlastItsPlacement(t *testing.T) {
 		}
 	}
 }
+
+func TestWriteDoesNotOutlastThePartitionerOfAnEmptyTopic(t *testing.T) {
+	w, uid := newWorld(t, 1), storage.TopicUID{9}
+	w.must(&metadata.CreateTopic{Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: 2, Time: 1})
+	c := &call{placedBy: w.view().TopicByUID(uid)}
+	w.must(&metadata.UpdateTopic{
+		Name: "p", UID: uid, Nonce: w.nonce(), ExpectVersion: c.placedBy.MetaVersion,
+		Partitioner: new(partition.Murmur2),
+	})
+	if err := c.checkPlacement(w.view().TopicByUID(uid)); !errors.Is(err, ErrConverted) {
+		t.Errorf("a write that the former partitioner has placed: %v", err)
+	}
+}
