@@ -1,12 +1,17 @@
 package produce
 
 import (
+	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/producers"
 )
 
 func TestWriteDoesNotOutlastItsPlacement(t *testing.T) {
@@ -50,5 +55,44 @@ func TestWriteDoesNotOutlastThePartitionerOfAnEmptyTopic(t *testing.T) {
 	})
 	if err := c.checkPlacement(w.view().TopicByUID(uid)); !errors.Is(err, ErrConverted) {
 		t.Errorf("a write that the former partitioner has placed: %v", err)
+	}
+}
+
+// flakyHistory fails to read the table of one range.
+type flakyHistory struct {
+	former.History
+	failing atomic.Pointer[storage.RangeID]
+	reads   atomic.Int32
+}
+
+func (*flakyHistory) Window() time.Duration { return time.Hour }
+
+func (h *flakyHistory) LoadTable(
+	_ context.Context, _ *metadata.Topic, next storage.SegmentID,
+) (*producers.Table, error) {
+	if id := h.failing.Load(); id != nil && *id == next.Range {
+		return nil, storage.ErrUnavailable
+	}
+	h.reads.Add(1)
+	return producers.NewTable(), nil
+}
+
+func TestFailedLoadKeepsTheTablesOfTheOtherRanges(t *testing.T) {
+	const partitions = 40
+	w, uid := newWorld(t, 1), storage.TopicUID{9}
+	w.must(&metadata.CreateTopic{
+		Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: partitions, Time: 1,
+	})
+	topic, history := w.view().TopicByUID(uid), new(flakyHistory)
+	loader := former.New(former.Deps{
+		History: history, Topic: func(storage.TopicUID) (*metadata.Topic, error) { return topic, nil },
+	})
+	history.failing.Store(&topic.Owners()[0].ID)
+	if _, err := loader.Load(t.Context(), topic); !errors.Is(err, storage.ErrUnavailable) {
+		t.Fatalf("a load without one range: %v", err)
+	}
+	history.failing.Store(nil)
+	if _, err := loader.Load(t.Context(), topic); err != nil || history.reads.Load() != partitions {
+		t.Errorf("%d ranges took %d reads: %v", partitions, history.reads.Load(), err)
 	}
 }

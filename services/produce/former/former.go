@@ -18,6 +18,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -118,26 +119,41 @@ func (l *Loader) finishLoad(ctx context.Context, uid storage.TopicUID, d *load) 
 	case <-ctx.Done():
 		return Marks{}, ctx.Err()
 	}
-	for len(d.missing) > 0 {
-		var loads errgroup.Group
-		tables := make([]*producers.Table, min(len(d.missing), maxLoads))
-		for i := range tables {
-			loads.Go(func() (err error) {
-				tables[i], err = l.sealAndRead(ctx, d.missing[i])
-				return err
-			})
-		}
-		if err := loads.Wait(); err != nil {
+	if len(d.missing) > 0 {
+		if err := l.readMissing(ctx, d); err != nil {
 			return Marks{}, err
 		}
-		for _, table := range tables {
-			d.marks.Add(table)
-		}
-		if d.missing = d.missing[len(tables):]; len(d.missing) == 0 {
-			l.expireMarks(uid, d.version)
-		}
+		l.expireMarks(uid, d.version)
 	}
 	return d.marks, nil
+}
+
+// readMissing keeps each table that it reads, so that a slow or blocked range does not make the
+// next call repeat the others. The caller must hold the turn.
+func (l *Loader) readMissing(ctx context.Context, d *load) error {
+	var mu sync.Mutex // guards read and d.marks
+	read := map[storage.SegmentID]bool{}
+	var loads errgroup.Group
+	loads.SetLimit(maxLoads)
+	for _, next := range d.missing {
+		loads.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			table, err := l.sealAndRead(ctx, next)
+			if err != nil {
+				return err
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			d.marks.Add(table)
+			read[next] = true
+			return nil
+		})
+	}
+	err := loads.Wait()
+	d.missing = slices.DeleteFunc(d.missing, func(id storage.SegmentID) bool { return read[id] })
+	return err
 }
 
 // expireMarks drops a topic's marks after the history's window, unless they have been replaced.
