@@ -119,7 +119,7 @@ func (s *Service) findResend(
 	switch {
 	case err != nil:
 		return fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
-	case differs && req.isStrict(): // the SDKs leave out the records that they know to be stored
+	case differs && req.countRecords() > 0: // a resent batch can leave out the records that are known to be stored
 		return errOtherRecords
 	}
 	w.resend = resend{parts, stored}

@@ -98,8 +98,10 @@ func TestResendAcrossAChangeOfPlacementStoresOnlyMissingRecords(t *testing.T) {
 		}
 		reused := newKeyedRequest("other")
 		reused.Producer = earlier[0].GetProducer()
-		if _, err := produce(f.ctx, reused); client.AsError("", err).Reason != v1.Reason_STALE_SEQUENCE {
-			f.t.Errorf("other records under a used sequence returned %v", err)
+		for _, reused.AllowPartial = range []bool{false, true} {
+			if _, err := produce(f.ctx, reused); client.AsError("", err).Reason != v1.Reason_STALE_SEQUENCE {
+				f.t.Errorf("other records under a used sequence (allow_partial: %t): %v", reused.GetAllowPartial(), err)
+			}
 		}
 	})
 }
