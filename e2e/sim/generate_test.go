@@ -54,8 +54,7 @@ var themes = map[string]theme{
 // Background work starts within 20 s.
 var motifs = map[string][]string{
 	"compaction": {
-		`produce, split, erase, check-rewritten`,
-		`tombstone-retention POLICY 5s confirmed, produce TOPIC KEY 4|8, tombstone TOPIC k0|k1 native|kafka,
+		`tombstone-retention POLICY 5s confirmed, produce TOPIC KEY 4|8, split, tombstone TOPIC k0|k1 native|kafka,
 		erase TOPIC k2|k3, check-rewritten, wait 20s, check`,
 	},
 	"previews": {
