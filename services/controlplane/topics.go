@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Topics creates, changes, reads and deletes topics.
@@ -19,14 +20,12 @@ type Topics struct{ core *Core }
 
 // NewTopic is the argument of CreateTopic.
 type NewTopic struct {
-	Name               string
-	InitialRanges      int // 0 means 1
-	Partitions         int // 0 means elastic
-	Partitioner        partition.Partitioner
-	Labels             map[string]string
-	DeletionProtection bool
-	Policy             string // name of the policy that it is bound to; empty: "default"
-	Overrides          override.Set
+	Name          string
+	InitialRanges int // 0 means 1
+	Partitions    int // 0 means elastic
+	Partitioner   partition.Partitioner
+	// The Hold of the settings is ignored.
+	topicconfig.Settings
 	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller
 	// may get storage.ErrTopicExists.
 	Nonce metadata.Nonce
@@ -85,9 +84,8 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if err := c.checkDiskSpace(); err != nil {
 		return nil, err
 	}
-	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
-		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Partitioner: n.Partitioner,
-		Overrides: n.Overrides, Time: c.core.now()}
+	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Settings: n.Settings,
+		Partitions: n.Partitions, Partitioner: n.Partitioner, Time: c.core.now()}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err

@@ -4,8 +4,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
-	"maps"
-	"slices"
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -16,9 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 const (
@@ -219,12 +216,8 @@ func (t *interner[T]) intern(v T) uint32 {
 func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 	p := &intrav1.TopicManifest{ClusterId: t.Cluster[:], Uid: t.UID[:], Name: t.Name, MetaVersion: t.MetaVersion,
 		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime),
-		DeletionProtection: t.DeletionProtection,
-		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy, Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto(), Hold: t.Hold.ToProto()}
-	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
-		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
-	}
+		InitialRanges: uint32(t.InitialRanges), Compaction: t.Compaction.ToProto(), Partitions: t.Partitions.ToProto()}
+	topicconfig.ToProto(t.Settings, p)
 	var buckets interner[string]
 	var origins interner[Origin]
 	for i := range t.Ranges {
@@ -330,28 +323,19 @@ func lookupInterned[T any](d *decoder, list []T, number uint32) (v T) {
 }
 
 func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
-	d := &decoder{}
+	settings, ok := topicconfig.FromProto(p)
+	d := &decoder{bad: !ok}
 	t := &Topic{
-		Cluster:            d.id(p.ClusterId),
-		UID:                d.id(p.Uid),
-		Name:               p.Name,
-		MetaVersion:        p.MetaVersion,
-		State:              TopicState(min(uint32(p.State), 255)),
-		CreateTime:         storage.Time(p.CreateTime),
-		DeletionProtection: p.DeletionProtection,
-		InitialRanges:      int(min(p.InitialRanges, 1<<20)),
-		Policy:             p.Policy,
-		Compaction:         compaction.TopicFromProto(p.Compaction),
-		Partitions:         partition.TopicFromProto(p.Partitions),
-		Overrides:          override.FromProto(p.Overrides),
-		Hold:               keep.HoldFromProto(p.Hold),
-	}
-	for i, l := range p.Labels {
-		if t.Labels == nil {
-			t.Labels = make(map[string]string, len(p.Labels))
-		}
-		d.bad = d.bad || i > 0 && p.Labels[i-1].Key >= l.Key
-		t.Labels[l.Key] = l.Value
+		Cluster:       d.id(p.ClusterId),
+		UID:           d.id(p.Uid),
+		Name:          p.Name,
+		MetaVersion:   p.MetaVersion,
+		State:         TopicState(min(uint32(p.State), 255)),
+		CreateTime:    storage.Time(p.CreateTime),
+		InitialRanges: int(min(p.InitialRanges, 1<<20)),
+		Compaction:    compaction.TopicFromProto(p.Compaction),
+		Partitions:    partition.TopicFromProto(p.Partitions),
+		Settings:      settings,
 	}
 	origins := make([]Origin, 0, len(p.Origins))
 	for _, o := range p.Origins {

@@ -17,9 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Limits of a manifest, checked on write and before allocation on read. They exceed the metadata's
@@ -51,22 +50,18 @@ const (
 
 // Topic is a snapshot of a topic's metadata.
 type Topic struct {
-	Cluster            storage.ClusterID
-	UID                storage.TopicUID
-	Name               string
-	MetaVersion        uint64 // of the state; from 1
-	State              TopicState
-	CreateTime         storage.Time
-	Labels             map[string]string
-	DeletionProtection bool
-	InitialRanges      int
-	Policy             string  // it is bound to; "" is "default"
-	Ranges             []Range // by (timeline, seq), stubs included
-	Groups             []Group // by name
-	Compaction         compaction.Topic
-	Partitions         partition.Topic
-	Overrides          override.Set
-	Hold               keep.Hold
+	Cluster       storage.ClusterID
+	UID           storage.TopicUID
+	Name          string
+	MetaVersion   uint64 // of the state; from 1
+	State         TopicState
+	CreateTime    storage.Time
+	InitialRanges int
+	Ranges        []Range // by (timeline, seq), stubs included
+	Groups        []Group // by name
+	Compaction    compaction.Topic
+	Partitions    partition.Topic
+	topicconfig.Settings
 }
 
 // RangeState is a range's lifecycle state.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"math"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
@@ -29,19 +29,11 @@ func Encode(cmd Command) ([]byte, error) {
 	case splitCommand:
 		c.encodeTo(p)
 	case *CreateTopic:
-		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: &intrav1.CreateTopic{
-			Nonce:              c.Nonce[:],
-			Uid:                c.UID[:],
-			Name:               c.Name,
-			InitialRanges:      uint32(c.InitialRanges),
-			Partitions:         uint32(c.Partitions),
-			Partitioner:        uint32(c.Partitioner),
-			Overrides:          c.Overrides.ToProto(),
-			Hold:               c.Hold.ToProto(),
-			Labels:             labelsToProto(c.Labels),
-			DeletionProtection: c.DeletionProtection,
-			Time:               int64(c.Time),
-			Policy:             c.Policy}}
+		create := &intrav1.CreateTopic{Nonce: c.Nonce[:], Uid: c.UID[:], Name: c.Name, Time: int64(c.Time),
+			InitialRanges: uint32(c.InitialRanges), Partitions: uint32(c.Partitions),
+			Partitioner: uint32(c.Partitioner)}
+		topicconfig.ToProto(c.Settings, create)
+		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: create}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection, Policy: c.Policy, Hold: c.Hold.ToProto(),
@@ -50,7 +42,7 @@ func Encode(cmd Command) ([]byte, error) {
 			u.Overrides = cmp.Or(c.Overrides.ToProto(), &intrav1.TopicOverrides{})
 		}
 		if c.Labels != nil {
-			u.SetLabels, u.Labels = true, labelsToProto(*c.Labels)
+			u.SetLabels, u.Labels = true, topicconfig.LabelsToProto(*c.Labels)
 		}
 		p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: u}
 	case *DeleteTopic:
@@ -158,10 +150,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_CreateTopic:
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
-			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Labels: d.decodeLabels(c.Labels),
-			DeletionProtection: c.DeletionProtection, Hold: keep.HoldFromProto(c.Hold),
-			Partitioner: partition.Partitioner(c.Partitioner),
-			Time:        storage.Time(c.Time), Policy: c.Policy, Overrides: override.FromProto(c.Overrides)}
+			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Time: storage.Time(c.Time),
+			Partitioner: partition.Partitioner(c.Partitioner), Settings: d.checkSettings(topicconfig.FromProto(c))}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		u := &UpdateTopic{
@@ -178,7 +168,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			u.Overrides = new(override.FromProto(c.Overrides))
 		}
 		if c.SetLabels {
-			labels := d.decodeLabels(c.Labels)
+			labels, ok := topicconfig.LabelsFromProto(c.Labels)
+			d.bad = d.bad || !ok
 			u.Labels = &labels
 		}
 		cmd = u
@@ -266,15 +257,9 @@ func (d *decoder) rangeID(k *intrav1.RangeKey) storage.RangeID {
 	return storage.RangeID{Topic: storage.TopicUID(d.id(k.Topic)), Timeline: storage.Timeline(k.Timeline), Seq: k.Seq}
 }
 
-func (d *decoder) decodeLabels(ls []*intrav1.Label) map[string]string {
-	out := make(map[string]string, min(len(ls), MaxLabels))
-	for i, l := range ls {
-		if i > 0 && ls[i-1].GetKey() >= l.GetKey() {
-			d.bad = true
-		}
-		out[l.GetKey()] = l.GetValue()
-	}
-	return out
+func (d *decoder) checkSettings(s topicconfig.Settings, ok bool) topicconfig.Settings {
+	d.bad = d.bad || !ok
+	return s
 }
 
 func (d *decoder) decodeOpen(c *intrav1.OpenSegment) *OpenSegment {
@@ -514,23 +499,6 @@ func optionalUID(u storage.TopicUID) []byte {
 		return nil
 	}
 	return u[:]
-}
-
-func labelsToProto(m map[string]string) []*intrav1.Label {
-	out := make([]*intrav1.Label, 0, len(m))
-	for k, v := range m {
-		out = append(out, &intrav1.Label{Key: k, Value: v})
-	}
-	slices.SortFunc(out, func(a, b *intrav1.Label) int {
-		switch {
-		case a.Key < b.Key:
-			return -1
-		case a.Key > b.Key:
-			return 1
-		}
-		return 0
-	})
-	return out
 }
 
 func arcsToProto(arcs []Arc) []*intrav1.HashArc {

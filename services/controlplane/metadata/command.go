@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 func validUTF8(s string) bool { return utf8.ValidString(s) }
@@ -36,18 +37,14 @@ type InitVnode struct {
 // settings returns the original result, or OutcomeNotFound if the topic has since been deleted.
 // Otherwise a name in use returns OutcomeExists.
 type CreateTopic struct {
-	Nonce              Nonce
-	UID                storage.TopicUID
-	Name               string
-	InitialRanges      int
-	Partitions         int // if not 0, the topic has that many partitions instead
-	Partitioner        partition.Partitioner
-	Labels             map[string]string
-	DeletionProtection bool
-	Policy             string // empty means "default"
-	Overrides          override.Set
-	Hold               keep.Hold
-	Time               storage.Time
+	Nonce         Nonce
+	UID           storage.TopicUID
+	Name          string
+	InitialRanges int
+	Partitions    int // if not 0, the topic has that many partitions instead
+	Partitioner   partition.Partitioner
+	Time          storage.Time
+	topicconfig.Settings
 }
 
 // UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID

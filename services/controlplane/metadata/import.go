@@ -11,8 +11,8 @@ import (
 // not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
-	// Only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy,
-	// Compaction, Partitions, Overrides, Hold and RestoreTime are used.
+	// Only UID, Name, Nonce, CreateTime, RestoreTime, InitialRanges, Compaction, Partitions and
+	// Settings are used.
 	Topic  *Topic
 	Ranges []*Range
 }
@@ -47,8 +47,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	}
 	for _, err := range []error{
 		s.rules().validName("topic", t.Name), s.rules().validInitialRanges(t.InitialRanges),
-		s.rules().validLabels(t.Labels),
-		s.rules().validBinding(t.Policy),
+		s.rules().validSettings(t.Settings),
 	} {
 		if err != nil {
 			return reject(OutcomeInvalid, err.Error())
@@ -79,23 +78,19 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	s.forgetGroups(t.UID) // left by an earlier import
 	withChildren(c.Ranges)
 	next := &Topic{
-		UID:                t.UID,
-		Name:               t.Name,
-		Nonce:              t.Nonce,
-		CreateTime:         t.CreateTime,
-		RestoreTime:        t.RestoreTime,
-		Labels:             t.Labels,
-		DeletionProtection: t.DeletionProtection,
-		InitialRanges:      t.InitialRanges,
-		Policy:             t.Policy,
-		Compaction:         t.Compaction,
-		Partitions:         t.Partitions,
-		Overrides:          t.Overrides,
-		Hold:               t.Hold,
-		MetaVersion:        1,
-		State:              TopicImporting,
-		ranges:             c.Ranges,
-		owners:             ownersOf(c.Ranges),
+		UID:           t.UID,
+		Name:          t.Name,
+		Nonce:         t.Nonce,
+		CreateTime:    t.CreateTime,
+		RestoreTime:   t.RestoreTime,
+		Settings:      t.Settings,
+		InitialRanges: t.InitialRanges,
+		Compaction:    t.Compaction,
+		Partitions:    t.Partitions,
+		MetaVersion:   1,
+		State:         TopicImporting,
+		ranges:        c.Ranges,
+		owners:        ownersOf(c.Ranges),
 	}
 	s.put(next)
 	return topicResult(next, false)

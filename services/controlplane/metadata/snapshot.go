@@ -16,8 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
@@ -130,12 +129,11 @@ func (w *frameWriter) writeTopic(t *Topic) {
 
 func topicToProto(t *Topic) *intrav1.TopicRecord {
 	p := &intrav1.TopicRecord{Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], CreateTime: int64(t.CreateTime),
-		Labels: labelsToProto(t.Labels), DeletionProtection: t.DeletionProtection,
-		InitialRanges: uint32(t.InitialRanges),
-		MetaVersion:   t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
-		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime),
-		CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto(), Overrides: t.Overrides.ToProto(), Hold: t.Hold.ToProto()}
+		InitialRanges: uint32(t.InitialRanges), MetaVersion: t.MetaVersion, State: intrav1.TopicState(t.State),
+		DeleteTime: int64(t.DeleteTime), Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith,
+		RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
+		Partitions: t.Partitions.ToProto()}
+	topicconfig.ToProto(t.Settings, p)
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
 	}
@@ -424,24 +422,20 @@ func (r *frameReader) readRange(t *Topic) (*Range, error) {
 // decodeTopic decodes a topic without its ranges.
 func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 	t := &Topic{
-		UID:                storage.TopicUID(d.id(p.Uid)),
-		Name:               p.Name,
-		Nonce:              Nonce(d.id(p.Nonce)),
-		CreateTime:         storage.Time(p.CreateTime),
-		Labels:             d.decodeLabels(p.Labels),
-		DeletionProtection: p.DeletionProtection,
-		InitialRanges:      int(p.InitialRanges),
-		MetaVersion:        p.MetaVersion,
-		State:              TopicState(p.State),
-		DeleteTime:         storage.Time(p.DeleteTime),
-		createdWith:        p.CreatedWith,
-		Policy:             p.Policy,
-		RestoreTime:        storage.Time(p.RestoreTime),
-		CorrectedUntil:     storage.Time(p.CorrectedUntil),
-		Compaction:         compaction.TopicFromProto(p.Compaction),
-		Partitions:         partition.TopicFromProto(p.Partitions),
-		Overrides:          override.FromProto(p.Overrides),
-		Hold:               keep.HoldFromProto(p.Hold),
+		UID:            storage.TopicUID(d.id(p.Uid)),
+		Name:           p.Name,
+		Nonce:          Nonce(d.id(p.Nonce)),
+		CreateTime:     storage.Time(p.CreateTime),
+		Settings:       d.checkSettings(topicconfig.FromProto(p)),
+		InitialRanges:  int(p.InitialRanges),
+		MetaVersion:    p.MetaVersion,
+		State:          TopicState(p.State),
+		DeleteTime:     storage.Time(p.DeleteTime),
+		createdWith:    p.CreatedWith,
+		RestoreTime:    storage.Time(p.RestoreTime),
+		CorrectedUntil: storage.Time(p.CorrectedUntil),
+		Compaction:     compaction.TopicFromProto(p.Compaction),
+		Partitions:     partition.TopicFromProto(p.Partitions),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))

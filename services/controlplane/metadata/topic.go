@@ -7,8 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Nonce is a random 128-bit request ID that stays the same across retries.
@@ -409,24 +408,20 @@ func (r *Range) SegmentAt(o storage.Offset) *Segment {
 // Topic is the metadata of a topic at MetaVersion. It is deeply immutable. Its methods do not
 // allocate unless noted.
 type Topic struct {
-	UID                storage.TopicUID
-	Name               string
-	Nonce              Nonce // of the creation
-	CreateTime         storage.Time
-	RestoreTime        storage.Time // 0 unless restored from a bucket
-	CorrectedUntil     storage.Time // Until of the last forward CorrectTimes
-	Labels             map[string]string
-	DeletionProtection bool
-	InitialRanges      int
-	Policy             string // empty means "default"
-	MetaVersion        uint64 // starts at 1; incremented when the topic, its ranges or its segments change
-	State              TopicState
-	DeleteNonce        Nonce
-	DeleteTime         storage.Time
-	Compaction         compaction.Topic
-	Partitions         partition.Topic
-	Overrides          override.Set // root.State.PolicyOf applies them
-	Hold               keep.Hold    // root.State.KeepingOf applies it
+	UID            storage.TopicUID
+	Name           string
+	Nonce          Nonce // of the creation
+	CreateTime     storage.Time
+	RestoreTime    storage.Time // 0 unless restored from a bucket
+	CorrectedUntil storage.Time // Until of the last forward CorrectTimes
+	InitialRanges  int
+	MetaVersion    uint64 // starts at 1; incremented when the topic, its ranges or its segments change
+	State          TopicState
+	DeleteNonce    Nonce
+	DeleteTime     storage.Time
+	Compaction     compaction.Topic
+	Partitions     partition.Topic
+	topicconfig.Settings
 
 	createdWith uint64 // hash of the settings at creation
 	segments    int

@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 func reject(o Outcome, detail string) Result { return Result{Outcome: o, Detail: detail} }
@@ -32,10 +33,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if !c.Partitioner.IsValid() {
 		return reject(OutcomeInvalid, "unknown partitioner")
 	}
-	if err := s.rules().validLabels(c.Labels); err != nil {
-		return reject(OutcomeInvalid, err.Error())
-	}
-	if err := s.rules().validBinding(c.Policy); err != nil {
+	if err := s.rules().validSettings(c.Settings); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
 	// Check the nonce first, because its topic may have been deleted.
@@ -62,9 +60,8 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if s.byUID.Len() >= s.rules().maxTopics {
 		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
-	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Labels: maps.Clone(c.Labels),
-		DeletionProtection: c.DeletionProtection, InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive,
-		Policy: c.Policy, Overrides: c.Overrides, Hold: c.Hold, createdWith: settingsHash(c)}
+	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Settings: c.Settings,
+		InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive, createdWith: settingsHash(c)}
 	depth := uint8(bits.TrailingZeros(uint(c.InitialRanges)))
 	t.ranges = make([]*Range, c.InitialRanges)
 	for i := range t.ranges {
@@ -82,8 +79,16 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	return topicResult(t, false)
 }
 
+// validSettings returns the first problem with the settings of a new or imported topic.
+func (r *rules) validSettings(s topicconfig.Settings) error {
+	if err := r.validLabels(s.Labels); err != nil {
+		return err
+	}
+	return r.validBinding(s.Policy)
+}
+
 // settingsHash hashes the settings that a retried create must repeat. It is stored, so it must
-// never change.
+// never change: a new setting may add to it only if it is not zero.
 func settingsHash(c *CreateTopic) uint64 {
 	h := xxhash.New()
 	num := func(n int) {

@@ -9,20 +9,16 @@ import (
 // FromTopic converts a topic's metadata to its manifest form.
 func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 	m := &manifest.Topic{
-		Cluster:            cluster,
-		UID:                t.UID,
-		Name:               t.Name,
-		MetaVersion:        t.MetaVersion,
-		State:              manifest.TopicActive,
-		CreateTime:         t.CreateTime,
-		Labels:             t.Labels,
-		DeletionProtection: t.DeletionProtection,
-		InitialRanges:      t.InitialRanges,
-		Policy:             t.Policy,
-		Compaction:         t.Compaction,
-		Partitions:         t.Partitions,
-		Overrides:          t.Overrides,
-		Hold:               t.Hold,
+		Cluster:       cluster,
+		UID:           t.UID,
+		Name:          t.Name,
+		MetaVersion:   t.MetaVersion,
+		State:         manifest.TopicActive,
+		CreateTime:    t.CreateTime,
+		Settings:      t.Settings,
+		InitialRanges: t.InitialRanges,
+		Compaction:    t.Compaction,
+		Partitions:    t.Partitions,
 	}
 	if t.State == metadata.TopicDeleting {
 		m.State = manifest.TopicDeleting

@@ -37,7 +37,7 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m); err != nil {
 		return err
 	}
-	t := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
+	t := &metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	r.Kept = describeKept(st, t, r.Plan.Bytes)
 	if m.Hold.End != 0 {
 		r.Kept += ", with deletion held until " + time.Unix(0, int64(m.Hold.End)).UTC().Format(time.RFC3339)
@@ -48,10 +48,7 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 // continueHold returns the hold with which a restored topic keeps what is still held in the source.
 // It returns a *controlplane.LevelError if the cluster cannot store it.
 func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now storage.Time) (keep.Hold, error) {
-	k := src.state.KeepingOf(&metadata.Topic{
-		Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions, Hold: m.Hold,
-		DeletionProtection: m.DeletionProtection,
-	}, now)
+	k := src.state.KeepingOf(&metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}, now)
 	switch {
 	case k.HoldEnd == 0:
 		return keep.Hold{}, nil
@@ -87,7 +84,7 @@ func explainSourceBucket(policy, url string) string {
 // topic keeps more only where a policy that the operator has set in this cluster says so. It
 // returns a *controlplane.LevelError if the cluster cannot store overrides that are necessary.
 func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ override.Set, notice string, _ error) {
-	t := metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
+	t := metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	if _, resolved := st.PolicyOf(&t); !resolved {
 		return t.Overrides, "", nil // nothing is deleted until the operator creates the policy
 	}

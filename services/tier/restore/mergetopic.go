@@ -46,11 +46,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		*t = *own
 		t.Compaction = passes
 		t.Partitions = plan.State.Partitions
-		t.Labels = state.Labels
-		t.Policy = state.Policy
-		t.Overrides = state.Overrides
-		t.Hold = state.Hold
-		t.DeletionProtection = state.DeletionProtection
+		t.Settings = state.Settings
 	}
 	t.MetaVersion = m.nextVersion(state.MetaVersion)
 	// Later changes of the policies can reuse lost versions, and must still hold the topic.

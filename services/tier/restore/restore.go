@@ -482,17 +482,13 @@ func (s *Service) CloseSource(ctx context.Context, url string) error {
 func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 	m := p.State
 	t := &metadata.Topic{
-		UID:                m.UID,
-		Name:               m.Name,
-		CreateTime:         m.CreateTime,
-		Labels:             m.Labels,
-		DeletionProtection: m.DeletionProtection,
-		InitialRanges:      m.InitialRanges,
-		Policy:             m.Policy,
-		Compaction:         m.Compaction,
-		Partitions:         m.Partitions,
-		Overrides:          m.Overrides,
-		Hold:               m.Hold,
+		UID:           m.UID,
+		Name:          m.Name,
+		CreateTime:    m.CreateTime,
+		Settings:      m.Settings,
+		InitialRanges: m.InitialRanges,
+		Compaction:    m.Compaction,
+		Partitions:    m.Partitions,
 	}
 	if c := &t.Compaction; c.Attempt > 0 {
 		c.Attempt += min(passLeap, math.MaxUint32-c.Attempt)
