@@ -8,14 +8,12 @@ import (
 )
 
 func TestArchitecturePageListsEveryPackage(t *testing.T) {
-	page, err := os.ReadFile("../../docs/architecture.md")
+	page, err := os.ReadFile("../../docs/reference/packages.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "\n## Packages\n")
-	section, _, _ = strings.Cut(section, "\n## ")
 	listed := map[string]bool{}
-	for _, row := range regexp.MustCompile(`(?m)^\|[^|]*\|([^|]*)\|`).FindAllStringSubmatch(section, -1) {
+	for _, row := range regexp.MustCompile(`(?m)^\|[^|]*\|([^|]*)\|`).FindAllStringSubmatch(string(page), -1) {
 		// A cell lists paths such as `storage` and `storage/{batch,segment}`.
 		for _, path := range regexp.MustCompile("`([^`{]*)\\{?([^`}]*)\\}?`").FindAllStringSubmatch(row[1], -1) {
 			for last := range strings.SplitSeq(path[2], ",") {
@@ -25,12 +23,12 @@ func TestArchitecturePageListsEveryPackage(t *testing.T) {
 	}
 	for _, p := range load(t) {
 		if path := strings.TrimPrefix(p.ImportPath, module+"/"); !listed[path] {
-			t.Errorf("add %s to the package table of docs/architecture.md", path)
+			t.Errorf("add %s to the package table of docs/reference/packages.md", path)
 		}
 	}
 	for path := range listed {
 		if _, err := os.Stat("../../" + path); err != nil {
-			t.Errorf("remove %s from the package table of docs/architecture.md: %v", path, err)
+			t.Errorf("remove %s from the package table of docs/reference/packages.md: %v", path, err)
 		}
 	}
 }
