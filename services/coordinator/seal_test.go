@@ -589,6 +589,26 @@ func TestMissingPolicyReusesLastSegmentSettings(t *testing.T) {
 	})
 }
 
+// Restored segments record a replication factor of 1, whatever their source had.
+func TestTopicWithoutAPolicyDoesNotInheritASingleReplica(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c, topic := w.coordinator(), w.AddTopic("t")
+		w.SetReplicationFactor(1)
+		if _, err := c.ensureOpenLocally(t.Context(), topic.Owners()[0].ID); err != nil {
+			t.Fatal(err)
+		}
+		w.SetReplicationFactor(3)
+		nonce, _ := w.NewNonce()
+		w.MustApply(&metadata.UpdateTopic{
+			Name: "t", UID: topic.UID, Nonce: nonce, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: new("gone"),
+		})
+		if next, err := c.NextPolicy(w.Topic(topic.UID).Owners()[0]); err != nil || next.ReplicationFactor != 3 {
+			t.Errorf("the next segment gets %d replicas: %v", next.ReplicationFactor, err)
+		}
+	})
+}
+
 func TestBlockedStatusRefreshesWithoutWrites(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

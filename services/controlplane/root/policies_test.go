@@ -194,7 +194,7 @@ func TestMissingPolicyRetainsAllData(t *testing.T) {
 
 func TestWithReplicationMatchesLastSegment(t *testing.T) {
 	p := Policy{MinReplicas: 3, Placement: PlacementHard, MinDomains: 3, SpreadBy: "zone"}
-	for rf := 1; rf <= MaxReplicationFactor; rf++ {
+	for rf := 2; rf <= MaxReplicationFactor; rf++ {
 		for _, q := range []int{rf/2 + 1, rf} {
 			if l := p.WithReplication(rf, q); l.Quorum() != q || l.ReplicationFactor != rf ||
 				l.EffectiveMinReplicas() != q || l.requirements().domains != 0 {

@@ -93,7 +93,11 @@ func (p Policy) Tiers() tiering.Policy {
 }
 
 // WithReplication returns the policy with the replication factor and quorum of an existing segment.
+// A factor of 1 leaves it unchanged, because restored segments and losses also record that.
 func (p Policy) WithReplication(replicationFactor, quorum int) Policy {
+	if replicationFactor == 1 {
+		return p
+	}
 	p.ReplicationFactor = replicationFactor
 	p.MinReplicas = 0
 	p.MinDomains = 1
