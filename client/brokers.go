@@ -373,6 +373,9 @@ func (w *monitoredStream) recordResult(err error) error {
 	if e := AsError("call", err); e.Temporary() {
 		w.brokers.recordFailure(w.server, e)
 		w.brokers.avoidFor(w.server, min(time.Since(w.began), maxProbeDelay))
+		if e.Reason == malachiv1.Reason_DISK_FULL {
+			w.brokers.avoidFor(w.server, isolatedPenalty)
+		}
 	}
 	return err
 }

@@ -257,6 +257,11 @@ func TestRetryAvoidsABrokerThatWasSlowToFail(t *testing.T) {
 		if <-time.After(5 * time.Second); b.pick(0) != slow {
 			t.Error("the broker is not used again")
 		}
+		call.began = time.Now()
+		_ = call.recordResult(&Error{Code: connect.CodeResourceExhausted, Reason: malachiv1.Reason_DISK_FULL})
+		if <-time.After(time.Second); b.pick(0) == slow {
+			t.Error("the retry goes to a broker whose disk is full")
+		}
 	})
 }
 

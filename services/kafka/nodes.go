@@ -40,7 +40,7 @@ func (s *Server) Nodes() *Nodes {
 	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
 	reachable, unreachable := s.deps.ControlPlane.CountContacts()
 	all, missing := s.deps.Brokers(), 0
-	var present, absent []storage.BrokerID
+	var present, absent, controllers []storage.BrokerID
 	for _, b := range all {
 		if b.Absent {
 			missing++
@@ -62,7 +62,9 @@ func (s *Server) Nodes() *Nodes {
 		if n.Brokers = append(n.Brokers, node); b.Absent {
 			absent = append(absent, b.ID)
 		} else if present = append(present, b.ID); !b.Draining && !b.Degraded {
-			n.leaders = append(n.leaders, b.ID)
+			if n.leaders = append(n.leaders, b.ID); !b.Full { // a full one cannot create topics
+				controllers = append(controllers, b.ID)
+			}
 		}
 	}
 	if 2*missing >= len(all) && absent != nil {
@@ -71,10 +73,12 @@ func (s *Server) Nodes() *Nodes {
 	if n.leaders == nil {
 		n.leaders = present
 	}
-	n.Controller = n.Leader(storage.TopicUID{}, 0).NodeID()
 	if n.others != nil && reachable == 0 {
-		n.Controller = n.others.Leader(storage.TopicUID{}, 0).NodeID()
+		controllers = absent
+	} else if controllers == nil {
+		controllers = n.leaders
 	}
+	n.Controller = placement.ChooseFirst(placement.KeyOfPartition(storage.TopicUID{}, 0), controllers).NodeID()
 	s.nodes.Store(n)
 	return n
 }

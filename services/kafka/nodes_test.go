@@ -74,3 +74,16 @@ func TestIsolatedBrokerSendsClientsToTheOthers(t *testing.T) {
 		}
 	}
 }
+
+func TestBrokerWithAFullDiskIsNotTheController(t *testing.T) {
+	for _, free := range []storage.BrokerID{1, 2, 3} {
+		s := newServer()
+		s.deps.ControlPlane = twoPeers{}
+		s.deps.Brokers = func() []placement.Broker {
+			return []placement.Broker{{ID: 1, Full: free != 1}, {ID: 2, Full: free != 2}, {ID: 3, Full: free != 3}}
+		}
+		if n := s.Nodes(); n.Controller != free.NodeID() || len(n.leaders) != 3 {
+			t.Errorf("only broker %d has room: the controller is %d, the leaders %v", free, n.Controller, n.leaders)
+		}
+	}
+}
