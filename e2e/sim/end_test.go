@@ -106,8 +106,11 @@ func (r *run) checkErasures(t *model.Topic) {
 	}
 	for _, files := range stores {
 		for name, data := range files {
+			if slices.ContainsFunc(r.outOfReach, func(part string) bool { return strings.Contains(name, part) }) {
+				continue
+			}
 			for token, id := range erased {
-				if bytes.Contains(data, []byte(token)) && !strings.Contains(name, salvageDir) {
+				if bytes.Contains(data, []byte(token)) {
 					r.violate("erasure", "%s still holds the erased record %d", name, id)
 				}
 			}

@@ -244,7 +244,7 @@ func (r *run) salvage(survivors []*world.Broker, texts []string) map[string][]mo
 			read, err := r.readAll(t.Name)
 			r.must(err)
 			r.must(r.delete(t.Name))
-			salvaged[original] = read.Records
+			salvaged[original], r.outOfReach = read.Records, append(r.outOfReach, t.Uid)
 		}
 	}
 	return salvaged

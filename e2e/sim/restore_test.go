@@ -214,7 +214,7 @@ func (r *run) restoreCopy(s step) string {
 	r.command(commandTime, args)
 	read, err := r.readAll(name)
 	r.must(err)
-	read.Reader = model.Copy
+	read.Reader, r.outOfReach = model.Copy, append(r.outOfReach, r.describe(&model.Topic{Name: name}).Topic.Uid)
 	r.compare(t, read)
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: name, DeletionProtection: new(false)})
 	r.must(r.delete(name))

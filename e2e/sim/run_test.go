@@ -38,6 +38,7 @@ type run struct {
 	faulty         bool // there has been such a step since healed
 	healed         time.Time
 	expectedErrors []string // messages in the brokers' logs
+	outOfReach     []string // parts of the names of files and objects that erasures leave (deletion.md)
 	cursors        map[*model.Topic]string
 	inFlight       []*model.Record // those of startWriter
 	sources        []*source
@@ -74,7 +75,7 @@ var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep re
 func runScript(t *testing.T, w *world.World, s script) {
 	r := &run{
 		t: t, world: w, model: model.New(time.Now), rng: rand.New(rand.NewPCG(s.seed, 2)),
-		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{},
+		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{}, outOfReach: []string{salvageDir},
 	}
 	defer r.printLogs()
 	defer r.faults.Wait()
