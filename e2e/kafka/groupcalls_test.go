@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"net"
-	"os"
 	"slices"
 	"sync"
 	"time"
@@ -30,17 +28,6 @@ type team struct {
 // OnGroupManageError is called when a member gives up its session.
 func (m *team) OnGroupManageError(err error) { m.t.Log("a member joins again: ", err) }
 
-// dialRetryably reports every failure as a timeout. If franz-go asks a killed broker for the
-// coordinator and is refused, it asks only one other broker. During an election, it then gives up
-// its session and joins again, which causes a rebalance.
-func dialRetryably(ctx context.Context, network, address string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, network, address)
-	if err != nil {
-		return nil, &net.OpError{Op: "dial", Net: network, Err: os.ErrDeadlineExceeded}
-	}
-	return conn, nil
-}
-
 // add starts a member that commits each poll before it allows a rebalance.
 func (m *team) add(options ...kgo.Opt) (leave func()) {
 	k := m.connect(append([]kgo.Opt{
@@ -50,10 +37,9 @@ func (m *team) add(options ...kgo.Opt) (leave func()) {
 		kgo.BlockRebalanceOnPoll(),
 		kgo.HeartbeatInterval(200 * time.Millisecond),
 		kgo.FetchMaxWait(200 * time.Millisecond),
-		// The member keeps its session, however long a failover takes.
+		// The member keeps its session, however busy the machine is.
 		kgo.SessionTimeout(testwait.Limit), kgo.RequestRetries(math.MaxInt32), kgo.AlwaysRetryEOF(),
 		kgo.RetryBackoffFn(func(int) time.Duration { return 200 * time.Millisecond }),
-		kgo.Dialer(dialRetryably),
 	}, options...)...)
 	ctx, cancel := context.WithCancel(m.t.Context())
 	var running sync.WaitGroup

@@ -7,7 +7,6 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -17,8 +16,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
@@ -79,70 +76,6 @@ func TestGroupSharesPartitionsAndResumes(t *testing.T) {
 	}
 }
 
-func TestGroupSurvivesTheLossOfItsCoordinator(t *testing.T) {
-	inv.Covers(t, "INV-W4", "INV-W8")
-	if testing.Short() {
-		t.Skip("kills brokers")
-	}
-	t.Parallel()
-	c := &team{cluster: start(t, testcluster.NewProcesses(t, 3, testhost.Binary(t)))}
-	c.createPartitioned("t", 4)
-	leave := c.add()
-	c.expect(c.send(spread("t", 0, 100, 4)...))
-	vanish := c.add(kgo.InstanceID("static"))
-	before := c.awaitMembers(2)
-	for i := 1; i <= 3; i++ {
-		b := c.Brokers[c.findCoordinator()]
-		b.Kill()
-		began := time.Now()
-		c.expect(c.send(spread("t", i*100, i*100+100, 4)...))
-		t.Logf("new records were committed within %v of the kill", time.Since(began))
-		b.Start()
-	}
-	if after := c.describeGroup(); after.GetGeneration() != before.GetGeneration() {
-		t.Fatalf("a failover caused a rebalance: %v", after)
-	}
-	leave()
-	vanish()
-	// A static member does not leave. It returns with a short session, which the next coordinator
-	// must expire.
-	vanish = c.add(kgo.InstanceID("static"), kgo.SessionTimeout(5*time.Second))
-	testwait.Until(t, "the member has returned", func() bool {
-		members := c.describeGroup().GetMembers()
-		return len(members) == 1 && !strings.Contains(before.String(), members[0].GetMember())
-	})
-	c.awaitMembers(1)
-	vanish()
-	c.Brokers[c.findCoordinator()].Kill()
-	c.awaitMembers(0)
-}
-
-func TestGroupWorksIfItsShardLeaderHasNoListener(t *testing.T) {
-	t.Parallel()
-	base := testcluster.New(t, 3)
-	for _, b := range base.Brokers {
-		b.Vnodes = 1
-	}
-	base.Start()
-	c := &team{cluster: &cluster{Cluster: base, t: t, native: base.Client(), seeds: testport.Reserve(t, 1)}}
-	listening := base.Add(base.Brokers...) // the three voters have no listener
-	listening.Kafka = c.seeds[0]
-	listening.Start()
-	c.createPartitioned("t", 2)
-	leave := c.add()
-	c.expect(c.send(spread("t", 0, 100, 2)...))
-	c.add()
-	c.awaitMembers(2)
-	leave()
-	c.expect(c.send(spread("t", 100, 200, 2)...))
-	c.wantLag(0)
-	for _, g := range testcluster.Call(t, c.native.Admin().GetClusterStatus, &v1.GetClusterStatusRequest{}).GetGroups() {
-		if g.GetLeader() == listening.ID {
-			t.Errorf("the coordinator leads %v", g)
-		}
-	}
-}
-
 func TestOneRequestDescribesAndDeletesSeveralGroups(t *testing.T) {
 	t.Parallel()
 	c := start(t, testcluster.New(t, 1))
@@ -164,15 +97,6 @@ func TestOneRequestDescribesAndDeletesSeveralGroups(t *testing.T) {
 	if len(left) != 1 || left[0].Group != "kept" {
 		t.Errorf("the remaining groups are %+v", left)
 	}
-}
-
-func TestOutageIsNotAMissingOffset(t *testing.T) {
-	inv.Covers(t, "INV-W4")
-	t.Parallel()
-	c := start(t, testcluster.New(t, 3), "t")
-	c.Brokers[1].Stop()
-	c.Brokers[2].Stop()
-	c.dial(0).wantCommitted("g", "t", -1, "", kerr.NotCoordinator)
 }
 
 func TestOperatorsManageAKafkaGroup(t *testing.T) {

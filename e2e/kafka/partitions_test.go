@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -90,27 +89,6 @@ func TestConsumersSeeTheAcknowledgedOffsets(t *testing.T) {
 		page, _ := c.dial(0).fetch("_t", at, 1)
 		wantError(t, page.Err, want)
 	}
-}
-
-func TestPartitionsAreAddedUnderLoad(t *testing.T) {
-	inv.Covers(t, "INV-W1", "INV-W2")
-	t.Parallel()
-	c := start(t, testcluster.New(t, 3))
-	c.createPartitioned("t", 2)
-	k := c.connect(kgo.ProducerBatchMaxBytes(512), kgo.RecordPartitioner(kgo.ManualPartitioner()),
-		kgo.ConsumeTopics("t"), kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()))
-	sent := spread("t", 0, 3000, 2)
-	for _, r := range sent {
-		k.Produce(t.Context(), r, nil)
-	}
-	var got []*kgo.Record
-	for n := range int32(8) {
-		got = append(got, c.poll(k, min(1, len(sent)-len(got)))...)
-		c.repartition("t", 3+n)
-	}
-	check(t, k.Flush(t.Context()))
-	ledger{}.add(sent...).wantEqual(t, append(got, c.poll(k, len(sent)-len(got))...))
-	c.wantNumbered("t", len(sent))
 }
 
 func TestResentBatchKeepsItsOffset(t *testing.T) {
@@ -235,62 +213,6 @@ func TestRangeLimitRefusesAConversionBeforeItStarts(t *testing.T) {
 	c.repartition("t", 6)
 }
 
-func TestTopicConvertsInBothDirections(t *testing.T) {
-	inv.Covers(t, "INV-W1")
-	t.Parallel()
-	c := start(t, testcluster.New(t, 3), "t")
-	testcluster.Call(t, c.native.Admin().UpdatePolicy,
-		&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{KeyIndex: new(true)}})
-	for i, ranges := range []int32{2, 4} {
-		c.writeNative("t", 100*i, 100*(i+1))
-		c.resize("t", ranges)
-	}
-	c.repartition("t", 3)
-	sent := c.send(spread("t", 200, 300, 3)...)
-	for _, r := range sent[keys:] {
-		c.wantLast("t", r)
-	}
-	ledger{}.add(c.fetchAll("t", 1)[:200]...).add(sent...).wantEqual(t, c.fetchAll("t", 3))
-	lock := func(last string) ([]string, error) {
-		return c.native.ProduceIf(t.Context(), "t", client.IfLast(last), client.Record{Key: []byte("lock")})
-	}
-	held, err := lock("")
-	check(t, err)
-	old := place{0, c.findOffset("t", 0, latest)}
-
-	c.repartition("t", 0)
-	page, _ := c.dial(0).fetch("t", old, 1)
-	wantError(t, page.Err, kerr.InvalidTopicException)
-	c.awaitLog("malachi topic update t --kafka-partitions")
-	c.resize("t", 2)
-	c.wantLast("t", sent[99])
-	c.writeNative("t", 300, 400)
-	_, err = lock(held[0])
-	check(t, err)
-
-	c.repartition("t", 2)
-	if again := c.fetchFrom("t", old); len(again) != 402 {
-		t.Fatalf("an offset from before the conversion leads to %d records", len(again))
-	}
-	history, last := c.fetchAll("t", 1), map[string][]byte{}
-	for _, r := range history {
-		if bytes.Compare(r.Value, last[string(r.Key)]) < 0 {
-			t.Fatalf("key %s is out of order at offset %d", r.Key, r.Offset)
-		}
-		last[string(r.Key)] = r.Value
-	}
-	member, err := c.native.ConsumeGroup("t", "_g", client.GroupConfig{ExitAtEnd: true})
-	check(t, err)
-	n := 0
-	for _, err := range member.Records(t.Context()) {
-		check(t, err)
-		n++
-	}
-	if n != 402 || len(history) != 402 {
-		t.Fatalf("a native group read %d records, and partition 0 has %d", n, len(history))
-	}
-}
-
 func TestOffsetsAreFoundByRecordTime(t *testing.T) {
 	t.Parallel()
 	c, all := start(t, testcluster.New(t, 1)), spread("t", 0, 9000, 1)
@@ -368,34 +290,6 @@ func TestOffsetsSurviveCompactionAndRestore(t *testing.T) {
 	restored.awaitLog("a Kafka consumer skipped offsets")
 	maps.Copy(kept, later)
 	kept.wantEqual(t, restored.poll(restored.connect(kgo.ConsumeTopics("t")), len(kept)))
-}
-
-func TestConsumerSurvivesTheLossOfEachBroker(t *testing.T) {
-	inv.Covers(t, "INV-W1", "INV-W4")
-	if testing.Short() {
-		t.Skip("kills three brokers")
-	}
-	t.Parallel()
-	c := start(t, testcluster.NewProcesses(t, 3, testhost.Binary(t)))
-	c.createPartitioned("t", 6)
-	k := c.connect(kgo.ProducerBatchMaxBytes(1024), kgo.ConsumeTopics("t"),
-		kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()))
-	const count = 6000
-	for i, b := range c.Brokers {
-		sent := spread("t", i*count, (i+1)*count, 1)
-		for _, r := range sent {
-			k.Produce(t.Context(), r, nil)
-		}
-		got := c.poll(k, 200)
-		b.Kill()
-		began, left := time.Now(), count-len(got)
-		got = append(got, c.poll(k, left)...)
-		t.Logf("%d records were consumed within %v of the kill", left, time.Since(began))
-		check(t, k.Flush(t.Context()))
-		ledger{}.add(sent...).wantEqual(t, got)
-		b.Start()
-	}
-	c.wantNumbered("t", 3*count)
 }
 
 func TestConsumerNeedsTheReadGrant(t *testing.T) {

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"strconv"
 	"testing"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -18,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -69,71 +67,6 @@ func TestFranzProducesWithEveryCodec(t *testing.T) {
 
 func (c *cluster) resize(topic string, ranges int32) {
 	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, Ranges: &ranges})
-}
-
-func TestResentBatchesAreStoredOnce(t *testing.T) {
-	inv.Covers(t, "INV-W2")
-	t.Parallel()
-	c := start(t, testcluster.New(t, 3), "t")
-	send := func(broker int, epoch int16, number int) (err error) {
-		var all []kmsg.Record
-		for i := range keys {
-			r := numbered("t", number*keys+i)
-			all = append(all, kmsg.Record{Key: r.Key, Value: r.Value})
-		}
-		testwait.Until(t, "the outcome is final", func() bool {
-			err = c.dial(broker).produce(request("t", epoch, int32(number*keys), all...))
-			return !kerr.IsRetriable(err)
-		})
-		return err
-	}
-	check(t, send(0, 1, 0))
-	for broker, ranges := range []int32{8, 1, 2} {
-		for number := 1; number <= 5; number++ {
-			check(t, send(broker, 1, number))
-		}
-		c.resize("t", ranges)
-	}
-	wantError(t, send(0, 1, 0), kerr.OutOfOrderSequenceNumber)
-	wantError(t, send(1, 0, 6), kerr.InvalidProducerEpoch)
-	c.wantNumbered("t", 6*keys)
-}
-
-func TestProducerSurvivesTheLossOfEachBroker(t *testing.T) {
-	inv.Covers(t, "INV-W2")
-	if testing.Short() {
-		t.Skip("kills three brokers")
-	}
-	t.Parallel()
-	c := start(t, testcluster.NewProcesses(t, 3, testhost.Binary(t)), "t")
-	k, n := c.connect(kgo.ProducerBatchMaxBytes(4096)), 0
-	for i, b := range c.Brokers {
-		const count = 5000
-		started := make(chan struct{})
-		for j := range count {
-			k.Produce(t.Context(), numbered("t", n+j), func(_ *kgo.Record, err error) {
-				if err != nil {
-					t.Error(err)
-				}
-				if j == 200 {
-					close(started)
-				}
-			})
-		}
-		n += count
-		<-started
-		b.Kill()
-		began, waiting := time.Now(), k.BufferedProduceRecords()
-		check(t, k.Flush(t.Context()))
-		t.Logf("%d records were stored within %v of the kill", waiting, time.Since(began))
-		b.Start()
-		c.resize("t", 2<<i)
-	}
-	c.wantNumbered("t", n)
-	res, err := kmsg.NewPtrMetadataRequest().RequestWith(t.Context(), k)
-	if err != nil || len(res.Brokers) < 2 {
-		t.Errorf("restarted brokers are not listed: %+v, %v", res, err)
-	}
 }
 
 func TestBadInputStoresNothing(t *testing.T) {

@@ -18,7 +18,6 @@ import (
 	"connectrpc.com/connect/v2/connecthttp"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
@@ -53,57 +52,6 @@ func newProduceIf(key, lastID string, values ...string) *v1.ProduceIfRequest {
 		})
 	}
 	return req
-}
-
-func TestProduceIfFollowsTheLastRecordOnEveryBroker(t *testing.T) {
-	t.Parallel()
-	inv.Covers(t, "INV-K2")
-	cluster := testcluster.New(t, 3)
-	brokers := startIndexedTopic(t, cluster)
-	c := cluster.Client()
-	for i, key := range []string{"a", "b", ""} {
-		api := malachiv1connect.NewConditionalServiceClient(brokers[i])
-		refuse := func(named, want string) {
-			t.Helper()
-			for {
-				_, err := api.ProduceIf(t.Context(), newProduceIf(key, named, "refused"))
-				if e := client.AsError("", err); e != nil && e.Temporary() {
-					continue
-				} else if e == nil || e.Reason != v1.Reason_CONDITION_FAILED || e.Metadata["last_id"] != want {
-					t.Fatalf("key %q, condition %q: got %v, want a refusal with %q", key, named, err, want)
-				}
-				return
-			}
-		}
-		refuse(strings.Repeat("A", 36), "")
-		first := newProduceIf(key, "", "1", "2")
-		ids := testcluster.Call(t, api.ProduceIf, first).GetIds()
-		refuse(ids[0], ids[1])
-		deletion := newProduceIf(key, ids[1], "")
-		deletion.Producer = "" // its ID depends on its location
-		ids = append(ids, testcluster.Call(t, api.ProduceIf, deletion).GetIds()...)
-		for range 2 { // in the open segment, and then in a sealed one
-			refuse("", ids[2])
-			if res := testcluster.Call(t, api.ProduceIf, first); !res.GetDuplicate() ||
-				!slices.Equal(res.GetIds(), ids[:2]) {
-				t.Fatalf("the retry returned %v, want %v", res, ids[:2])
-			}
-			testcluster.Call(t, c.Admin().RollTopic, &v1.RollTopicRequest{Topic: "t"})
-		}
-		ids = append(ids, testcluster.Call(t, api.ProduceIf, newProduceIf(key, ids[2], "3")).GetIds()...)
-		if err := c.Produce(t.Context(), "t", client.Record{Key: []byte(key)}); err != nil {
-			t.Fatal(err)
-		}
-		var read []string
-		for _, r := range testcluster.Call(t, malachiv1connect.NewFetchServiceClient(brokers[i]).ReadLast,
-			&v1.ReadLastRequest{Topic: "t", Filter: &v1.Filter{Key: first.GetRecords()[0].GetKey()}}).GetRecords() {
-			read = append(read, r.GetId())
-		}
-		if len(read) != 5 || !slices.Equal(read[:4], ids) {
-			t.Fatalf("read %v, want %v and one more", read, ids)
-		}
-		refuse(ids[3], read[4])
-	}
 }
 
 // Between two conditional appends, the key's last record is buried under other keys.

@@ -23,6 +23,20 @@ import (
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
+func (h *filterHistory) enableKeyIndex() {
+	h.check(h.c.Admin().UpdatePolicy(h.t.Context(), &v1.UpdatePolicyRequest{
+		Name: "default", Settings: &v1.PolicySettings{KeyIndex: new(true)},
+	}))
+}
+
+func (h *filterHistory) awaitKeyIndex() {
+	testwait.Until(h.t, "the key index is complete", func() bool {
+		stats, err := h.c.Admin().GetTopicStats(h.t.Context(), &v1.GetTopicStatsRequest{Topics: []string{h.topic}})
+		return err == nil && stats.GetTopics()[0].UnindexedOffsets != nil &&
+			stats.GetTopics()[0].GetUnindexedOffsets() == 0
+	})
+}
+
 // The topic is split, merged, evicted, folded, trimmed and restored.
 func TestFilteredReadsEqualAFullScan(t *testing.T) {
 	t.Parallel()

@@ -21,19 +21,32 @@ import (
 
 // newKafka returns a client that gives up on a broker sooner than by default.
 func (f *fixture) newKafka(options ...kgo.Opt) *kgo.Client {
-	k, err := f.NewKafkaClient(append(options, kgo.AlwaysRetryEOF(), kgo.RequestTimeoutOverhead(callTimeout),
+	var listeners []string
+	for _, b := range f.Brokers() {
+		if b.Config.Kafka != "" {
+			listeners = append(listeners, b.Config.Kafka)
+		}
+	}
+	k, err := f.NewKafkaClient(append([]kgo.Opt{
+		kgo.SeedBrokers(listeners...), kgo.AlwaysRetryEOF(), kgo.RequestTimeoutOverhead(callTimeout),
 		kgo.MetadataMinAge(time.Second), kgo.MetadataMaxAge(callTimeout), kgo.DisableClientMetrics(),
-		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProduceRequestTimeout(6*time.Second),
-		kgo.StopProducerOnDataLossDetected(), kgo.FetchMaxWait(time.Second))...)
+		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProduceRequestTimeout(6 * time.Second),
+		kgo.StopProducerOnDataLossDetected(), kgo.FetchMaxWait(time.Second),
+	}, options...)...)
 	f.must(err)
 	return k
 }
 
-// newKafkaProducer fetches the producer's ID first. The client does that under a mutex, for which a
-// second partition would wait and stop the clock.
+// newKafkaProducer creates the topic, and connects to it.
 func (f *fixture) newKafkaProducer(partitions int32, policy string, options ...kgo.Opt) *kgo.Client {
 	call(f, f.admin().CreateTopic,
 		&v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: partitions, Policy: policy})
+	return f.connectKafkaProducer(options...)
+}
+
+// connectKafkaProducer fetches the producer's ID first. The client does that under a mutex, for
+// which a second partition would wait and stop the clock.
+func (f *fixture) connectKafkaProducer(options ...kgo.Opt) *kgo.Client {
 	k := f.newKafka(append(options, kgo.DefaultProduceTopic(topic))...)
 	_, _, err := k.ProducerID(f.ctx)
 	f.must(err)
@@ -242,7 +255,6 @@ func TestCommitModelDetectsViolations(t *testing.T) {
 	}
 }
 
-// One producer and one consumer use all partitions, of which some lose their only replica.
 // franz-go refuses to use a name for which it has seen two IDs.
 func TestLaggingBrokerDoesNotReportTheIDOfADeletedTopic(t *testing.T) {
 	skipIfShort(t)
@@ -276,6 +288,7 @@ func TestLaggingBrokerDoesNotReportTheIDOfADeletedTopic(t *testing.T) {
 	})
 }
 
+// One producer and one consumer use all partitions, of which some lose their only replica.
 func TestBlockedPartitionsDoNotDelayOthers(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{}, func(f *fixture) {
