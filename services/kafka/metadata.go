@@ -83,13 +83,18 @@ func (s *Server) describeTopics(
 }
 
 // refreshTopics brings the cache of n topics up to date, and reports those for which it failed.
-// It skips topics that are not in the cache, because FindTopic reads them.
+// It skips topics that are not in the cache, because FindTopic reads them. Topics that are hidden
+// from the caller count as failed without a read, since a grant can arrive before FindTopic.
 func (s *Server) refreshTopics(ctx context.Context, n int, nameOf func(int) string) (stale []bool) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	stale = make([]bool, n)
+	visible := admission.ListFilter(ctx)
+	for i := range stale {
+		stale[i] = !visible(nameOf(i), "")
+	}
 	each.Run(n, maxRefreshes, func(i int) {
-		if _, ok := s.deps.ControlPlane.CachedTopic(nameOf(i)); ok {
+		if _, ok := s.deps.ControlPlane.CachedTopic(nameOf(i)); ok && !stale[i] {
 			_, err := s.ReadTopic(ctx, nameOf(i))
 			stale[i] = err != nil
 		}
