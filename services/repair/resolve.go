@@ -219,11 +219,18 @@ const maxSizeChecks = 32
 // other replicas are incomplete. It returns nil if it finds none before ctx ends. The result is
 // only a hint: Resolve decides what is lost.
 func (s *Service) FindIncomplete(ctx context.Context) (*metadata.Topic, *metadata.Segment) {
+	overdue := map[storage.BrokerID]bool{} // a shorter absence can be a restart
+	for _, b := range s.deps.Brokers() {
+		overdue[b.ID] = b.Absent && b.Overdue
+	}
 	isLost := func(b storage.BrokerID) bool {
-		return s.deps.ControlPlane.CachedState().WasRemoved(b) || s.isDecommissioned(b) && s.deps.Absent(b) > 0
+		return s.deps.ControlPlane.CachedState().WasRemoved(b) || overdue[b] && s.isDecommissioned(b)
 	}
 	checks := 0
 	for t, seg := range upkeep.Sealed(s.listTopics(false)) {
+		if ctx.Err() != nil {
+			break
+		}
 		if seg.Object != nil || seg.DeleteTime() != 0 || !slices.ContainsFunc(seg.Replicas, isLost) {
 			continue
 		}
@@ -231,7 +238,7 @@ func (s *Service) FindIncomplete(ctx context.Context) (*metadata.Topic, *metadat
 		if !slices.ContainsFunc(seg.Replicas, mayBeComplete) {
 			return t, seg
 		}
-		if checks++; checks == maxSizeChecks || ctx.Err() != nil {
+		if checks++; checks == maxSizeChecks {
 			break
 		}
 	}

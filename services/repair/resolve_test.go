@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -167,4 +168,18 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 			t.Errorf("more was lost: %v, %+v", err, w.Segment(seg.ID).Loss())
 		}
 	})
+}
+
+func TestRestartOfADecommissioningBrokerIsNoLoss(t *testing.T) {
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	c := w.service()
+	for _, id := range w.AddSealed(w.AddTopic("t"), brokerB, brokerC).Replicas {
+		w.UpdateBroker(id, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+	}
+	for _, absent := range []time.Duration{time.Second, replaceAfter + time.Second} {
+		w.Do(func() { w.Absent[brokerB], w.Absent[brokerC] = absent, absent })
+		if _, seg := c.FindIncomplete(t.Context()); (seg != nil) != (absent > replaceAfter) {
+			t.Errorf("after %v offline, the incomplete segment is %v", absent, seg)
+		}
+	}
 }
