@@ -37,6 +37,7 @@ import (
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
+	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
@@ -100,6 +101,7 @@ type Broker struct {
 	health       *monitor
 	services     rpc.Services
 	groups       *groups.Service
+	former       *former.Loader
 	kafka        *kafka.Server // nil if the listener is off
 	kafkaGroups  *kafkagroups.Service
 	gate         *gate.Gate

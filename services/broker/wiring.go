@@ -2,6 +2,7 @@ package broker
 
 import (
 	"context"
+	"time"
 
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -163,6 +164,7 @@ func (b *Broker) wireAPI() {
 	view := b.newClusterView()
 	b.examiner = b.newExaminer(view)
 	b.stats = b.newStats(pages)
+	b.former = b.newFormer()
 	appender := produce.New(produce.Deps{
 		Self:        b.self,
 		Topics:      b.cp,
@@ -183,10 +185,7 @@ func (b *Broker) wireAPI() {
 
 		IsUncommitted:    b.replicas.IsUncommitted,
 		ObserveCondition: b.telemetry.ProducedIf,
-		Former: former.New(former.Deps{
-			History: b.replicas.History(), Topic: b.cp.CachedActiveTopic,
-			RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
-		}),
+		Former:           b.former,
 	})
 	adminAPI := admin.New(admin.Deps{
 		ControlPlane: b.cp,
@@ -272,5 +271,16 @@ func (b *Broker) registerGauges() error {
 
 		KafkaConnections: b.kafka.Connections,
 		KafkaJumps:       b.kafka.Jumps,
+	})
+}
+
+func (b *Broker) newFormer() *former.Loader {
+	return former.New(former.Deps{
+		History: b.replicas.History(), Topics: b.cp, Now: time.Now,
+		CatchUp: func(ctx context.Context) error {
+			_, err := b.cp.ReadAll(ctx)
+			return err
+		},
+		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 	})
 }

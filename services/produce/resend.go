@@ -63,11 +63,13 @@ func (s *Service) findResends(
 		return nil
 	}
 	req.placedBy = t
-	since := storage.Time(s.deps.Now().Add(-s.deps.Former.History.Window()).UnixNano())
-	if !t.MayHaveMovedKeys(req.named != nil, since) || isBecomingElastic(t) {
+	if isBecomingElastic(t) {
 		return nil
 	}
-	marks, err := s.deps.Former.Load(ctx, t)
+	marks, err := s.deps.Former.Load(ctx, t, req.named != nil)
+	if marks.IsEmpty() {
+		return err
+	}
 	for _, w := range writes {
 		if err == nil && w.dependsOnPlacement() {
 			err = s.findResend(ctx, ticket, marks, req, w)
@@ -129,11 +131,7 @@ func (s *Service) findResend(
 // checkPlacement refuses to continue with a placement that has ended. t must have the segment that
 // the write goes to, so that a broker with a later placement seals that segment.
 func (c *call) checkPlacement(t *metadata.Topic) error {
-	if c.placedBy != nil && t.Placement() != c.placedBy.Placement() && t.MayHaveMovedKeys(c.named, 0) {
-		return ErrConverted
-	}
-	// A change before the topic's first segment is not recorded, so no retry would find this write.
-	if c.placedBy != nil && t.Partitions.Count > 1 && t.Partitions.Partitioner != c.placedBy.Partitions.Partitioner {
+	if c.placedBy != nil && c.s.deps.Former.HasMoved(c.placedBy, t, c.named) {
 		return ErrConverted
 	}
 	return nil

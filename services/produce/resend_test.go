@@ -14,47 +14,132 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
+// placedTopic is a topic with murmur2, and a loader with its own clock.
+type placedTopic struct {
+	former.Topics
+	w       *world
+	uid     storage.TopicUID
+	now     time.Time
+	history flakyHistory
+	loader  *former.Loader
+}
+
+func newPlacedTopic(t *testing.T, partitions int) *placedTopic {
+	p := &placedTopic{w: newWorld(t, 1), uid: storage.TopicUID{9}, now: time.Unix(1e9, 0)}
+	p.w.must(&metadata.CreateTopic{
+		Nonce: p.w.nonce(), UID: p.uid, Name: "p", InitialRanges: 1, Partitions: partitions,
+		Partitioner: partition.Murmur2, Time: 1,
+	})
+	p.restart()
+	return p
+}
+
+func (p *placedTopic) topic() *metadata.Topic { return p.w.view().TopicByUID(p.uid) }
+
+func (p *placedTopic) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	return p.topic(), nil
+}
+
+func (p *placedTopic) restart() {
+	p.loader = former.New(former.Deps{History: &p.history, Topics: p, Now: func() time.Time { return p.now }})
+}
+
+// addSegment gives the first range a sealed segment.
+func (p *placedTopic) addSegment() {
+	id, now := storage.RangeID{Topic: p.uid}, storage.Time(p.now.UnixNano())
+	p.w.must(&metadata.OpenSegment{
+		TopicName: "p", Topic: p.uid, Range: id, Nonce: p.w.nonce(), Header: []byte("h"),
+		Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: now,
+	})
+	seg := p.topic().Range(id).Open
+	p.w.must(&metadata.SealSegment{
+		TopicName: "p", Topic: p.uid, Segment: seg.ID, Nonce: p.w.nonce(), End: storage.EndAfter(seg.Base, 1),
+		DataBytes: 100, Digest: 1, Votes: seg.Replicas, Time: now, Reason: metadata.SealSize,
+	})
+}
+
+// update changes another setting, and the partitioner unless it is nil.
+func (p *placedTopic) update(to *partition.Partitioner) *metadata.Topic {
+	p.w.must(&metadata.UpdateTopic{
+		Name: "p", UID: p.uid, Nonce: p.w.nonce(), ExpectVersion: p.topic().MetaVersion, Partitioner: to,
+		DeletionProtection: new(true),
+	})
+	return p.topic()
+}
+
+// needsAllRanges reports whether a write now reads producer tables.
+func (p *placedTopic) needsAllRanges(t *testing.T) bool {
+	before := p.history.reads.Load()
+	if _, err := p.loader.Load(t.Context(), p.topic(), false); err != nil {
+		t.Fatal(err)
+	}
+	return p.history.reads.Load() > before
+}
+
+func (p *placedTopic) beginCall(t *testing.T) *call {
+	p.needsAllRanges(t)
+	return &call{s: &Service{deps: Deps{Former: p.loader}}, placedBy: p.topic()}
+}
+
 func TestWriteDoesNotOutlastItsPlacement(t *testing.T) {
-	w, uid := newWorld(t, 1), storage.TopicUID{9}
-	w.must(&metadata.CreateTopic{
-		Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: 2, Partitioner: partition.Murmur2, Time: 1,
-	})
-	w.must(&metadata.OpenSegment{
-		TopicName: "p", Topic: uid, Range: storage.RangeID{Topic: uid}, Nonce: w.nonce(), Header: []byte("h"),
-		Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: 2,
-	})
-	update := func(p *partition.Partitioner) *metadata.Topic {
-		w.must(&metadata.UpdateTopic{
-			Name: "p", UID: uid, Nonce: w.nonce(), ExpectVersion: w.view().TopicByUID(uid).MetaVersion, Partitioner: p,
-			DeletionProtection: new(true),
-		})
-		return w.view().TopicByUID(uid)
-	}
-	c := &call{placedBy: w.view().TopicByUID(uid)}
-	if now := update(nil); c.checkPlacement(now) != nil || now.MayHaveMovedKeys(true, 0) {
-		t.Error("an update of another setting counts as a change of the placement")
-	}
-	for _, p := range []partition.Partitioner{partition.CRC32, partition.Murmur2, partition.CRC32} {
-		now := update(&p)
-		if err := c.checkPlacement(now); !errors.Is(err, ErrConverted) {
-			t.Errorf("after a change to %s: %v", p, err)
+	p := newPlacedTopic(t, 2)
+	p.addSegment()
+	c := p.beginCall(t)
+	for _, to := range []partition.Partitioner{partition.CRC32, partition.Murmur2, partition.CRC32} {
+		if err := c.checkPlacement(p.update(&to)); !errors.Is(err, ErrConverted) {
+			t.Errorf("after a change to %s: %v", to, err)
 		}
-		if p == partition.CRC32 { // the last change returns to this partitioner
-			c.placedBy = now
+		if next := p.beginCall(t); to == partition.CRC32 { // the last change returns to this partitioner
+			c = next
 		}
 	}
 }
 
 func TestWriteDoesNotOutlastThePartitionerOfAnEmptyTopic(t *testing.T) {
-	w, uid := newWorld(t, 1), storage.TopicUID{9}
-	w.must(&metadata.CreateTopic{Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: 2, Time: 1})
-	c := &call{placedBy: w.view().TopicByUID(uid)}
-	w.must(&metadata.UpdateTopic{
-		Name: "p", UID: uid, Nonce: w.nonce(), ExpectVersion: c.placedBy.MetaVersion,
-		Partitioner: new(partition.Murmur2),
-	})
-	if err := c.checkPlacement(w.view().TopicByUID(uid)); !errors.Is(err, ErrConverted) {
+	p := newPlacedTopic(t, 2)
+	if err := p.beginCall(t).checkPlacement(p.update(new(partition.CRC32))); !errors.Is(err, ErrConverted) {
 		t.Errorf("a write that the former partitioner has placed: %v", err)
+	}
+}
+
+func TestUnrelatedUpdateDoesNotDisturbWrites(t *testing.T) {
+	for _, partitions := range []int{1, 6} {
+		p := newPlacedTopic(t, partitions)
+		p.addSegment()
+		check := func(when string) {
+			if err := p.beginCall(t).checkPlacement(p.update(nil)); err != nil || p.needsAllRanges(t) {
+				t.Errorf("%d partitions, %s: the update counts as a change of placement: %v", partitions, when, err)
+			}
+		}
+		check("with the first partitioner")
+		if p.update(new(partition.CRC32)); !p.needsAllRanges(t) {
+			t.Errorf("%d partitions: a change of the partitioner is ignored", partitions)
+		}
+		check("with the second partitioner")
+		if p.restart(); p.needsAllRanges(t) {
+			t.Errorf("%d partitions: a restart counts as a change of placement", partitions)
+		}
+	}
+}
+
+func TestBlockedRangeStopsWritesOnlyWithinTheWindow(t *testing.T) {
+	for _, restarts := range []bool{false, true} {
+		p := newPlacedTopic(t, 2)
+		p.addSegment()
+		p.needsAllRanges(t)
+		p.w.must(&metadata.ReplaceRanges{ // the new partition gets no segment
+			TopicName: "p", Topic: p.uid, Ranges: []storage.RangeID{{Topic: p.uid}}, Partitions: new(uint32(3)),
+		})
+		p.history.failing.Store(&p.topic().Owners()[0].ID)
+		for _, blocked := range []bool{true, true, false} {
+			if restarts {
+				p.restart()
+			}
+			if _, err := p.loader.Load(t.Context(), p.topic(), false); (err != nil) != blocked {
+				t.Errorf("at %v (restarts: %t): %v", p.now, restarts, err)
+			}
+			p.now = p.now.Add(31 * time.Minute)
+		}
 	}
 }
 
@@ -79,20 +164,16 @@ func (h *flakyHistory) LoadTable(
 
 func TestFailedLoadKeepsTheTablesOfTheOtherRanges(t *testing.T) {
 	const partitions = 40
-	w, uid := newWorld(t, 1), storage.TopicUID{9}
-	w.must(&metadata.CreateTopic{
-		Nonce: w.nonce(), UID: uid, Name: "p", InitialRanges: 1, Partitions: partitions, Time: 1,
-	})
-	topic, history := w.view().TopicByUID(uid), new(flakyHistory)
-	loader := former.New(former.Deps{
-		History: history, Topic: func(storage.TopicUID) (*metadata.Topic, error) { return topic, nil },
-	})
+	p := newPlacedTopic(t, partitions)
+	p.addSegment()
+	p.needsAllRanges(t)
+	topic, history, loader := p.update(new(partition.CRC32)), &p.history, p.loader
 	history.failing.Store(&topic.Owners()[0].ID)
-	if _, err := loader.Load(t.Context(), topic); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := loader.Load(t.Context(), topic, false); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a load without one range: %v", err)
 	}
 	history.failing.Store(nil)
-	if _, err := loader.Load(t.Context(), topic); err != nil || history.reads.Load() != partitions {
+	if _, err := loader.Load(t.Context(), topic, false); err != nil || history.reads.Load() != partitions {
 		t.Errorf("%d ranges took %d reads: %v", partitions, history.reads.Load(), err)
 	}
 }

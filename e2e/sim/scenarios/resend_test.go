@@ -175,3 +175,40 @@ func TestSDKWritesOnceWhileThePlacementChanges(t *testing.T) {
 		f.requireOnce(sent[0] + sent[1] + sent[2])
 	})
 }
+
+func TestUpdateOrRestartAfterAChangeOfPartitionerRollsNothing(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.createPartitioned("murmur2")
+		f.resendEverywhere(newKeyedRequest("first"), false)
+		f.changePlacement("crc32")
+		f.resendEverywhere(newKeyedRequest("second"), false)
+		requireNoRoll := func(event string) {
+			before := len(f.listSegments(topic, v1.Segment_SEALED))
+			f.resendEverywhere(newKeyedRequest(event), false)
+			if n := len(f.listSegments(topic, v1.Segment_SEALED)) - before; n > 0 || before == 0 {
+				f.t.Errorf("after the %s, a write added %d to %d sealed segments", event, n, before)
+			}
+		}
+		call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, DeletionProtection: new(true)})
+		requireNoRoll("update")
+		f.Running()[0].Restart()
+		f.must(f.AwaitReady())
+		plain := newKeyedRequest("plain") // it opens segments, and needs no search
+		plain.Producer, plain.Sequence = "", 0
+		f.resendEverywhere(plain, false)
+		requireNoRoll("restart")
+	})
+}
+
+func TestUpdateOfATopicWithOnePartitionRollsNothing(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		call(f, f.admin().CreateTopic,
+			&v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1, Partitioner: "murmur2"})
+		f.resendEverywhere(newKeyedRequest("first"), false)
+		call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, DeletionProtection: new(true)})
+		f.resendEverywhere(newKeyedRequest("second"), false)
+		if sealed := f.listSegments(topic, v1.Segment_SEALED); len(sealed) > 0 {
+			f.t.Errorf("the update has sealed %v", sealed)
+		}
+	})
+}

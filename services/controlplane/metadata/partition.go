@@ -66,44 +66,16 @@ func (t *Topic) MostPartitions() (most int32) {
 	return most
 }
 
-// Placement identifies how a topic places the records of native producers. It is comparable.
-type Placement struct {
-	partitions partition.Topic
-	update     uint64 // the version of the last update, which can have undone a change of the partitioner
-}
-
-// Placement returns the topic's placement.
-func (t *Topic) Placement() Placement {
-	p := Placement{partitions: t.Partitions}
-	if n := len(t.updates); n > 0 && t.mayHaveChangedPartitioner() {
-		p.update = t.updates[n-1].version
+// LastResizeSeal returns when the last segment was sealed in the ranges that were made for another
+// number of partitions, or 0. That is no later than the last change of the number, and much earlier
+// if the replaced range had no open segment.
+func (t *Topic) LastResizeSeal() (last storage.Time) {
+	for _, r := range t.ranges {
+		if n := len(r.Closed); n > 0 && r.Closed[n-1].CreateTime != 0 && t.hasOtherLayout(r) { // not restored
+			last = max(last, r.Closed[n-1].SealTime)
+		}
 	}
-	return p
-}
-
-// mayHaveChangedPartitioner allows for any update of a topic with one partition, where a change of
-// the partitioner is not recorded.
-func (t *Topic) mayHaveChangedPartitioner() bool {
-	p := t.Partitions
-	return p.PartitionerChanged || p.Count == 1 && p.Partitioner != partition.XXHash && len(t.updates) > 0
-}
-
-// MayHaveMovedKeys reports whether the topic can have placed a native request differently at some
-// time after since. named says whether any of its records names a partition.
-func (t *Topic) MayHaveMovedKeys(named bool, since storage.Time) bool {
-	switch {
-	case t.mayHaveChangedPartitioner():
-		return true
-	case t.Partitions.Partitioner == partition.XXHash && !named: // keys follow their slices
-		return false
-	}
-	newest := t.ranges[len(t.ranges)-1] // it is not older than the last change
-	first := newest.Open
-	if len(newest.Closed) > 0 {
-		first = newest.Closed[0]
-	}
-	return (first == nil || first.CreateTime == 0 || first.CreateTime >= since) &&
-		slices.ContainsFunc(t.ranges, t.hasOtherLayout)
+	return last
 }
 
 // needsPartitionerLevel reports whether a command has a partitioner.

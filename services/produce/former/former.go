@@ -6,18 +6,20 @@
 //
 //   - A broker sends a batch only to a segment that was opened before the placement which it used
 //     ended. Package produce checks that.
-//   - Before a broker uses a placement that can have a predecessor, it seals the open segments, and
+//   - Before a broker uses a placement that it knows to be recent, it seals the open segments, and
 //     loads the producer tables of all ranges.
 //
 // An attempt with a former placement is therefore in those tables, or will never be stored.
 //
-// It keeps only caches, and no goroutine outlives a call. match.go does no I/O.
+// The metadata does not record when a placement changed, so each broker notes the changes that it
+// sees (changes.go). All state is in memory. match.go does no I/O.
 package former
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -26,6 +28,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/producers"
 )
@@ -33,8 +36,6 @@ import (
 const (
 	// maxLoads limits the ranges of a topic that are sealed and read at a time.
 	maxLoads = 16
-	// maxTopics bounds the cache. A full one is emptied, which also drops deleted topics.
-	maxTopics = 1 << 16
 	// maxLoadTime ends a load in time for a client with the default timeout to learn the cause.
 	maxLoadTime  = 5 * time.Second
 	pollInterval = 10 * time.Millisecond
@@ -47,42 +48,64 @@ type History interface {
 	ReadDurable(context.Context, producers.Location) ([]byte, error)
 }
 
+// Topics is the broker's metadata cache. See package controlplane for the contracts.
+type Topics interface {
+	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
+	AllCachedTopics() iter.Seq[*metadata.Topic]
+	Watch() *watch.Watcher
+}
+
 // Deps are a Loader's collaborators.
 type Deps struct {
 	History History
-	// Topic returns a cached topic.
-	Topic func(storage.TopicUID) (*metadata.Topic, error)
+	Topics  Topics
+	// CatchUp returns nil once the cache has all changes from before the call. It may be nil if Run
+	// is not called.
+	CatchUp func(context.Context) error
 	// RequestSeal does not block, and drops repeated requests.
 	RequestSeal func(storage.SegmentID)
+	Now         func() time.Time
 }
 
 // Loader loads the marks of topics. It is safe for concurrent use.
 type Loader struct {
 	Deps
-	mu     sync.Mutex
-	topics map[storage.TopicUID]*load
+	mu     sync.RWMutex
+	topics map[storage.TopicUID]placement
+	loads  map[storage.TopicUID]*load
+	// replaying means that the cache can still be applying changes from before the broker started.
+	replaying bool
 }
 
 // load belongs to one placement of a topic. It keeps its progress between calls.
 type load struct {
-	placement metadata.Placement
-	version   uint64
-	turn      chan struct{} // its holder owns the other fields
+	version uint64
+	turn    chan struct{} // its holder owns the other fields
 
 	missing []storage.SegmentID // the next segment of each range that is not read yet
 	marks   Marks
 }
 
 // New returns a loader.
-func New(deps Deps) *Loader { return &Loader{Deps: deps, topics: map[storage.TopicUID]*load{}} }
+func New(deps Deps) *Loader {
+	return &Loader{
+		Deps: deps, topics: map[storage.TopicUID]placement{}, loads: map[storage.TopicUID]*load{},
+		replaying: deps.CatchUp != nil,
+	}
+}
 
-// Load returns the marks of all batches that were stored with an earlier placement than t's, and of
-// some later ones. They are empty once the history's window has passed. Errors wrap
-// storage.ErrUnavailable.
-func (l *Loader) Load(ctx context.Context, t *metadata.Topic) (Marks, error) {
+// Load returns the marks of the batches that were stored within the history's window and with an
+// earlier placement than t's, and of some later ones. It returns none, and does no I/O, unless a
+// change within that window can have moved the request. named says whether any of its records names
+// a partition. Errors wrap storage.ErrUnavailable.
+func (l *Loader) Load(ctx context.Context, t *metadata.Topic, named bool) (Marks, error) {
+	p := l.observe(t)
+	if until := p.lastChange(named).until; until.IsZero() || !l.Now().Before(until) {
+		return Marks{}, nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, maxLoadTime)
 	defer cancel()
-	marks, err := l.finishLoad(ctx, t.UID, l.findLoad(t))
+	marks, err := l.finishLoad(ctx, l.findLoad(t, p))
 	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) { // the append reports a deletion
 		return Marks{}, fmt.Errorf("the partitions or the partitioner of topic %s have changed, so all its ranges "+
 			"are needed to detect duplicates: %s: %w", t.Name, storage.Text(err), storage.ErrUnavailable)
@@ -90,29 +113,35 @@ func (l *Loader) Load(ctx context.Context, t *metadata.Topic) (Marks, error) {
 	return marks, nil
 }
 
-// findLoad returns the load of t's placement, or of a later one, which serves as well.
-func (l *Loader) findLoad(t *metadata.Topic) *load {
+// findLoad returns the load of t's placement, or of a later one, which serves as well. t can be
+// older than p.
+func (l *Loader) findLoad(t *metadata.Topic, p placement) *load {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	d := l.topics[t.UID]
-	if d != nil && (d.placement == t.Placement() || d.version > t.MetaVersion) {
+	uid, version := t.UID, t.MetaVersion
+	d := l.loads[uid]
+	if d != nil && d.version >= min(p.version, version) {
 		return d
 	}
-	d = &load{
-		placement: t.Placement(), version: t.MetaVersion, turn: make(chan struct{}, 1),
-		marks: NewMarks(t.MostPartitions()),
-	}
+	d = &load{version: version, turn: make(chan struct{}, 1), marks: NewMarks(t.MostPartitions())}
 	for _, r := range t.Owners() {
 		d.missing = append(d.missing, storage.SegmentID{Range: r.ID, Seq: r.NextSegment})
 	}
-	if len(l.topics) >= maxTopics {
-		clear(l.topics)
-	}
-	l.topics[t.UID] = d
+	l.loads[uid] = d
+	time.AfterFunc(p.named.until.Sub(l.Now()), func() { l.dropLoad(uid, version) })
 	return d
 }
 
-func (l *Loader) finishLoad(ctx context.Context, uid storage.TopicUID, d *load) (Marks, error) {
+// dropLoad frees a topic's marks, unless they have been replaced.
+func (l *Loader) dropLoad(uid storage.TopicUID, version uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if d := l.loads[uid]; d != nil && d.version == version {
+		delete(l.loads, uid)
+	}
+}
+
+func (l *Loader) finishLoad(ctx context.Context, d *load) (Marks, error) {
 	select {
 	case d.turn <- struct{}{}:
 		defer func() { <-d.turn }()
@@ -123,7 +152,6 @@ func (l *Loader) finishLoad(ctx context.Context, uid storage.TopicUID, d *load) 
 		if err := l.readMissing(ctx, d); err != nil {
 			return Marks{}, err
 		}
-		l.expireMarks(uid, d.version)
 	}
 	return d.marks, nil
 }
@@ -133,6 +161,7 @@ func (l *Loader) finishLoad(ctx context.Context, uid storage.TopicUID, d *load) 
 func (l *Loader) readMissing(ctx context.Context, d *load) error {
 	var mu sync.Mutex // guards read and d.marks
 	read := map[storage.SegmentID]bool{}
+	since := storage.Time(l.Now().Add(-l.History.Window()).UnixNano())
 	var loads errgroup.Group
 	loads.SetLimit(maxLoads)
 	for _, next := range d.missing {
@@ -146,7 +175,7 @@ func (l *Loader) readMissing(ctx context.Context, d *load) error {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			d.marks.Add(table)
+			d.marks.Add(table, since)
 			read[next] = true
 			return nil
 		})
@@ -156,21 +185,10 @@ func (l *Loader) readMissing(ctx context.Context, d *load) error {
 	return err
 }
 
-// expireMarks drops a topic's marks after the history's window, unless they have been replaced.
-func (l *Loader) expireMarks(uid storage.TopicUID, version uint64) {
-	time.AfterFunc(l.History.Window(), func() {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		if d := l.topics[uid]; d != nil && d.version == version {
-			l.topics[uid] = &load{placement: d.placement, version: version, turn: d.turn}
-		}
-	})
-}
-
 // sealAndRead returns the producer table that precedes a segment, which need not exist.
 func (l *Loader) sealAndRead(ctx context.Context, next storage.SegmentID) (*producers.Table, error) {
 	for {
-		t, err := l.Topic(next.Range.Topic)
+		t, err := l.Topics.CachedActiveTopic(next.Range.Topic)
 		if err != nil {
 			return nil, err
 		}

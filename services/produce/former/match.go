@@ -3,6 +3,7 @@ package former
 import (
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -12,26 +13,50 @@ import (
 // BySlice is the partition of a batch that was not pinned to one.
 const BySlice int32 = -1
 
-// Marks are the joined producer tables of a topic's ranges. The zero value is empty.
+// Marks are the joined producer tables of a topic's ranges. The zero value is empty. Find is safe
+// for concurrent use, but no Add may follow it.
 type Marks struct {
 	partitions int32
 	byProducer map[storage.ProducerID][]producers.Mark
+	pinned     *pinnedCache
+}
+
+// pinnedCache has the partitions in which a producer has marks. Deriving its ID for every partition
+// costs too much to repeat for each batch.
+type pinnedCache struct {
+	mu         sync.Mutex
+	byProducer map[storage.ProducerID][]pinnedProducer
+}
+
+type pinnedProducer struct {
+	id        storage.ProducerID
+	partition int32
 }
 
 // NewMarks returns empty marks for a topic that never had more than this many partitions.
 func NewMarks(partitions int32) Marks {
-	return Marks{partitions, map[storage.ProducerID][]producers.Mark{}}
+	return Marks{
+		partitions, map[storage.ProducerID][]producers.Mark{},
+		&pinnedCache{byProducer: map[storage.ProducerID][]pinnedProducer{}},
+	}
 }
 
-// Add includes a table. Several ranges can have inherited the same mark.
-func (m Marks) Add(table *producers.Table) {
+// Add includes the marks of a table that are not older than since. Several ranges can have
+// inherited the same mark.
+func (m Marks) Add(table *producers.Table, since storage.Time) {
 	for id, mark := range table.All() {
+		if mark.AppendTime < since {
+			continue
+		}
 		same := func(o producers.Mark) bool { return o.Location == mark.Location }
 		if !mark.Fence && mark.KafkaRecords == 0 && !slices.ContainsFunc(m.byProducer[id], same) {
 			m.byProducer[id] = append(m.byProducer[id], mark)
 		}
 	}
 }
+
+// IsEmpty reports whether there are no marks.
+func (m Marks) IsEmpty() bool { return len(m.byProducer) == 0 }
 
 // Part is a stored batch with records of an earlier attempt.
 type Part struct {
@@ -44,6 +69,9 @@ type Part struct {
 // producer ID of the n-th part in a partition. Errors: storage.ErrStaleSequence and
 // storage.ErrFencedProducer.
 func (m Marks) Find(h *batch.Header, pinnedID func(partition int32, n int) storage.ProducerID) ([]Part, error) {
+	if m.IsEmpty() {
+		return nil, nil
+	}
 	var parts []Part
 	var err error
 	find := func(id storage.ProducerID, partition int32) (found bool) {
@@ -61,12 +89,35 @@ func (m Marks) Find(h *batch.Header, pinnedID func(partition int32, n int) stora
 		return found
 	}
 	find(h.Producer, BySlice)
-	for partition := range m.partitions {
-		for n := 0; find(pinnedID(partition, n), partition); {
-			n++
+	for _, first := range m.listPinned(h.Producer, pinnedID) {
+		for id, n := first.id, 1; find(id, first.partition); n++ {
+			id = pinnedID(first.partition, n)
 		}
 	}
 	return parts, err
+}
+
+// listPinned returns the IDs of a producer's first parts that have marks.
+func (m Marks) listPinned(producer storage.ProducerID, pinnedID func(int32, int) storage.ProducerID) []pinnedProducer {
+	c := m.pinned
+	c.mu.Lock()
+	found, ok := c.byProducer[producer]
+	c.mu.Unlock()
+	if ok {
+		return found
+	}
+	for partition := range m.partitions {
+		if id := pinnedID(partition, 0); len(m.byProducer[id]) > 0 {
+			found = append(found, pinnedProducer{id, partition})
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.byProducer) >= producers.Max {
+		clear(c.byProducer)
+	}
+	c.byProducer[producer] = found
+	return found
 }
 
 // Match returns the part that holds each record of a batch, by the record's index, and whether the

@@ -54,8 +54,8 @@ func TestFindRefusesASequenceThatAnyPartitionHasPassed(t *testing.T) {
 		h := batch.Header{Kind: batch.KindData, Producer: id, Sequence: sequence, Records: 1}
 		table.Record(storage.RangeID{}, &h)
 	}
-	marks.Add(table)
-	marks.Add(table)
+	marks.Add(table, 0)
+	marks.Add(table, 0)
 	find := func(sequence uint64) ([]Part, error) {
 		return marks.Find(&batch.Header{Producer: storage.ProducerID{1}, Sequence: sequence}, pinnedID)
 	}
@@ -66,5 +66,38 @@ func TestFindRefusesASequenceThatAnyPartitionHasPassed(t *testing.T) {
 		if parts, err := find(sequence); err != nil || len(parts) != want {
 			t.Errorf("sequence %d: %v, %v; want %d parts", sequence, parts, err, want)
 		}
+	}
+}
+
+func TestAddDropsExpiredMarks(t *testing.T) {
+	table, marks := producers.NewTable(), NewMarks(1)
+	for i := range byte(10) {
+		table.Record(storage.RangeID{}, &batch.Header{
+			Kind: batch.KindData, Producer: storage.ProducerID{1, i}, Records: 1, AppendTime: storage.Time(i),
+		})
+	}
+	if marks.Add(table, 7); len(marks.byProducer) != 3 {
+		t.Errorf("%d producers are kept, want 3", len(marks.byProducer))
+	}
+}
+
+func TestFindDerivesTheIDsOfAProducerOnce(t *testing.T) {
+	const partitions = 100
+	derived := 0
+	pinnedID := func(partition int32, n int) storage.ProducerID {
+		derived++
+		return storage.ProducerID{2, byte(partition), byte(n)}
+	}
+	table, marks := producers.NewTable(), NewMarks(partitions)
+	table.Record(storage.RangeID{}, &batch.Header{Kind: batch.KindData, Producer: storage.ProducerID{2, 7}, Records: 1})
+	marks.Add(table, 0)
+	for sequence := range uint64(10) {
+		h := batch.Header{Producer: storage.ProducerID{1}, Sequence: 1 + sequence}
+		if parts, err := marks.Find(&h, pinnedID); err != nil || len(parts) > 0 {
+			t.Fatalf("a new batch: %v, %v", parts, err)
+		}
+	}
+	if derived > partitions {
+		t.Errorf("%d IDs were derived for %d partitions", derived, partitions)
 	}
 }

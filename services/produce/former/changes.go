@@ -1,0 +1,169 @@
+package former
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+const (
+	catchUpInterval = 100 * time.Millisecond
+	// maxCatchUp keeps an unavailable metadata shard from hiding the changes in the others.
+	maxCatchUp = 30 * time.Second
+)
+
+// placement is what this broker has seen of how a topic places native records.
+type placement struct {
+	partitions partition.Topic
+	version    uint64       // the topic's MetaVersion when partitions was first seen
+	restored   storage.Time // a restore starts the versions again
+	// The last changes that can have moved a request that names no partition, and one that does.
+	// The latter is never the earlier one.
+	unnamed, named change
+}
+
+type change struct {
+	version uint64    // at which it was seen, or 0 if it was not seen
+	until   time.Time // the end of the search for earlier attempts, or zero
+}
+
+func (p placement) lastChange(named bool) change {
+	if named {
+		return p.named
+	}
+	return p.unnamed
+}
+
+// covers reports whether t has no news for p.
+func (p placement) covers(t *metadata.Topic) bool {
+	return p.version != 0 && p.restored == t.RestoreTime && (p.partitions == t.Partitions || t.MetaVersion <= p.version)
+}
+
+// canMove reports whether a request can be placed differently by b than by a, or by a placement
+// between them.
+func canMove(a, b partition.Topic, named bool) bool {
+	if a == b || a.Count == 0 && b.Count == 0 && a.Epoch == b.Epoch { // an elastic topic ignores its partitioner
+		return false
+	}
+	followsSlices := a.Partitioner == partition.XXHash && b.Partitioner == partition.XXHash &&
+		a.PartitionerChanged == b.PartitionerChanged
+	return named || !followsSlices
+}
+
+// HasMoved reports whether a request that was placed by one version of a topic can have been placed
+// differently by any version up to a later one. See Load for named.
+func (l *Loader) HasMoved(from, to *metadata.Topic, named bool) bool {
+	return from != to &&
+		(canMove(from.Partitions, to.Partitions, named) || l.observe(to).lastChange(named).version > from.MetaVersion)
+}
+
+// observe notes a version of a topic, and returns the latest placement.
+func (l *Loader) observe(t *metadata.Topic) placement {
+	l.mu.RLock()
+	p := l.topics[t.UID]
+	l.mu.RUnlock()
+	if p.covers(t) {
+		return p
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch p = l.topics[t.UID]; {
+	case p.covers(t):
+		return p
+	case p.version == 0 || l.replaying || p.restored != t.RestoreTime:
+		p = l.inferPlacement(t)
+		delete(l.loads, t.UID)
+	default:
+		seen := change{version: t.MetaVersion}
+		if t.Segments() > 0 { // otherwise no earlier attempt is stored
+			seen.until = l.Now().Add(l.History.Window())
+		}
+		if canMove(p.partitions, t.Partitions, true) {
+			p.named = seen
+		}
+		if canMove(p.partitions, t.Partitions, false) {
+			p.unnamed = seen
+		}
+	}
+	p.partitions, p.version, p.restored = t.Partitions, t.MetaVersion, t.RestoreTime
+	l.topics[t.UID] = p
+	return p
+}
+
+// inferPlacement dates the changes from before the broker first saw a topic. Only a change of the
+// number of partitions leaves a time.
+func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
+	if sealed := t.LastResizeSeal(); sealed != 0 {
+		left := time.Unix(0, int64(sealed)).Sub(l.Now()) + l.History.Window()
+		p.named.until = l.Now().Add(min(left, l.History.Window())) // the sealer's clock can be ahead
+	}
+	if t.Partitions.Partitioner != partition.XXHash {
+		p.unnamed = p.named
+	}
+	return p
+}
+
+// Run notes the changes of all topics until ctx ends, because a retry can come to a broker that has
+// served no write to its topic.
+func (l *Loader) Run(ctx context.Context) {
+	l.awaitReplay(ctx)
+	w := l.Topics.Watch()
+	defer w.Close()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-w.C():
+		}
+		changes := w.Take()
+		if changes.All {
+			l.observeAll()
+			l.mu.RLock()
+			changes.Topics = slices.Collect(maps.Keys(l.topics)) // some can be deleted
+			l.mu.RUnlock()
+		}
+		for _, uid := range changes.Topics {
+			l.refresh(uid)
+		}
+	}
+}
+
+// awaitReplay keeps old changes, which a starting broker applies again, from passing for new ones.
+func (l *Loader) awaitReplay(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, maxCatchUp)
+	defer cancel()
+	for l.CatchUp(ctx) != nil {
+		if pause.For(ctx, catchUpInterval) != nil {
+			break
+		}
+	}
+	l.observeAll()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.replaying = false
+}
+
+func (l *Loader) observeAll() {
+	for t := range l.Topics.AllCachedTopics() {
+		l.observe(t)
+	}
+}
+
+func (l *Loader) refresh(uid storage.TopicUID) {
+	switch t, err := l.Topics.CachedActiveTopic(uid); {
+	case err == nil:
+		l.observe(t)
+	case errors.Is(err, storage.ErrTopicNotFound):
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		delete(l.topics, uid)
+		delete(l.loads, uid)
+	}
+}
