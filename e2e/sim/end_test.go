@@ -122,7 +122,7 @@ func (r *run) checkErasures(t *model.Topic) {
 // checkCompaction requires that a pass leaves only the last value of a key.
 func (r *run) checkCompaction() {
 	for _, t := range r.model.Topics {
-		if !t.Keeps().Compacts {
+		if !t.Keeps().Compacts || r.isHeld(t) {
 			continue
 		}
 		r.command(bucketTime, []string{"tiering", "flush", t.Name})

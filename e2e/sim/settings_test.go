@@ -70,6 +70,11 @@ func (r *run) shows(t *model.Topic, wanted func(*v1.Topic) bool) bool {
 	return true
 }
 
+// isHeld asks the cluster, because the model lets a confirmation end more holds than it must.
+func (r *run) isHeld(t *model.Topic) bool {
+	return t.Protected && r.describe(t).Topic.HoldEndTime != nil
+}
+
 func (r *run) describe(t *model.Topic) *v1.DescribeTopicResponse {
 	return call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: t.Name})
 }

@@ -300,7 +300,7 @@ func (r *run) compact(s step) string {
 		return "no topic is compacted"
 	}
 	_, err := try(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
-	if t.Protected && !t.Keeps().Compacts && r.isRefused(err) {
+	if r.isHeld(t) && r.isRefused(err) {
 		return "compaction is held"
 	}
 	r.must(err)
@@ -319,8 +319,8 @@ func (r *run) awaitRewrites(t *model.Topic) {
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
 		isPending := func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE }
-		held := t.Protected && !t.Keeps().Compacts // an earlier request then waits for the end of the hold
-		if state.GetPassRequested() && state.GetEnabled() && !held ||
+		// An earlier request waits for the end of a hold.
+		if state.GetPassRequested() && state.GetEnabled() && !r.isHeld(t) ||
 			slices.ContainsFunc(state.GetErasures(), isPending) {
 			return fmt.Errorf("%v", state)
 		}
