@@ -278,7 +278,10 @@ func (r *run) trim(s step) string {
 	var err error
 	removes := func(*model.Place) bool { return true }
 	if s[2] == "kafka" && t.Partitions > 0 {
-		if removes, err = r.trimWithKafka(t); errors.Is(err, kerr.PolicyViolation) && !t.Protected && t.Effective().Compacts {
+		if removes, err = r.trimWithKafka(
+			t,
+		); errors.Is(err, kerr.PolicyViolation) && !t.Protected &&
+			t.Effective().Compacts {
 			return "Kafka refuses to trim a topic that is only compacted"
 		}
 	} else {
