@@ -56,7 +56,8 @@ func (s *Service) Status() Status {
 		}
 	}
 	for t := range s.Topics.All() {
-		tiering := s.Topics.Policy(t).Tiering
+		policy := s.Topics.Policy(t)
+		tiering := policy.Tiering || !policy.Resolved && policy.Bucket != "" // its uploads wait for a policy
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
 				if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&

@@ -37,6 +37,19 @@ func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
 	})
 }
 
+// Its uploads stop, which must not look like a complete backup.
+func TestSegmentsOfATopicWithoutAPolicyCountAsWaiting(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Policy.Tiering, w.Policy.Resolved = false, false
+		w.Seal(w.CreateTopic("orders", 1), 0, 2, BrokerA)
+		w.StartAll()
+		Pass(time.Minute)
+		if st := w.Brokers[BrokerA].Service.Status(); st.Waiting != 1 || st.Oldest < time.Minute {
+			t.Errorf("%d segments wait, for %v", st.Waiting, st.Oldest)
+		}
+	})
+}
+
 func TestRepairedReplicaIsUploadedSoon(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		log, a, topic := listen(w), w.Brokers[BrokerA], w.CreateTopic("bad", 1)

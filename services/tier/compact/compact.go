@@ -264,7 +264,7 @@ func (s *Service) findObstacle(t *metadata.Topic) string {
 func (s *Service) findObstacleInSettings(t *metadata.Topic) string {
 	switch p := s.topics.Policy(t); {
 	case !p.Resolved:
-		return "the topic's policy does not exist: see `malachi policy list`"
+		return "the topic's policy does not exist: run `malachi policy create " + policyOf(t) + "`"
 	case p.Bucket == "":
 		return "the topic has no bucket: run `malachi policy update " + policyOf(t) + " --tiering-bucket URL`"
 	case !p.Tiering:

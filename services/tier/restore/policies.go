@@ -160,7 +160,7 @@ func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Re
 		r.addNote(fmt.Sprintf("its policy %s was not restored: %v", name, why))
 	} else {
 		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: "+
-			"run `malachi policy create`, or bind the topic to another policy", name))
+			"run `malachi policy create %[1]s`, or bind the topic to another policy", name))
 	}
 	return nil
 }
