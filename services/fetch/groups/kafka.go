@@ -67,8 +67,9 @@ func presentKafka(t *metadata.Topic, g *group.Group, record classic.Record, cons
 			owners[number] = m.ID
 		}
 	}
-	// The lag must not drop while the members restart or rebalance.
-	readsAll := record.Generation != 0 && (len(owners) == 0 || record.Unassigned)
+	// The lag must not drop while the members restart or rebalance, nor omit a new partition that
+	// they have yet to notice.
+	readsAll := record.Generation != 0
 	var starts group.Offsets
 	for number := range int32(t.Partitions.Count) {
 		o := g.Offsets.Find(number)
