@@ -63,11 +63,11 @@ func (c Policies) ReadOrCachedTopics(ctx context.Context) (_ iter.Seq[*metadata.
 	if all, err := c.core.ReadAll(ctx); err == nil {
 		return all.Topics(), true
 	}
-	return TopicCache(c).AllCachedTopics(), false
+	return TopicCache(c).CachedTopicsOfAllShards(), false
 }
 
-// AllCachedTopics iterates over the active topics of all shards.
-func (c TopicCache) AllCachedTopics() iter.Seq[*metadata.Topic] {
+// CachedTopicsOfAllShards iterates over the active topics of all shards.
+func (c TopicCache) CachedTopicsOfAllShards() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, vnode := range c.core.Vnodes() {
 			for _, t := range c.CachedTopics(vnode) {
@@ -82,7 +82,7 @@ func (c TopicCache) AllCachedTopics() iter.Seq[*metadata.Topic] {
 // CachedHolds returns the topics whose deletion is held, the one whose hold ends first in front.
 func (c TopicCache) CachedHolds() (out []root.Reduction) {
 	st, now := c.core.CachedState(), c.core.now()
-	for t := range c.AllCachedTopics() {
+	for t := range c.CachedTopicsOfAllShards() {
 		if !t.DeletionProtection {
 			continue
 		}

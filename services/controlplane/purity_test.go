@@ -58,6 +58,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/tiering/keep":                   true,
 	"github.com/malachilog/malachi/tiering/override":               true,
 	"github.com/malachilog/malachi/tiering/page":                   true,
+	"github.com/malachilog/malachi/tiering/topicconfig":            true,
 }
 
 // pureTime lists the names in package time that do not read the clock.

@@ -151,7 +151,7 @@ func (l *Loader) awaitReplay(ctx context.Context) {
 }
 
 func (l *Loader) observeAll() {
-	for t := range l.Topics.AllCachedTopics() {
+	for t := range l.Topics.CachedTopicsOfAllShards() {
 		l.observe(t)
 	}
 }

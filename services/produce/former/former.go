@@ -51,7 +51,7 @@ type History interface {
 // Topics is the broker's metadata cache. See package controlplane for the contracts.
 type Topics interface {
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
-	AllCachedTopics() iter.Seq[*metadata.Topic]
+	CachedTopicsOfAllShards() iter.Seq[*metadata.Topic]
 	Watch() *watch.Watcher
 }
 
