@@ -3,12 +3,16 @@ package broker_test
 import (
 	"context"
 	"log/slog"
+	"net"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"testing"
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -39,6 +43,34 @@ func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 			strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
 		}
+	}
+}
+
+// takenPort refuses the first listener on a port that was chosen earlier.
+type takenPort struct {
+	machine.OSNetwork
+	refused atomic.Bool
+}
+
+func (n *takenPort) Listen(ctx context.Context, addr string) (net.Listener, error) {
+	if !strings.HasSuffix(addr, ":0") && !n.refused.Swap(true) {
+		return nil, syscall.EADDRINUSE
+	}
+	return n.OSNetwork.Listen(ctx, addr)
+}
+
+func TestBootstrapIsReportedAfterAPortConflict(t *testing.T) {
+	t.Parallel()
+	network := &takenPort{}
+	b, err := broker.Open(t.Context(), config(t.TempDir()),
+		broker.Deps{Logger: slog.New(slog.DiscardHandler), Network: network})
+	if err != nil {
+		t.Fatal(err)
+	}
+	over, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := b.Run(over); err != nil || !network.refused.Load() || !strings.HasSuffix(b.Cluster(), "bootstrapped") {
+		t.Errorf("its cluster is %s; a port was refused: %v; error: %v", b.Cluster(), network.refused.Load(), err)
 	}
 }
 

@@ -93,7 +93,7 @@ type Broker struct {
 	pacer        *yield.Pacer
 	conditional  *conditional.Service
 	node         *bootstrap.Node
-	joined       discovery.Outcome // how this start found its cluster
+	joined       *discovery.Outcome // how this start found its cluster
 	members      *membership.Membership
 	presence     *membership.Presence // the single source for which brokers are online
 	history      *redundancy.History
@@ -135,7 +135,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, deps.WithDefaults()) })
+	joined := new(discovery.Outcome)
+	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, deps.WithDefaults(), joined) })
 }
 
 // retryOnPortConflict repeats open if an automatically chosen port was taken.
@@ -153,11 +154,13 @@ func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, err
 // library binds it.
 const openTries = 3
 
-func open(ctx context.Context, cfg Config, deps Deps) (_ *Broker, err error) {
+// open is one attempt. All attempts share joined, because only the first can bootstrap or join.
+func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome) (_ *Broker, err error) {
 	lines := telemetry.NewLog(deps.Logger.Handler())
 	b := &Broker{
 		cfg:     cfg.WithDefaults(),
 		deps:    deps,
+		joined:  joined,
 		log:     slog.New(rpc.RequestLog(lines)),
 		closing: make(chan struct{}),
 		restart: make(chan struct{}),

@@ -75,10 +75,14 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	b.frontend.awaitsInit.Store(b.node.AwaitsInit())
 	defer b.frontend.awaitsInit.Store(false)
 	b.setStartupStepFunc(b.node.DescribeProgress)
-	if b.joined, err = b.node.BootstrapOrJoin(ctx); err != nil {
+	joined, err := b.node.BootstrapOrJoin(ctx)
+	if err != nil {
 		return err
 	}
-	return b.openMembership(ctx, b.joined)
+	if b.joined.Cluster != joined.Cluster {
+		*b.joined = joined
+	}
+	return b.openMembership(ctx, joined)
 }
 
 // openMembership starts gossip, which supplies the addresses of the other brokers.
