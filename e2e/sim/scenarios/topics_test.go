@@ -10,6 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -192,6 +195,32 @@ func TestRefusedDeletionDoesNotApplyLater(t *testing.T) {
 		f.Sleep(time.Second)
 		f.Net.Heal()
 		f.Sleep(faultDuration)
+		call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+	})
+}
+
+// The client has repeated its request at another broker, and then reused the name.
+func TestWaitingKafkaDeletionSparesALaterTopic(t *testing.T) {
+	inv.Covers(t, "INV-M12")
+	simulate(t, setup{configure: func(c *broker.Config) { c.Vnodes = 1 }}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.awaitSettled()
+		leader := f.findShardLeader(f.pickAny())
+		follower := without(f.Brokers(), leader...)[:1]
+		seed := f.newKafka().SeedBrokers()[slices.Index(f.Brokers(), follower[0])]
+		f.isolate(follower, leader)
+		var waiting sync.WaitGroup
+		waiting.Go(func() {
+			res, err := (&kmsg.DeleteTopicsRequest{TopicNames: []string{topic}}).RequestWith(f.ctx, seed)
+			if err != nil || res.Topics[0].ErrorCode != kerr.NotController.Code {
+				f.t.Errorf("the waiting request: %+v, %v", res, err)
+			}
+		})
+		f.Sleep(100 * time.Millisecond)
+		call(f, f.adminOf(leader[0]).DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
+		call(f, f.adminOf(leader[0]).CreateTopic, &v1.CreateTopicRequest{Name: topic})
+		f.Net.Heal()
+		waiting.Wait()
 		call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	})
 }

@@ -83,6 +83,20 @@ func (s service) readTopic(
 	return s.Server.ReadTopic(ctx, name)
 }
 
+// readTopicToChange is readTopic for a request that can delete records. A client that has given up
+// on it may since have reused the name, so it applies only to the topic that was there on arrival.
+func (s service) readTopicToChange(ctx context.Context, c *kafka.Call, name string) (*metadata.Topic, error) {
+	known, err := c.FindTopic(ctx, name, access.Manage)
+	if err != nil {
+		return nil, err
+	}
+	t, err := s.Server.ReadTopic(ctx, name)
+	if err == nil && t.UID != known.UID { // clients retry this code, and the cache is now current
+		return nil, kafka.Fail(kerr.NotController, "topic %s was created again during the request: repeat it", name)
+	}
+	return t, err
+}
+
 // report is Call.Report for calls without a partition leader. It reports an outage as a timeout,
 // which Connect and Streams retry.
 func report(ctx context.Context, c *kafka.Call, err error) (int16, *string) {

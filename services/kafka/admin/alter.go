@@ -9,7 +9,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
@@ -90,7 +89,7 @@ func (s service) alterTopic(
 			"only topics can be configured: for defaults, run `malachi policy update`",
 		)
 	}
-	t, err := s.readTopic(ctx, c, asked.ResourceName, access.Manage)
+	t, err := s.readTopicToChange(ctx, c, asked.ResourceName)
 	if err != nil {
 		return err
 	}
@@ -121,7 +120,8 @@ func (s service) alterTopic(
 	}
 	_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic, update)
 	if err != nil && update.ExpectMetaVersion != 0 { // a new segment raises the version too
-		if now, _ := s.readTopic(ctx, c, t.Name, access.Manage); now != nil && now.MetaVersion != t.MetaVersion {
+		if now, _ := s.Server.ReadTopic(ctx, t.Name); now != nil && now.UID == t.UID &&
+			now.MetaVersion != t.MetaVersion {
 			return s.alterTopic(ctx, c, asked, dryRun)
 		}
 	}

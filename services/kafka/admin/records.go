@@ -9,7 +9,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/kafka/internal/each"
@@ -52,7 +51,7 @@ func (s service) deleteRecords(
 func (s service) trimTopic(
 	ctx context.Context, c *kafka.Call, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
 ) (*metadata.Topic, error) {
-	t, err := s.readTopic(ctx, c, asked.Topic, access.Manage)
+	t, err := s.readTopicToChange(ctx, c, asked.Topic)
 	if err != nil {
 		return nil, err
 	}

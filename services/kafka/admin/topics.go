@@ -88,7 +88,7 @@ func (s service) deleteTopics(
 	defer cancel()
 	for _, name := range req.TopicNames {
 		out := kmsg.DeleteTopicsResponseTopic{Topic: &name}
-		t, err := s.readTopic(ctx, c, name, access.Manage)
+		t, err := s.readTopicToChange(ctx, c, name)
 		if err == nil {
 			_, err = kafka.CallNative(ctx, c, api.AdminServiceDeleteTopicProcedure, s.Native.DeleteTopic,
 				&v1.DeleteTopicRequest{Name: name, Uid: t.UID.String()})
