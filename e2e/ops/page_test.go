@@ -160,7 +160,7 @@ var wrappedString = regexp.MustCompile(`" ?\+\n\s*"`)
 
 func TestDocumentedMessagesExistInSource(t *testing.T) {
 	t.Parallel()
-	page, err := os.ReadFile("../../docs/troubleshooting.md")
+	page, err := os.ReadFile("../../docs/reference/messages.md")
 	if err != nil {
 		t.Fatal(err)
 	}
