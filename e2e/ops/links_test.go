@@ -56,7 +56,7 @@ func hasHeading(t *testing.T, page, anchor string) bool {
 
 func TestDeletionPageNamesExistingTests(t *testing.T) {
 	t.Parallel()
-	page, err := os.ReadFile("../../docs/deletion.md")
+	page, err := os.ReadFile("../../docs/reference/deletion-paths.md")
 	if err != nil {
 		t.Fatal(err)
 	}
