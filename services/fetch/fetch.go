@@ -14,6 +14,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/internal/slots"
@@ -38,6 +39,8 @@ const (
 	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the
 	// page is empty.
 	blockedGrace = 2 * time.Second
+	// blockedPause is the longest pause between two attempts to read a blocked range that has grown.
+	blockedPause = 50 * time.Millisecond
 	// applyGrace is how long a non-empty page waits for committed records that are not readable
 	// yet.
 	applyGrace = 100 * time.Millisecond
@@ -201,6 +204,7 @@ func (s *Service) readPage(
 	waiting, over := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
 	defer waiting.Stop()
 	patient := false // a range is blocked, and its grace has begun
+	rest := pause.Backoff{First: time.Millisecond, Most: blockedPause}
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
 	for waited := r.Wait >= pollInterval; ; {
@@ -243,6 +247,10 @@ func (s *Service) readPage(
 			waiting.Reset(max(time.Until(over), blockedGrace))
 			w.cancel()
 			continue
+		}
+		// A watch fires at once while its segment has records that this page cannot take.
+		if blocked != nil && len(w.records) > 0 {
+			_ = pause.For(ctx, rest.Next())
 		}
 		look := maxWait
 		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(t, f)) {

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/tiering/coldread"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -644,4 +645,30 @@ func TestFetchStopsAtRequestedEnd(t *testing.T) {
 		&v1.FetchRequest{Topic: "t", End: "x"}); reasonOf(err) != v1.Reason_INVALID_CURSOR {
 		t.Errorf("an end that is no cursor: %v", err)
 	}
+}
+
+// grownReplicas signals each watch at once, as for a segment that has records past the position.
+type grownReplicas struct{ *fakes }
+
+func (grownReplicas) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) func() {
+	tasks.Notify(c)
+	return func() {}
+}
+
+func TestBlockedFetchDoesNotSpin(t *testing.T) {
+	inv.Covers(t, "INV-C10")
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakes(t)
+		f.rolls = func() error {
+			if f.reads > int(blockedGrace/time.Millisecond) {
+				t.Fatal("the fetch reads more than once per millisecond")
+			}
+			return storage.ErrUnavailable
+		}
+		s := f.service()
+		s.deps.Replicas = grownReplicas{f}
+		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"}); reasonOf(err) != v1.Reason_RANGE_BLOCKED {
+			t.Error(err)
+		}
+	})
 }
