@@ -121,10 +121,10 @@ func rulesOf(st *root.State, t *metadata.Topic) keep.Rules {
 	return keep.Of(p.Tiers())
 }
 
-// rulesOf returns what a topic kept in the source. If its policy is not in the bucket, that is the
-// most that it can have kept.
+// rulesOf returns what a topic kept in the source. If the bucket has no policies, that is the most
+// that it can have kept. If only the topic's policy is missing, not even its overrides applied.
 func (src sourcePolicies) rulesOf(t metadata.Topic) (_ keep.Rules, known bool) {
-	if p, known := src.state.PolicyOf(&t); known || t.Overrides.Cleanup == 0 {
+	if p, known := src.state.PolicyOf(&t); known || len(src.all) > 0 || t.Overrides.Cleanup == 0 {
 		return keep.Of(p.Tiers()), known
 	}
 	keepsAll := tiering.Policy{Tiering: true}

@@ -71,12 +71,14 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 	inv.Covers(t, "INV-F2")
 	for seed := range uint64(5000) {
 		rng := rand.New(rand.NewPCG(seed, 0))
-		source := stateWith(storage.CurrentLevel, map[string]root.Settings{
-			root.DefaultPolicy: randomSettings(rng), "events": randomSettings(rng),
-		})
-		src, isBackedUp := backUp(source), rng.IntN(5) > 0
-		if !isBackedUp {
-			src = newSourcePolicies(&manifest.Cluster{})
+		sourceSettings := map[string]root.Settings{root.DefaultPolicy: randomSettings(rng)}
+		src, isBackedUp := newSourcePolicies(&manifest.Cluster{}), rng.IntN(5) > 0
+		if !isBackedUp || rng.IntN(5) > 0 { // otherwise it was deleted
+			sourceSettings["events"] = randomSettings(rng)
+		}
+		source := stateWith(storage.CurrentLevel, sourceSettings)
+		if isBackedUp {
+			src = backUp(source)
 		}
 		policies := map[string]root.Settings{root.DefaultPolicy: {SegmentMaxAge: pick(rng, nil, new(time.Minute))}}
 		isNew := rng.IntN(2) == 0
