@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/world"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testrace"
 )
 
 var showLogs = flag.Bool("sim.logs", false, "print the brokers' logs")
@@ -23,7 +24,8 @@ const (
 	// scriptVariable passes a script to the process that runs it.
 	scriptVariable = "SIMULATION_SCRIPT"
 	// childLimit ends a process that spins. It is real time.
-	childLimit = 20 * time.Minute
+	childLimit  = 20 * time.Minute
+	childMemory = 6 << 30
 )
 
 var (
@@ -72,6 +74,10 @@ func TestChild(t *testing.T) {
 		t.Fatal(err)
 	} else if s.brokers == 0 {
 		t.Skip("only execute runs this")
+	}
+	// A loop that never waits stops the simulated clock, and can take all memory of the machine.
+	if !testrace.Enabled {
+		_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: childMemory, Max: childMemory})
 	}
 	if !world.IsExact() {
 		go watchClock()

@@ -51,9 +51,11 @@ func (r *run) restore(s step) string {
 	} else {
 		r.backUp()
 	}
+	var elsewhere []string
 	for _, t := range r.model.Topics {
 		if t.HasPolicy() && r.findBucket(t) != r.bucket { // only that bucket has the current positions
 			t.AllowEarlierPositions()
+			elsewhere = append(elsewhere, t.Name)
 		}
 	}
 	for _, t := range r.model.Topics {
@@ -94,9 +96,15 @@ func (r *run) restore(s step) string {
 	if len(plan.Omitted) > 0 && r.command(commandTime, args, exitPartly) == 0 {
 		r.violate("plan", "a restore has succeeded without %v", plan.Omitted)
 	}
+	// For a topic that is in both buckets, the second may have newer, unflushed records.
+	isInBoth := func(p *v1.RestorableTopic) bool { return !p.Deleted && slices.Contains(elsewhere, p.Name) }
+	acceptedElsewhere := accepted
+	if slices.ContainsFunc(plan.Topics, isInBoth) {
+		acceptedElsewhere = []int{exitPartly}
+	}
 	for _, o := range plan.Omitted {
 		words := strings.Fields(strings.ReplaceAll(o.Command, "'", ""))
-		r.command(commandTime, append(words[1:], "--yes"), accepted...)
+		r.command(commandTime, append(words[1:], "--yes"), acceptedElsewhere...)
 	}
 	r.command(commandTime, args, accepted...)
 	checkTarget()
