@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/journal"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate docs/reference")
@@ -216,7 +217,7 @@ func limitsPage(*testing.T) string {
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
 		storage.LimitFilter, storage.LimitFilterHeaders,
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
-		metadata.LimitLabels, metadata.LimitLabelKey, metadata.LimitLabelValue,
+		topicconfig.LimitLabels, topicconfig.LimitLabelKey, topicconfig.LimitLabelValue,
 	} {
 		most := fmt.Sprintf("%d %s", l.Max, l.Unit)
 		if l.Unit == "bytes" {

@@ -302,7 +302,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	}
 	u.Policy = req.Policy
 	if req.Policy != nil || len(req.GetOverrides()) > 0 {
-		u.Overrides = func(t *metadata.Topic) (override.Set, error) {
+		u.DeriveOverrides = func(t *metadata.Topic) (override.Set, error) {
 			return s.updateOverrides(ctx, t, *cmp.Or(req.Policy, &t.Policy), req.GetOverrides())
 		}
 	}
@@ -313,8 +313,8 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 		}
 		u.Partitioner = &p
 	}
-	of := u.Partitioner != nil || u.Labels != nil || u.DeletionProtection != nil || u.Overrides != nil
-	if !of && req.Ranges == nil && req.KafkaPartitions == nil {
+	changes := !u.IsEmpty()
+	if !changes && req.Ranges == nil && req.KafkaPartitions == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())
 	}
@@ -324,7 +324,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	var t *metadata.Topic
 	var err error
 	reductions := &v1.Reductions{}
-	if of {
+	if changes {
 		t, reductions, err = s.changeTopic(ctx, u)
 	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 &&
 		u.ExpectVersion != t.MetaVersion {

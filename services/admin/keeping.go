@@ -79,7 +79,7 @@ func (s *Service) changeTopic(
 		return nil, nil, err
 	}
 	change.After, change.Time = change.Before, now()
-	if u.Overrides != nil {
+	if u.DeriveOverrides != nil {
 		if st, err := s.deps.Cluster.ReadState(ctx); err == nil { // see changePolicy
 			change.After = st
 		}

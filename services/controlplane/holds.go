@@ -107,7 +107,7 @@ func (c Topics) initialHold(protected bool) keep.Hold {
 
 // addHold completes the command for an update of t with the hold that it needs.
 func (c Topics) addHold(ctx context.Context, u TopicUpdate, t *metadata.Topic, cmd *metadata.UpdateTopic) (err error) {
-	st, rebinds := c.core.CachedState(), u.Policy != nil || u.Overrides != nil
+	st, rebinds := c.core.CachedState(), u.Policy != nil || u.DeriveOverrides != nil
 	if rebinds {
 		if st, err = c.core.readRoot(ctx); err != nil {
 			return err

@@ -33,18 +33,22 @@ type NewTopic struct {
 
 // TopicUpdate is what UpdateTopic changes.
 type TopicUpdate struct {
-	Name               string
-	ExpectVersion      uint64                 // 0: any
-	Labels             *map[string]string     // nil: leave; else replaces all
-	DeletionProtection *bool                  // nil: leave
-	Policy             *string                // nil: leave; empty: "default"
-	Partitioner        *partition.Partitioner // nil: leave
-	// Overrides, if not nil, derives the new overrides from the topic that is changed.
-	Overrides func(*metadata.Topic) (override.Set, error)
+	Name          string
+	ExpectVersion uint64                 // 0: any
+	Partitioner   *partition.Partitioner // nil: leave
+	// The Overrides and Hold of the Update must be zero, because UpdateTopic derives them.
+	topicconfig.Update
+	// DeriveOverrides, if not nil, derives the new overrides from the topic that is changed.
+	DeriveOverrides func(*metadata.Topic) (override.Set, error)
 	Consent
 	// Observe, if not nil, is called before each attempt. If the update succeeds, the last call had
 	// the topic that was changed, and the policies by which the change was judged.
 	Observe func(*root.State, *metadata.Topic)
+}
+
+// IsEmpty reports whether u sets nothing.
+func (u TopicUpdate) IsEmpty() bool {
+	return u.Update == topicconfig.Update{} && u.DeriveOverrides == nil && u.Partitioner == nil
 }
 
 // TopicDelete names what DeleteTopic deletes.
@@ -72,7 +76,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		n.InitialRanges = 1
 	}
 	if err := errors.Join(metadata.ValidTopicName(n.Name), metadata.ValidInitialRanges(n.InitialRanges),
-		metadata.ValidLabels(n.Labels), metadata.ValidPartitions(int64(n.Partitions))); err != nil {
+		metadata.ValidSettings(n.Settings), metadata.ValidPartitions(int64(n.Partitions))); err != nil {
 		return nil, err
 	}
 	if n.Partitions > 0 && n.InitialRanges > 1 {
@@ -198,12 +202,10 @@ func (c Topics) UpdateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 }
 
 func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
-	if u.Labels != nil {
-		if err := metadata.ValidLabels(*u.Labels); err != nil {
-			return nil, err
-		}
+	if err := metadata.ValidSettings(topicconfig.Apply(topicconfig.Settings{}, u.Update)); err != nil {
+		return nil, err
 	}
-	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil && u.Overrides == nil && u.Partitioner == nil {
+	if u.IsEmpty() {
 		return nil, fmt.Errorf("nothing to change: %w", storage.ErrInvalid)
 	}
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
@@ -222,9 +224,8 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		if err != nil {
 			return nil, err
 		}
-		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: u.ExpectVersion, Labels: u.Labels,
-			DeletionProtection: u.DeletionProtection, Policy: u.Policy}
-		if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as for overrides below
+		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: u.ExpectVersion, Update: u.Update}
+		if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as in topicconfig.Trim
 			cmd.Partitioner = u.Partitioner
 		}
 		if cmd.ExpectVersion == 0 {
@@ -233,15 +234,14 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		if cmd.ExpectVersion != t.MetaVersion { // the topic could still reach it
 			return nil, fmt.Errorf("the topic is at another version: %w", storage.ErrConflict)
 		}
-		if u.Overrides != nil {
-			set, err := u.Overrides(t)
+		if u.DeriveOverrides != nil {
+			set, err := u.DeriveOverrides(t)
 			if err != nil {
 				return nil, err
 			}
-			if set != t.Overrides { // only then does the command need their feature level
-				cmd.Overrides = &set
-			}
+			cmd.Overrides = &set
 		}
+		cmd.Update = topicconfig.Trim(t.Settings, cmd.Update)
 		if err := c.addHold(ctx, u, t, cmd); err != nil {
 			return nil, err
 		}

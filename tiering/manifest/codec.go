@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/page"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -25,6 +26,7 @@ const (
 	compactedVersion   = 3 // of a topic with compaction state
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
 	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
+	newestTopicVersion = partitionerVersion
 	heldVersion        = 2 // of a cluster with held changes
 	kindTopic          = 1
 	kindCluster        = 2
@@ -100,6 +102,19 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 	return c, nil
 }
 
+// settingsVersion returns the version of a topic manifest whose settings require a feature level.
+func settingsVersion(level storage.Level) uint16 {
+	switch level {
+	case storage.FirstLevel:
+		return formatVersion
+	case partition.Level:
+		return partitionedVersion
+	case keep.Level:
+		return partitionerVersion
+	}
+	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
+}
+
 // encodeFile serializes body with a header and CRC.
 func encodeFile(version, kind uint16, body proto.Message) ([]byte, error) {
 	b := make([]byte, headBytes, headBytes+proto.Size(body)+4)
@@ -129,7 +144,7 @@ func finishFile(b []byte, version, kind uint16) []byte {
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
-	newest := [...]uint16{kindTopic: partitionerVersion, kindCluster: heldVersion, kindGroups: offsetsVersion}[kind]
+	newest := [...]uint16{kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: offsetsVersion}[kind]
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")

@@ -242,10 +242,15 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	if t.Partitions.UsesPartitioner() || t.HasReplacedBytes() || !t.Hold.IsZero() {
+	return max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
+}
+
+// layoutVersion returns the version that t requires apart from its settings.
+func (t *Topic) layoutVersion() uint16 {
+	if t.Partitions.UsesPartitioner() || t.HasReplacedBytes() {
 		return partitionerVersion
 	}
-	if t.Partitions.Epoch > 0 || !t.Overrides.IsZero() {
+	if t.Partitions.Epoch > 0 {
 		return partitionedVersion
 	}
 	if t.Compaction.Attempt > 0 {

@@ -311,7 +311,7 @@ func TestNewerIsRefused(t *testing.T) {
 	if _, err := DecodeTopic(resealed(1, body)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := DecodeTopic(resealed(partitionerVersion+1, body)); !errors.Is(err, storage.ErrNewerFormat) {
+	if _, err := DecodeTopic(resealed(newestTopicVersion+1, body)); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Errorf("a newer file: %v", err)
 	}
 	none := sampleTopic()

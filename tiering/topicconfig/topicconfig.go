@@ -1,12 +1,16 @@
 // Package topicconfig defines the settings that belong to one topic, as opposed to those of its
-// policy, and converts them to and from their stored forms. The package is pure.
+// policy: their limits, feature levels, updates and stored forms. The package is pure.
 package topicconfig
 
 import (
+	"cmp"
+	"encoding/binary"
 	"maps"
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -20,6 +24,97 @@ type Settings struct {
 	Policy             string       // name of the topic's policy; empty means "default"
 	Overrides          override.Set // root.State.PolicyOf applies them
 	Hold               keep.Hold    // set by the control plane; root.State.KeepingOf applies it
+}
+
+// Update is a change of Settings. A nil field leaves its setting as it is.
+type Update struct {
+	Labels             *map[string]string // replaces all labels
+	DeletionProtection *bool
+	Policy             *string
+	Overrides          *override.Set
+	Hold               keep.Hold // if not zero, replaces the hold
+}
+
+// Apply returns s with the fields that u sets.
+func Apply(s Settings, u Update) Settings {
+	if u.Labels != nil {
+		s.Labels = maps.Clone(*u.Labels)
+	}
+	s.DeletionProtection = *cmp.Or(u.DeletionProtection, &s.DeletionProtection)
+	s.Policy = *cmp.Or(u.Policy, &s.Policy)
+	s.Overrides = *cmp.Or(u.Overrides, &s.Overrides)
+	s.Hold = cmp.Or(u.Hold, s.Hold)
+	return s
+}
+
+// Trim returns u without the fields that need a feature level and would not change s, so that a
+// client can repeat the current values in a cluster at a lower level.
+func Trim(s Settings, u Update) Update {
+	u.Overrides = ifChanged(u.Overrides, s.Overrides)
+	return u
+}
+
+func ifChanged[T comparable](next *T, current T) *T {
+	if next != nil && *next == current {
+		return nil
+	}
+	return next
+}
+
+// Level returns the feature level that is required to store s.
+func Level(s Settings) storage.Level {
+	switch { // highest level first
+	case !s.Hold.IsZero():
+		return keep.Level
+	case !s.Overrides.IsZero():
+		return partition.Level
+	}
+	return storage.FirstLevel
+}
+
+// UpdateLevel returns the feature level that is required to apply u. A field requires its level
+// even if it sets the zero value, because an older version would ignore it.
+func UpdateLevel(u Update) storage.Level {
+	switch { // highest level first
+	case !u.Hold.IsZero():
+		return keep.Level
+	case u.Overrides != nil:
+		return partition.Level
+	}
+	return storage.FirstLevel
+}
+
+// Bounds are the limits that the metadata defines for each feature level.
+type Bounds struct{ Labels, LabelKey, LabelValue int }
+
+// Validate returns storage.ErrInvalid or storage.ErrTooLarge for the first invalid setting. Zero
+// values are valid. The metadata checks the policy name, because it has the rules for names.
+//
+// Replicas call Validate when they apply a command, so its result for the settings of a released
+// feature level must never change.
+func Validate(s Settings, b Bounds) error {
+	return b.validLabels(s.Labels)
+}
+
+// AppendFingerprint appends the settings that a retried creation must repeat. A hash of the result
+// is stored, so a new setting may add to it only if it is not zero.
+func AppendFingerprint(b []byte, s Settings) []byte {
+	le := binary.LittleEndian
+	if s.DeletionProtection {
+		b = le.AppendUint32(b, 1)
+	} else {
+		b = le.AppendUint32(b, 0)
+	}
+	for _, k := range slices.Sorted(maps.Keys(s.Labels)) {
+		b = append(le.AppendUint32(b, uint32(len(k))), k...)
+		b = append(le.AppendUint32(b, uint32(len(s.Labels[k]))), s.Labels[k]...)
+	}
+	b = append(b, s.Policy...)
+	overrides := s.Overrides.Texts()
+	for _, name := range slices.Sorted(maps.Keys(overrides)) {
+		b = append(b, " "+name+"="+overrides[name]...)
+	}
+	return b
 }
 
 // Message is a stored message that has a field for each setting.
@@ -52,7 +147,7 @@ func fieldsOf[M Message](m M) (f fields) {
 // ToProto stores s in m.
 func ToProto[M Message](s Settings, m M) {
 	f := fieldsOf(m)
-	*f.labels = LabelsToProto(s.Labels)
+	*f.labels = labelsToProto(s.Labels)
 	*f.deletionProtection = s.DeletionProtection
 	*f.policy = s.Policy
 	*f.overrides = s.Overrides.ToProto()
@@ -62,7 +157,7 @@ func ToProto[M Message](s Settings, m M) {
 // FromProto reverses ToProto. It reports false if m is malformed, and checks no limits.
 func FromProto[M Message](m M) (Settings, bool) {
 	f := fieldsOf(m)
-	labels, ok := LabelsFromProto(*f.labels)
+	labels, ok := labelsFromProto(*f.labels)
 	return Settings{
 		Labels:             labels,
 		DeletionProtection: *f.deletionProtection,
@@ -72,25 +167,31 @@ func FromProto[M Message](m M) (Settings, bool) {
 	}, ok
 }
 
-// LabelsToProto returns the stored form of labels, which is sorted by key.
-func LabelsToProto(labels map[string]string) (out []*intrav1.Label) {
-	for _, k := range slices.Sorted(maps.Keys(labels)) {
-		out = append(out, &intrav1.Label{Key: k, Value: labels[k]})
+// UpdateToProto stores u in m.
+func UpdateToProto(u Update, m *intrav1.UpdateTopic) {
+	if u.Labels != nil {
+		m.SetLabels, m.Labels = true, labelsToProto(*u.Labels)
 	}
-	return out
+	m.DeletionProtection = u.DeletionProtection
+	m.Policy = u.Policy
+	if u.Overrides != nil {
+		m.Overrides = cmp.Or(u.Overrides.ToProto(), &intrav1.TopicOverrides{})
+	}
+	m.Hold = u.Hold.ToProto()
 }
 
-// LabelsFromProto reverses LabelsToProto. It reports false unless the keys are strictly ascending.
-func LabelsFromProto(stored []*intrav1.Label) (map[string]string, bool) {
-	if len(stored) == 0 {
-		return nil, true
+// UpdateFromProto reverses UpdateToProto. It reports false if m is malformed, and checks no limits.
+func UpdateFromProto(m *intrav1.UpdateTopic) (u Update, ok bool) {
+	ok = true
+	if m.SetLabels {
+		u.Labels = new(map[string]string)
+		*u.Labels, ok = labelsFromProto(m.Labels)
 	}
-	labels := map[string]string{}
-	for i, l := range stored {
-		if i > 0 && stored[i-1].GetKey() >= l.GetKey() {
-			return nil, false
-		}
-		labels[l.GetKey()] = l.GetValue()
+	u.DeletionProtection = m.DeletionProtection
+	u.Policy = m.Policy
+	if m.Overrides != nil {
+		u.Overrides = new(override.FromProto(m.Overrides))
 	}
-	return labels, true
+	u.Hold = keep.HoldFromProto(m.Hold)
+	return u, ok
 }

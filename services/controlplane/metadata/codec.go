@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"cmp"
 	"fmt"
 	"math"
 
@@ -12,8 +11,6 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group/classic"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -36,14 +33,8 @@ func Encode(cmd Command) ([]byte, error) {
 		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: create}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
-			DeletionProtection: c.DeletionProtection, Policy: c.Policy, Hold: c.Hold.ToProto(),
 			Partitioner: (*uint32)(c.Partitioner)}
-		if c.Overrides != nil {
-			u.Overrides = cmp.Or(c.Overrides.ToProto(), &intrav1.TopicOverrides{})
-		}
-		if c.Labels != nil {
-			u.SetLabels, u.Labels = true, topicconfig.LabelsToProto(*c.Labels)
-		}
+		topicconfig.UpdateToProto(c.Update, u)
 		p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: u}
 	case *DeleteTopic:
 		p.Body = &intrav1.MetadataCommand_DeleteTopic{
@@ -154,25 +145,10 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			Partitioner: partition.Partitioner(c.Partitioner), Settings: d.checkSettings(topicconfig.FromProto(c))}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
-		u := &UpdateTopic{
-			Name:               c.Name,
-			UID:                storage.TopicUID(d.id(c.Uid)),
-			Nonce:              Nonce(d.id(c.Nonce)),
-			ExpectVersion:      c.ExpectVersion,
-			DeletionProtection: c.DeletionProtection,
-			Policy:             c.Policy,
-			Hold:               keep.HoldFromProto(c.Hold),
-			Partitioner:        (*partition.Partitioner)(c.Partitioner),
-		}
-		if c.Overrides != nil {
-			u.Overrides = new(override.FromProto(c.Overrides))
-		}
-		if c.SetLabels {
-			labels, ok := topicconfig.LabelsFromProto(c.Labels)
-			d.bad = d.bad || !ok
-			u.Labels = &labels
-		}
-		cmd = u
+		update, ok := topicconfig.UpdateFromProto(c)
+		d.bad = d.bad || !ok
+		cmd = &UpdateTopic{Name: c.Name, UID: storage.TopicUID(d.id(c.Uid)), Nonce: Nonce(d.id(c.Nonce)),
+			ExpectVersion: c.ExpectVersion, Partitioner: (*partition.Partitioner)(c.Partitioner), Update: update}
 	case *intrav1.MetadataCommand_DeleteTopic:
 		c := b.DeleteTopic
 		cmd = &DeleteTopic{

@@ -1,19 +1,10 @@
 package metadata
 
 import (
-	"cmp"
-	"maps"
-
-	"unicode/utf8"
-
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
-
-func validUTF8(s string) bool { return utf8.ValidString(s) }
 
 // Command is an input of the state machine. Encode serializes it as a log entry.
 type Command interface{ isCommand() }
@@ -51,28 +42,18 @@ type CreateTopic struct {
 // is required because versions restart when a name is reused. A retry with the same nonce returns
 // the original version.
 type UpdateTopic struct {
-	Name               string
-	UID                storage.TopicUID
-	Nonce              Nonce
-	ExpectVersion      uint64
-	Labels             *map[string]string // if not nil, replaces all labels
-	DeletionProtection *bool
-	Policy             *string
-	Overrides          *override.Set
-	Partitioner        *partition.Partitioner
-	Hold               keep.Hold // if not zero, replaces the hold
+	Name          string
+	UID           storage.TopicUID
+	Nonce         Nonce
+	ExpectVersion uint64
+	Partitioner   *partition.Partitioner
+	topicconfig.Update
 }
 
-// ApplyTo returns a copy of t with the fields that are set.
+// ApplyTo returns a copy of t with the settings that are set.
 func (c *UpdateTopic) ApplyTo(t *Topic) *Topic {
 	next := *t
-	if c.Labels != nil {
-		next.Labels = maps.Clone(*c.Labels)
-	}
-	next.DeletionProtection = *cmp.Or(c.DeletionProtection, &t.DeletionProtection)
-	next.Policy = *cmp.Or(c.Policy, &t.Policy)
-	next.Overrides = *cmp.Or(c.Overrides, &t.Overrides)
-	next.Hold = cmp.Or(c.Hold, t.Hold)
+	next.Settings = topicconfig.Apply(t.Settings, c.Update)
 	return &next
 }
 

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group
@@ -24,10 +24,25 @@ const LevelAdopt storage.Level = 2
 // LevelOf returns the feature level that a command requires, which is stored in its log entry.
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
-func LevelOf(cmd Command) storage.Level {
-	if hasHold(cmd) {
-		return keep.Level
+func LevelOf(cmd Command) storage.Level { return max(settingsLevel(cmd), commandLevel(cmd)) }
+
+// settingsLevel returns the feature level that the topic settings in a command require.
+func settingsLevel(cmd Command) storage.Level {
+	switch c := cmd.(type) {
+	case *CreateTopic:
+		return topicconfig.Level(c.Settings)
+	case *UpdateTopic:
+		return topicconfig.UpdateLevel(c.Update)
+	case *ImportTopic:
+		if c.Topic != nil {
+			return topicconfig.Level(c.Topic.Settings)
+		}
 	}
+	return storage.FirstLevel
+}
+
+// commandLevel returns the feature level that the rest of a command requires.
+func commandLevel(cmd Command) storage.Level {
 	if needsPartitionerLevel(cmd) {
 		return partition.LevelPartitioner
 	}
@@ -89,20 +104,8 @@ func LevelOf(cmd Command) storage.Level {
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
 }
 
-func hasHold(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *CreateTopic:
-		return !c.Hold.IsZero()
-	case *UpdateTopic:
-		return !c.Hold.IsZero()
-	case *ImportTopic:
-		return c.Topic != nil && !c.Topic.Hold.IsZero()
-	}
-	return false
-}
-
 // needsPartitionLevel reports whether a command has partitions, overrides, or a new name that
-// starts with _.
+// starts with _. Machine.Apply checks such a command against the rules of that level.
 func needsPartitionLevel(cmd Command) bool {
 	switch c := cmd.(type) {
 	case *CreateTopic:

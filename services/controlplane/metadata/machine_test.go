@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 const (
@@ -524,7 +525,7 @@ func TestCommandsOverLimitsAreRejected(t *testing.T) {
 
 	c := create("labels", 3)
 	c.Labels = map[string]string{}
-	for i := range MaxLabels + 1 {
+	for i := range topicconfig.MaxLabels + 1 {
 		c.Labels[fmt.Sprint(i)] = ""
 	}
 	refused(t, m, c, OutcomeInvalid)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // ValidTopicName returns storage.ErrInvalid, with the naming rules, for an invalid topic name.
@@ -18,14 +19,6 @@ func ValidGroupName(name string) error { return rulesOf(storage.CurrentLevel).va
 // ValidPolicyNameAt is like ValidPolicyName at a given feature level.
 func ValidPolicyNameAt(level storage.Level, name string) error {
 	return rulesOf(level).validName("policy", name)
-}
-
-// validBinding validates a topic's policy name, which may be empty.
-func (r *rules) validBinding(policy string) error {
-	if policy == "" {
-		return nil
-	}
-	return r.validName("policy", policy)
 }
 
 func (r *rules) validName(of, name string) error {
@@ -52,51 +45,26 @@ func (r *rules) validName(of, name string) error {
 	return nil
 }
 
-// Limits on a topic's labels.
-const (
-	MaxLabels     = 64
-	MaxLabelKey   = 128
-	MaxLabelValue = 1024
-)
-
-// The same limits, as errors name them.
-var (
-	LimitLabels     = storage.Limit{Name: "labels", Subject: "label set", Unit: "labels", Max: MaxLabels}
-	LimitLabelKey   = storage.Limit{Name: "label_key_bytes", Subject: "label key", Unit: "bytes", Max: MaxLabelKey}
-	LimitLabelValue = storage.Limit{
-		Name: "label_value_bytes", Subject: "label value", Unit: "bytes", Max: MaxLabelValue,
-	}
-)
-
-// exceeded reports a limit with the bound that it has at the machine's feature level.
-func exceeded(limit storage.Limit, bound, actual int) error {
-	limit.Max = bound
-	return limit.Exceeded(actual)
+// ValidSettings is topicconfig.Validate at the newest feature level.
+func ValidSettings(s topicconfig.Settings) error {
+	return topicconfig.Validate(s, rulesOf(storage.CurrentLevel).settingsBounds())
 }
 
-// ValidLabels returns storage.ErrInvalid or storage.ErrTooLarge for invalid labels.
+// ValidLabels is like ValidSettings for labels alone.
 func ValidLabels(labels map[string]string) error {
-	return rulesOf(storage.CurrentLevel).validLabels(labels)
+	return ValidSettings(topicconfig.Settings{Labels: labels})
 }
 
-func (r *rules) validLabels(labels map[string]string) error {
-	if len(labels) > r.maxLabels {
-		return exceeded(LimitLabels, r.maxLabels, len(labels))
+func (r *rules) settingsBounds() topicconfig.Bounds {
+	return topicconfig.Bounds{Labels: r.maxLabels, LabelKey: r.maxLabelKey, LabelValue: r.maxLabelValue}
+}
+
+// validSettings returns the first problem with a topic's settings, including its policy name.
+func (r *rules) validSettings(s topicconfig.Settings) error {
+	if err := topicconfig.Validate(s, r.settingsBounds()); err != nil || s.Policy == "" {
+		return err
 	}
-	for k, v := range labels {
-		switch {
-		case k == "":
-			return fmt.Errorf("a label key is empty: %w", storage.ErrInvalid)
-		case len(k) > r.maxLabelKey:
-			return fmt.Errorf("%.20q...: %w", k, exceeded(LimitLabelKey, r.maxLabelKey, len(k)))
-		case len(v) > r.maxLabelValue:
-			return fmt.Errorf("label %.40q: %w", k, exceeded(LimitLabelValue, r.maxLabelValue, len(v)))
-		}
-		if !validUTF8(k) || !validUTF8(v) {
-			return fmt.Errorf("label %.40q is not UTF-8: %w", k, storage.ErrInvalid)
-		}
-	}
-	return nil
+	return r.validName("policy", s.Policy)
 }
 
 // ValidInitialRanges returns storage.ErrInvalid unless n is a power of two from 1 to 256.

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // rules holds the limits that commands are checked against. They depend on the feature level, not
@@ -48,9 +49,9 @@ func levelOne() rules {
 	return rules{
 		maxName:           storage.MaxTopicName,
 		maxInitialRanges:  storage.MaxInitialRanges,
-		maxLabels:         MaxLabels,
-		maxLabelKey:       MaxLabelKey,
-		maxLabelValue:     MaxLabelValue,
+		maxLabels:         topicconfig.MaxLabels,
+		maxLabelKey:       topicconfig.MaxLabelKey,
+		maxLabelValue:     topicconfig.MaxLabelValue,
 		maxTopics:         MaxTopics,
 		maxRanges:         2048,
 		maxSegments:       MaxSegments,

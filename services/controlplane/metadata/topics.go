@@ -1,7 +1,7 @@
 package metadata
 
 import (
-	"maps"
+	"encoding/binary"
 	"math/bits"
 	"slices"
 
@@ -79,39 +79,11 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	return topicResult(t, false)
 }
 
-// validSettings returns the first problem with the settings of a new or imported topic.
-func (r *rules) validSettings(s topicconfig.Settings) error {
-	if err := r.validLabels(s.Labels); err != nil {
-		return err
-	}
-	return r.validBinding(s.Policy)
-}
-
 // settingsHash hashes the settings that a retried create must repeat. It is stored, so it must
-// never change: a new setting may add to it only if it is not zero.
+// never change.
 func settingsHash(c *CreateTopic) uint64 {
-	h := xxhash.New()
-	num := func(n int) {
-		_, _ = h.Write([]byte{byte(n), byte(n >> 8), byte(n >> 16), byte(n >> 24)})
-	}
-	num(c.InitialRanges | c.Partitions<<16 | int(c.Partitioner)<<28)
-	if c.DeletionProtection {
-		num(1)
-	} else {
-		num(0)
-	}
-	for _, k := range slices.Sorted(maps.Keys(c.Labels)) {
-		num(len(k))
-		_, _ = h.WriteString(k)
-		num(len(c.Labels[k]))
-		_, _ = h.WriteString(c.Labels[k])
-	}
-	_, _ = h.WriteString(c.Policy)
-	overrides := c.Overrides.Texts()
-	for _, name := range slices.Sorted(maps.Keys(overrides)) {
-		_, _ = h.WriteString(" " + name + "=" + overrides[name])
-	}
-	return h.Sum64()
+	layout := binary.LittleEndian.AppendUint32(nil, uint32(c.InitialRanges|c.Partitions<<16|int(c.Partitioner)<<28))
+	return xxhash.Sum64(topicconfig.AppendFingerprint(layout, c.Settings))
 }
 
 // findActiveTopic finds the active topic that a command targets, or returns the rejection.
@@ -135,15 +107,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	if t == nil {
 		return refused
 	}
-	if c.Labels != nil {
-		if err := s.rules().validLabels(*c.Labels); err != nil {
-			return reject(OutcomeInvalid, err.Error())
-		}
-	}
-	if c.Policy != nil {
-		if err := s.rules().validBinding(*c.Policy); err != nil {
-			return reject(OutcomeInvalid, err.Error())
-		}
+	// Check only the new values, because the others may date from a level with other rules.
+	if err := s.rules().validSettings(topicconfig.Apply(topicconfig.Settings{}, c.Update)); err != nil {
+		return reject(OutcomeInvalid, err.Error())
 	}
 	if c.Partitioner != nil && !c.Partitioner.IsValid() {
 		return reject(OutcomeInvalid, "unknown partitioner")

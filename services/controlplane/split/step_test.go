@@ -10,15 +10,16 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 func TestOversizedArcIsRefused(t *testing.T) {
 	s := newSim(t, 0, map[string]int{})
 	labels := map[string]string{}
-	for i := range metadata.MaxLabels {
-		labels[fmt.Sprint("label", i)] = strings.Repeat("x", metadata.MaxLabelValue)
+	for i := range topicconfig.MaxLabels {
+		labels[fmt.Sprint("label", i)] = strings.Repeat("x", topicconfig.MaxLabelValue)
 	}
-	for i := range MaxArcBytes / (metadata.MaxLabels * metadata.MaxLabelValue) {
+	for i := range MaxArcBytes / (topicconfig.MaxLabels * topicconfig.MaxLabelValue) {
 		nonce := s.nonce()
 		s.commit(0, &metadata.CreateTopic{
 			Name: fmt.Sprint("topic", i), UID: storage.TopicUID(nonce), Nonce: nonce, InitialRanges: 1, Labels: labels,
