@@ -36,6 +36,7 @@ import (
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
@@ -64,6 +65,7 @@ func TestScripts(t *testing.T) {
 			e.Setenv("SHARED", strings.TrimPrefix(shared.URL(), "http://"))
 			e.Setenv("SHARED_OPS", shared.OpsURL()) // ready sets the other two
 			e.Setenv("RPC", testport.Reserve(t, 1)[0])
+			e.Setenv("LEVEL", strconv.Itoa(int(storage.CurrentLevel)))
 			e.Setenv("GORACE", os.Getenv("GORACE"))
 			e.Setenv("HOME", e.WorkDir)
 			return nil

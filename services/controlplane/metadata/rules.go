@@ -39,10 +39,21 @@ type rules struct {
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
-var byLevel = []rules{
-	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(), levelFifteen(),
-	levelFifteen(), levelFifteen(),
+var byLevel = RulesByLevel(map[storage.Level]rules{
+	1: levelOne(), 2: levelTwo(), 3: levelThree(), 14: levelFourteen(), 15: levelFifteen(),
+})
+
+// RulesByLevel returns the rules of every feature level, with the first at index 0. A level that is
+// not in changes keeps the rules of the previous one.
+func RulesByLevel[R any](changes map[storage.Level]R) (all []R) {
+	var current R
+	for level := storage.FirstLevel; level <= storage.CurrentLevel; level++ {
+		if changed, ok := changes[level]; ok {
+			current = changed
+		}
+		all = append(all, current)
+	}
+	return all
 }
 
 func levelOne() rules {

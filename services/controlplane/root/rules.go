@@ -34,11 +34,7 @@ type rules struct {
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
-var byLevel = []rules{
-	levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelSixteen(),
-	levelSixteen(),
-}
+var byLevel = metadata.RulesByLevel(map[storage.Level]rules{1: levelOne(), 3: levelThree(), 16: levelSixteen()})
 
 func levelOne() rules {
 	return rules{

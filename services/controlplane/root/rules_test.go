@@ -15,9 +15,6 @@ import (
 
 func TestReleasedRulesAreUnchanged(t *testing.T) {
 	inv.Covers(t, "INV-M17")
-	if len(byLevel) != int(storage.CurrentLevel) {
-		t.Fatalf("%d levels have rules, the newest is %d", len(byLevel), storage.CurrentLevel)
-	}
 	var b strings.Builder
 	b.WriteString("# The defaults and bounds of each level. Those of a released one never change: " +
 		"other values belong to a new level.\n")
