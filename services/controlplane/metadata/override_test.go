@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -56,5 +57,16 @@ func TestOverridesNeedTheirFeatureLevel(t *testing.T) {
 		if LevelOf(cmd) != partition.Level {
 			t.Errorf("%T has level %d", cmd, LevelOf(cmd))
 		}
+	}
+}
+
+func TestHoldRaisesTheLevelOfARebuiltVnode(t *testing.T) {
+	m := newMachine(t)
+	must(t, m, create("orders", 1))
+	topic, _ := m.View().Topic("orders")
+	held, b := *topic, m.View().Rebuild(storage.FirstLevel)
+	held.Hold.End = 1
+	if b.Put(&held); b.st.level != keep.Level {
+		t.Errorf("level %d, want %d", b.st.level, keep.Level)
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -84,9 +83,7 @@ func (b *Rebuild) Put(t *Topic) {
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
 		b.st.level = max(b.st.level, LevelSealing)
 	}
-	settings := t.Settings
-	settings.Hold = keep.Hold{} // a hold does not raise the level of a rebuilt vnode
-	b.st.level = max(b.st.level, topicconfig.Level(settings))
+	b.st.level = max(b.st.level, topicconfig.Level(t.Settings))
 	if t.needsPartitionLevel() {
 		b.st.level = max(b.st.level, partition.Level)
 	}
