@@ -292,9 +292,13 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if err := validName(req.GetName()); err != nil {
 		return nil, err
 	}
+	uid, err := parseOptionalUID(req.GetUid())
+	if err != nil {
+		return nil, err
+	}
 	u := controlplane.TopicUpdate{
-		Name: req.GetName(), ExpectVersion: req.GetExpectMetaVersion(), DeletionProtection: req.DeletionProtection,
-		Consent: s.consent(req.GetConfirmDeletion()),
+		Name: req.GetName(), UID: uid, ExpectVersion: req.GetExpectMetaVersion(),
+		DeletionProtection: req.DeletionProtection, Consent: s.consent(req.GetConfirmDeletion()),
 	}
 	if l := req.GetLabels(); l != nil {
 		labels := l.GetLabels()
@@ -322,13 +326,11 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 		return nil, err
 	}
 	var t *metadata.Topic
-	var err error
 	reductions := &v1.Reductions{}
 	if changes {
 		t, reductions, err = s.changeTopic(ctx, u)
-	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 &&
-		u.ExpectVersion != t.MetaVersion {
-		err = fmt.Errorf("topic %s is at version %d: %w", u.Name, t.MetaVersion, storage.ErrConflict)
+	} else if t, err = s.readTopic(ctx, u.Name); err == nil {
+		err = u.Check(t)
 	}
 	if err != nil {
 		return nil, err

@@ -34,6 +34,7 @@ type NewTopic struct {
 // TopicUpdate is what UpdateTopic changes.
 type TopicUpdate struct {
 	Name          string
+	UID           storage.TopicUID       // zero: the topic that has the name now
 	ExpectVersion uint64                 // 0: any
 	Partitioner   *partition.Partitioner // nil: leave
 	// The Overrides and Hold of the Update must be zero, because UpdateTopic derives them.
@@ -49,6 +50,18 @@ type TopicUpdate struct {
 // IsEmpty reports whether u sets nothing.
 func (u TopicUpdate) IsEmpty() bool {
 	return u.Update == topicconfig.Update{} && u.DeriveOverrides == nil && u.Partitioner == nil
+}
+
+// Check returns an error unless t is the topic and the version that u expects. Errors:
+// storage.ErrTopicNotFound, storage.ErrConflict.
+func (u TopicUpdate) Check(t *metadata.Topic) error {
+	switch {
+	case !u.UID.IsZero() && u.UID != t.UID:
+		return fmt.Errorf("topic %s has another UID: %w", t.Name, storage.ErrTopicNotFound)
+	case u.ExpectVersion != 0 && u.ExpectVersion != t.MetaVersion:
+		return fmt.Errorf("topic %s is at version %d: %w", t.Name, t.MetaVersion, storage.ErrConflict)
+	}
+	return nil
 }
 
 // TopicDelete names what DeleteTopic deletes.
@@ -221,18 +234,15 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		// Even without ExpectVersion, compare the current uid and version, so that a delayed
 		// proposal cannot undo a newer change.
 		t, err := c.ReadTopic(ctx, u.Name)
+		if err == nil {
+			err = u.Check(t) // before the proposal, because the topic could still reach the version
+		}
 		if err != nil {
 			return nil, err
 		}
-		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: u.ExpectVersion, Update: u.Update}
+		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: t.MetaVersion, Update: u.Update}
 		if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as in topicconfig.Trim
 			cmd.Partitioner = u.Partitioner
-		}
-		if cmd.ExpectVersion == 0 {
-			cmd.ExpectVersion = t.MetaVersion
-		}
-		if cmd.ExpectVersion != t.MetaVersion { // the topic could still reach it
-			return nil, fmt.Errorf("the topic is at another version: %w", storage.ErrConflict)
 		}
 		if u.DeriveOverrides != nil {
 			set, err := u.DeriveOverrides(t)

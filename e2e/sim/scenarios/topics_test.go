@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -203,7 +204,11 @@ func TestRefusedDeletionDoesNotApplyLater(t *testing.T) {
 func TestWaitingKafkaDeletionSparesALaterTopic(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	simulate(t, setup{configure: func(c *broker.Config) { c.Vnodes = 1 }}, func(f *fixture) {
-		f.createTopic(topic, 1, "")
+		names := []string{topic, "second", "unknown"}
+		existing := names[:2]
+		for _, name := range existing {
+			f.createTopic(name, 1, "")
+		}
 		f.awaitSettled()
 		leader := f.findShardLeader(f.pickAny())
 		follower := without(f.Brokers(), leader...)[:1]
@@ -211,17 +216,43 @@ func TestWaitingKafkaDeletionSparesALaterTopic(t *testing.T) {
 		f.isolate(follower, leader)
 		var waiting sync.WaitGroup
 		waiting.Go(func() {
-			res, err := (&kmsg.DeleteTopicsRequest{TopicNames: []string{topic}}).RequestWith(f.ctx, seed)
-			if err != nil || res.Topics[0].ErrorCode != kerr.NotController.Code {
+			res, err := (&kmsg.DeleteTopicsRequest{TopicNames: names}).RequestWith(f.ctx, seed)
+			isNotRefused := func(t kmsg.DeleteTopicsResponseTopic) bool { return t.ErrorCode != kerr.NotController.Code }
+			if err != nil || slices.ContainsFunc(res.Topics, isNotRefused) {
 				f.t.Errorf("the waiting request: %+v, %v", res, err)
 			}
 		})
 		f.Sleep(100 * time.Millisecond)
-		call(f, f.adminOf(leader[0]).DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
-		call(f, f.adminOf(leader[0]).CreateTopic, &v1.CreateTopicRequest{Name: topic})
+		for _, name := range existing {
+			call(f, f.adminOf(leader[0]).DeleteTopic, &v1.DeleteTopicRequest{Name: name})
+		}
+		for _, name := range names {
+			call(f, f.adminOf(leader[0]).CreateTopic, &v1.CreateTopicRequest{Name: name})
+		}
 		f.Net.Heal()
 		waiting.Wait()
-		call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+		for _, name := range names {
+			call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: name})
+		}
+	})
+}
+
+func TestUpdateByUIDSparesALaterTopic(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		first := call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic}).Topic.Uid
+		call(f, f.admin().DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
+		later := call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic}).Topic.Uid
+		for _, req := range []*v1.UpdateTopicRequest{
+			{Name: topic, Uid: first, Overrides: map[string]string{"retention.ms": "1"}},
+			{Name: topic, Uid: first, KafkaPartitions: new(int32(2))},
+		} {
+			if _, err := f.admin().UpdateTopic(f.ctx, req); err == nil ||
+				client.AsError("", err).Reason != v1.Reason_TOPIC_NOT_FOUND {
+				f.t.Errorf("%v: %v", req, err)
+			}
+			req.Uid = later
+			call(f, f.admin().UpdateTopic, req)
+		}
 	})
 }
 

@@ -18,16 +18,21 @@ import (
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 // A request's timeout is kept within these bounds. Kafka finishes a change in the background, so
 // clients may send 0.
 const minTimeout, maxTimeout = 20 * time.Second, 5 * time.Minute
 
-// ControlPlane provides the policies.
+// shortWait is less than the time after which any client gives up on a request.
+const shortWait = 100 * time.Millisecond
+
+// ControlPlane provides the policies and the cached topics.
 type ControlPlane interface {
 	gate.StateReader
 	CachedState() *root.State
+	CachedTopic(name string) (*metadata.Topic, bool)
 }
 
 // Deps are the collaborators of the handlers. All are required.
@@ -83,16 +88,32 @@ func (s service) readTopic(
 	return s.Server.ReadTopic(ctx, name)
 }
 
-// readTopicToChange is readTopic for a request that can delete records. A client that has given up
-// on it may since have reused the name, so it applies only to the topic that was there on arrival.
-func (s service) readTopicToChange(ctx context.Context, c *kafka.Call, name string) (*metadata.Topic, error) {
-	known, err := c.FindTopic(ctx, name, access.Manage)
-	if err != nil {
-		return nil, err
+// arrival is what the broker knew of a request's topics before anything could wait. A client that
+// has given up on the request may since have reused their names.
+type arrival struct {
+	time time.Time
+	uids map[string]storage.TopicUID
+}
+
+func noteArrival[T any](s service, asked []T, nameOf func(T) string) arrival {
+	a := arrival{time.Now(), map[string]storage.TopicUID{}}
+	for _, each := range asked {
+		if t, ok := s.ControlPlane.CachedTopic(nameOf(each)); ok {
+			a.uids[t.Name] = t.UID
+		}
 	}
-	t, err := s.Server.ReadTopic(ctx, name)
-	if err == nil && t.UID != known.UID { // clients retry this code, and the cache is now current
-		return nil, kafka.Fail(kerr.NotController, "topic %s was created again during the request: repeat it", name)
+	return a
+}
+
+// readTopicToChange is readTopic for a request that must not apply to a topic which was created
+// while it waited. After a shorter wait than any client's timeout, the cache was only stale.
+func (s service) readTopicToChange(
+	ctx context.Context, c *kafka.Call, a arrival, name string,
+) (*metadata.Topic, error) {
+	t, err := s.readTopic(ctx, c, name, access.Manage)
+	if err == nil && t.UID != a.uids[name] && time.Since(a.time) > shortWait {
+		// Clients retry this code, and the cache is now current.
+		return nil, kafka.Fail(kerr.NotController, "topic %s was created during the request: repeat it", name)
 	}
 	return t, err
 }

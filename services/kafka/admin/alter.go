@@ -69,11 +69,13 @@ func (s service) alterConfigs(
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
+	arrived := noteArrival(s, req.Resources,
+		func(r kmsg.IncrementalAlterConfigsRequestResource) string { return r.ResourceName })
 	for _, asked := range req.Resources {
 		out := kmsg.IncrementalAlterConfigsResponseResource{
 			ResourceType: asked.ResourceType, ResourceName: asked.ResourceName,
 		}
-		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, asked, req.ValidateOnly))
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, arrived, asked, req.ValidateOnly))
 		res.Resources = append(res.Resources, out)
 	}
 	return nil
@@ -81,7 +83,7 @@ func (s service) alterConfigs(
 
 // alterTopic applies all of a resource's changes, or none.
 func (s service) alterTopic(
-	ctx context.Context, c *kafka.Call, asked kmsg.IncrementalAlterConfigsRequestResource, dryRun bool,
+	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.IncrementalAlterConfigsRequestResource, dryRun bool,
 ) error {
 	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return kafka.Fail(
@@ -89,12 +91,12 @@ func (s service) alterTopic(
 			"only topics can be configured: for defaults, run `malachi policy update`",
 		)
 	}
-	t, err := s.readTopicToChange(ctx, c, asked.ResourceName)
+	t, err := s.readTopicToChange(ctx, c, arrived, asked.ResourceName)
 	if err != nil {
 		return err
 	}
 	changes := changes{}
-	update := &v1.UpdateTopicRequest{Name: t.Name, Overrides: changes}
+	update := &v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), Overrides: changes}
 	for _, e := range asked.Configs {
 		if e.Op == kmsg.IncrementalAlterConfigOpDelete {
 			e.Value = new(override.Inherit)
@@ -122,7 +124,7 @@ func (s service) alterTopic(
 	if err != nil && update.ExpectMetaVersion != 0 { // a new segment raises the version too
 		if now, _ := s.Server.ReadTopic(ctx, t.Name); now != nil && now.UID == t.UID &&
 			now.MetaVersion != t.MetaVersion {
-			return s.alterTopic(ctx, c, asked, dryRun)
+			return s.alterTopic(ctx, c, arrived, asked, dryRun)
 		}
 	}
 	return err

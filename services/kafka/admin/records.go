@@ -24,9 +24,10 @@ func (s service) deleteRecords(
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
+	arrived := noteArrival(s, req.Topics, func(t kmsg.DeleteRecordsRequestTopic) string { return t.Topic })
 	for _, asked := range req.Topics {
 		out, refusals := kmsg.DeleteRecordsResponseTopic{Topic: asked.Topic}, make([]error, len(asked.Partitions))
-		t, topicErr := s.trimTopic(ctx, c, asked, refusals)
+		t, topicErr := s.trimTopic(ctx, c, arrived, asked, refusals)
 		for i, p := range asked.Partitions {
 			result := kmsg.DeleteRecordsResponseTopicPartition{Partition: p.Partition, LowWatermark: -1}
 			var trimmed metadata.Partition
@@ -49,9 +50,9 @@ func (s service) deleteRecords(
 // trimTopic returns the topic after the trim, and stores the errors of single partitions in
 // refusals.
 func (s service) trimTopic(
-	ctx context.Context, c *kafka.Call, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
+	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
 ) (*metadata.Topic, error) {
-	t, err := s.readTopicToChange(ctx, c, asked.Topic)
+	t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
 	if err != nil {
 		return nil, err
 	}

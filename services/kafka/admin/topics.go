@@ -86,9 +86,10 @@ func (s service) deleteTopics(
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
+	arrived := noteArrival(s, req.TopicNames, func(name string) string { return name })
 	for _, name := range req.TopicNames {
 		out := kmsg.DeleteTopicsResponseTopic{Topic: &name}
-		t, err := s.readTopicToChange(ctx, c, name)
+		t, err := s.readTopicToChange(ctx, c, arrived, name)
 		if err == nil {
 			_, err = kafka.CallNative(ctx, c, api.AdminServiceDeleteTopicProcedure, s.Native.DeleteTopic,
 				&v1.DeleteTopicRequest{Name: name, Uid: t.UID.String()})
@@ -104,8 +105,9 @@ func (s service) createPartitions(
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
+	arrived := noteArrival(s, req.Topics, func(t kmsg.CreatePartitionsRequestTopic) string { return t.Topic })
 	for _, asked := range req.Topics {
-		t, err := s.readTopic(ctx, c, asked.Topic, access.Manage)
+		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
 		switch {
 		case err != nil:
 		case t.Partitions.Count == 0: // some frameworks add partitions whenever they start
@@ -115,7 +117,7 @@ func (s service) createPartitions(
 				asked.Count, t.Partitions.Count, partition.Max)
 		case !req.ValidateOnly:
 			_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic,
-				&v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: &asked.Count})
+				&v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), KafkaPartitions: &asked.Count})
 		}
 		out := kmsg.CreatePartitionsResponseTopic{Topic: asked.Topic}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)

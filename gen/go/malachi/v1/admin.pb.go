@@ -1573,7 +1573,9 @@ type UpdateTopicRequest struct {
 	// request is refused below feature level 16. Together with `policy`, it ends a hold.
 	ConfirmDeletion bool `protobuf:"varint,20,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// Changes the partitioner, as in Topic. Existing records stay in their partitions.
-	Partitioner   *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
+	Partitioner *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
+	// If set, update the topic only if it has this UID. Brokers before 0.5.0 ignore it.
+	Uid           string `protobuf:"bytes,22,opt,name=uid,proto3" json:"uid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1674,6 +1676,13 @@ func (x *UpdateTopicRequest) GetConfirmDeletion() bool {
 func (x *UpdateTopicRequest) GetPartitioner() string {
 	if x != nil && x.Partitioner != nil {
 		return *x.Partitioner
+	}
+	return ""
+}
+
+func (x *UpdateTopicRequest) GetUid() string {
+	if x != nil {
+		return x.Uid
 	}
 	return ""
 }
@@ -5845,7 +5854,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xd6\x04\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xe8\x04\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -5856,7 +5865,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n" +
 	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n" +
 	"\x10confirm_deletion\x18\x14 \x01(\bR\x0fconfirmDeletion\x12%\n" +
-	"\vpartitioner\x18\x15 \x01(\tH\x04R\vpartitioner\x88\x01\x01\x1a<\n" +
+	"\vpartitioner\x18\x15 \x01(\tH\x04R\vpartitioner\x88\x01\x01\x12\x10\n" +
+	"\x03uid\x18\x16 \x01(\tR\x03uid\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
