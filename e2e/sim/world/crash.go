@@ -25,7 +25,7 @@ func (w *World) Kill(brokers ...*Broker) {
 // these losses, once the brokers can be started again.
 func (w *World) PowerLoss(brokers ...*Broker) (lost int) {
 	w.power.Lock()
-	return w.cutPower(brokers)
+	return w.cutPower(brokers, true)
 }
 
 // PowerLossDuringSync is PowerLoss in the middle of the next sync or direct write on a disk, or
@@ -36,12 +36,12 @@ func (w *World) PowerLossDuringSync(d *Disk, timeout time.Duration, brokers ...*
 	d.holdSync(timeout, locked)
 	w.power.Lock()
 	close(locked)
-	return w.cutPower(brokers)
+	return w.cutPower(brokers, true)
 }
 
 // PowerLossAfterStall stalls all syncs of the brokers, and cuts their power some time after the
-// next one on a disk has begun. What they acknowledge before its sync thus reaches the clients. It
-// needs IsExact.
+// next one on a disk has begun. What they acknowledge before its sync thus reaches the clients,
+// and is lost with all other unsynced writes. It needs IsExact.
 func (w *World) PowerLossAfterStall(d *Disk, timeout, stall time.Duration, brokers ...*Broker) (lost int) {
 	for _, b := range brokers {
 		b.Data.SetDelay(time.Hour)
@@ -49,16 +49,17 @@ func (w *World) PowerLossAfterStall(d *Disk, timeout, stall time.Duration, broke
 	}
 	d.AwaitSync(timeout)
 	w.Sleep(stall)
-	return w.PowerLoss(brokers...)
+	w.power.Lock()
+	return w.cutPower(brokers, false)
 }
 
 // cutPower is called with w.power held, and releases it.
-func (w *World) cutPower(brokers []*Broker) (lost int) {
+func (w *World) cutPower(brokers []*Broker, keepsSome bool) (lost int) {
 	for _, b := range brokers {
 		b.Host.PowerOff()
 	}
 	keep := func(memfs.Unit) bool {
-		kept := w.rng.IntN(2) == 0
+		kept := keepsSome && w.rng.IntN(2) == 0
 		if !kept {
 			lost++
 		}
