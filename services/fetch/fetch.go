@@ -39,7 +39,7 @@ const (
 	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the
 	// page is empty.
 	blockedGrace = 2 * time.Second
-	// blockedPause is the longest pause between two attempts to read a blocked range that has grown.
+	// blockedPause is the longest pause between two reads of a blocked range that has grown.
 	blockedPause = 50 * time.Millisecond
 	// applyGrace is how long a non-empty page waits for committed records that are not readable
 	// yet.
