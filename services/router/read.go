@@ -19,7 +19,7 @@ import (
 
 // Read returns committed batches of a segment, and its readable end: the committed end if it is
 // open, and otherwise the sealed end minus any lost tail. An open segment is read at its primary. A
-// sealed one is read from any replica, or else from its object.
+// sealed one is read from any replica, or from its object.
 func (r *Router) Read(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 ) ([]reader.Batch, storage.End, error) {
@@ -28,24 +28,17 @@ func (r *Router) Read(
 	}
 	var errs []error
 	limit, _, _ := seg.Remaining()
-	for _, b := range r.orderReplicas(seg) {
-		got, err := r.readReplica(ctx, b, seg, from, limit, maxBytes, alloc)
-		if err == nil && len(got) == 0 {
+	for _, b := range r.orderSources(seg) {
+		got, err := r.readSource(ctx, b, seg, from, limit, maxBytes, alloc)
+		if err == nil && len(got) == 0 && b != theObject {
 			err = fmt.Errorf("the replica on broker %s is incomplete: %w", b, storage.ErrUnavailable)
 		}
 		if err == nil {
 			return got, limit, nil
 		}
 		if errs = append(errs, err); ctx.Err() != nil {
-			return nil, 0, joinReadErrors(errs)
+			break
 		}
-	}
-	if seg.Object != nil && r.deps.Cold != nil {
-		got, err := r.deps.Cold.Read(ctx, seg, from, limit, maxBytes, alloc)
-		if err == nil {
-			return got, limit, nil
-		}
-		errs = append(errs, err)
 	}
 	return nil, 0, joinReadErrors(errs)
 }
@@ -66,23 +59,31 @@ func joinReadErrors(errs []error) error {
 	return errors.Join(errs...)
 }
 
-// orderReplicas returns the replicas of a segment with this broker first, then those in its zone,
-// and impaired brokers last.
-func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
+// theObject stands for a segment's object in a list of brokers. No broker has this ID.
+const theObject storage.BrokerID = 0
+
+// orderSources returns the replicas of a segment with this broker first, and then those in its
+// zone. The object precedes impaired brokers, because each read would wait for their timeout.
+func (r *Router) orderSources(seg *metadata.Segment) []storage.BrokerID {
 	far := func(b storage.BrokerID) int {
 		switch {
+		case b == theObject:
+			return 3
 		case b == r.cfg.Self:
 			return 0
 		case r.deps.Impaired(b):
-			return 3
+			return 4
 		case r.deps.Near(b):
 			return 1
 		}
 		return 2
 	}
-	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int {
-		return cmp.Compare(far(a), far(b))
-	})
+	all := slices.Clone(seg.Replicas)
+	if seg.Object != nil && r.deps.Cold != nil {
+		all = append(all, theObject)
+	}
+	slices.SortStableFunc(all, func(a, b storage.BrokerID) int { return cmp.Compare(far(a), far(b)) })
+	return all
 }
 
 // chooseTimeout returns the timeout of a remote read. An impaired broker gets less, because it will
@@ -94,11 +95,14 @@ func (r *Router) chooseTimeout(b storage.BrokerID) time.Duration {
 	return wire.ReadTimeout
 }
 
-func (r *Router) readReplica(
+func (r *Router) readSource(
 	ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End,
 	maxBytes int,
 	alloc func(n int) []byte,
 ) ([]reader.Batch, error) {
+	if b == theObject {
+		return r.deps.Cold.Read(ctx, seg, from, limit, maxBytes, alloc)
+	}
 	if b == r.cfg.Self {
 		got, err := r.deps.Store.Read(seg.ID, from, limit, maxBytes, alloc)
 		if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrUnknownSegment) {
@@ -228,23 +232,12 @@ func (r *Router) treatUnopenedAsEmpty(seg *metadata.Segment, err error) (storage
 
 // OffsetAt returns the first offset of a segment that was appended at or after a time.
 func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
-	from := r.orderReplicas(seg)
 	if seg.State == metadata.SegmentOpen {
-		from = seg.Replicas[:1]
+		return r.offsetAt(ctx, seg.Primary(), seg, at)
 	}
 	var errs []error
-	for _, b := range from {
-		o, err := r.offsetAt(ctx, b, seg.ID, at)
-		if err == nil {
-			return o, nil
-		}
-		errs = append(errs, err)
-	}
-	if seg.State == metadata.SegmentOpen {
-		return 0, errs[0]
-	}
-	if seg.Object != nil && r.deps.Cold != nil {
-		o, err := r.deps.Cold.OffsetAt(ctx, seg, at)
+	for _, b := range r.orderSources(seg) {
+		o, err := r.offsetAt(ctx, b, seg, at)
 		if err == nil {
 			return o, nil
 		}
@@ -254,10 +247,13 @@ func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage
 }
 
 func (r *Router) offsetAt(
-	ctx context.Context, b storage.BrokerID, id storage.SegmentID, at storage.Time,
+	ctx context.Context, b storage.BrokerID, seg *metadata.Segment, at storage.Time,
 ) (storage.Offset, error) {
+	if b == theObject {
+		return r.deps.Cold.OffsetAt(ctx, seg, at)
+	}
 	if b == r.cfg.Self {
-		return r.deps.Local.OffsetAt(id, at)
+		return r.deps.Local.OffsetAt(seg.ID, at)
 	}
 	there, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
@@ -265,7 +261,7 @@ func (r *Router) offsetAt(
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
-	return there.OffsetAt(ctx, id, at)
+	return there.OffsetAt(ctx, seg.ID, at)
 }
 
 // Watch signals c whenever an open segment may have readable data after beyond, until cancel is

@@ -28,7 +28,7 @@ func TestNearestHealthyReplicaIsChosen(t *testing.T) {
 	} {
 		seg := &metadata.Segment{State: metadata.SegmentOpen, Replicas: c.replicas}
 		follower, _ := chooseFollower(seg, 2, isEven, r.deps.Impaired)
-		if order := r.orderReplicas(seg); follower != c.follower || !slices.Equal(order, c.sealedOrder) {
+		if order := r.orderSources(seg); follower != c.follower || !slices.Equal(order, c.sealedOrder) {
 			t.Errorf("%+v: got follower %d and order %v", c, follower, order)
 		}
 	}
@@ -79,4 +79,15 @@ func TestSlowFollowerDelaysOnlyOneRead(t *testing.T) {
 			t.Error("a hung disk is not avoided after a read with a short deadline")
 		}
 	})
+}
+
+func TestObjectPrecedesImpairedReplicas(t *testing.T) {
+	r := New(Config{Self: 2}, Deps{
+		Cold: struct{ Cold }{}, Near: func(storage.BrokerID) bool { return false },
+		Impaired: func(b storage.BrokerID) bool { return b <= 2 },
+	})
+	seg := &metadata.Segment{Replicas: []storage.BrokerID{1, 3, 2}, Object: &metadata.Object{}}
+	if got, want := r.orderSources(seg), []storage.BrokerID{2, 3, theObject, 1}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
 }
