@@ -62,6 +62,8 @@ var motifs = map[string][]string{
 	},
 	"keys": {
 		`tombstone, produce-if`,
+		`produce, partitions TOPIC 2|3|4 native, tombstone TOPIC KEY native, partitions TOPIC 0 native,
+		partitions TOPIC 2|3|4 native, check`,
 	},
 	"groups": {
 		`recreate TOPIC kafka, kafka-produce TOPIC KEY 1, kafka-group, kafka-produce TOPIC KEY 4|8, restore`,
