@@ -198,6 +198,12 @@ func (r *run) breakBucket(s step) string {
 // interruptBuckets writes and seals segments while all buckets are down.
 func (r *run) interruptBuckets(s step) string {
 	t := r.model.Topic(s[1])
+	if r.recovered {
+		segments := call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments()
+		if slices.ContainsFunc(segments, func(s *v1.Segment) bool { return s.Object != nil && len(s.Replicas) == 0 }) {
+			return "a write can need a segment whose replicas are lost" // tiering.md
+		}
+	}
 	for _, b := range r.listBuckets() {
 		b.Inject(memstore.Fault{Kind: memstore.Internal500})
 		defer b.Heal()

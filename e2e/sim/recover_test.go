@@ -153,6 +153,7 @@ func (r *run) loseOthers(survivors []*world.Broker) []*world.Broker {
 			files = append(files, data)
 		}
 	}
+	r.recovered = true
 	r.model.LoseDisks(func(record *model.Record) bool { return anyContains(files, record.Value) })
 	return slices.DeleteFunc(running, func(b *world.Broker) bool { return slices.Contains(survivors, b) })
 }
