@@ -123,13 +123,18 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, rece
 		return false
 	}
 	for began := time.Now(); isBehind(); {
-		r.must(checkTime(fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends), began, limit, nil))
 		poll, cancel := context.WithTimeout(r.t.Context(), 2*time.Second)
 		records, err := takeRecords(k.PollFetches(poll))
 		r.must(err)
 		if cancel(); len(records) == 0 { // the rest may have expired
+			// The time ends here, because listOffsets can wait for a seed broker that is down.
+			what := fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends)
+			late := checkTime(what, began, limit, nil)
 			for n, start := range r.listOffsets(t, earliest) {
 				reached[n] = max(reached[n], start)
+			}
+			if isBehind() {
+				r.must(late)
 			}
 		}
 		for _, record := range records {
