@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -48,15 +49,16 @@ func blocksOf(page string) (out []block) {
 	return out
 }
 
-// onOwnLoopback gives the commands an address that other test runs and `make run` do not use. That
-// needs Linux, where all of 127/8 is loopback. The pages share ports, so only one of the
-// tests that run them may be parallel.
-func onOwnLoopback(commands string) string {
+var loopbacks atomic.Int32
+
+// newLoopback returns an address that no other page, test run or `make run` uses. The brokers of
+// the previous page can still be exiting. It needs Linux, where all of 127/8 is loopback. Elsewhere
+// the pages share ports, so only one of the tests that run them may be parallel.
+func newLoopback() string {
 	if runtime.GOOS != "linux" {
-		return commands
+		return "127.0.0.1"
 	}
-	return strings.ReplaceAll(commands,
-		"127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
+	return fmt.Sprintf("127.%d.%d.%d", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff, 1+loopbacks.Add(1)%250)
 }
 
 // runBlocks runs the blocks in one shell, so that definitions carry over, and returns the output of
@@ -64,10 +66,10 @@ func onOwnLoopback(commands string) string {
 func runBlocks(t *testing.T, blocks []block) (printed []string) {
 	t.Helper()
 	testhost.TakeSlot(t)
-	dir := t.TempDir()
+	dir, address := t.TempDir(), newLoopback()
 	var script strings.Builder
 	for i, b := range blocks {
-		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, onOwnLoopback(b.commands))
+		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, strings.ReplaceAll(b.commands, "127.0.0.1", address))
 	}
 	run(t, dir, script.String())
 	for i := range blocks {
