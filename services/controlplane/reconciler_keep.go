@@ -90,13 +90,19 @@ var ErrOmitted = errors.New("a cluster recovery has left out this broker's metad
 // recovery has left out their entries. Survivors can have a quorum of such a history, so they would
 // never rejoin (INV-F4). It returns nil if there are no such replicas.
 //
-// Errors: ErrSuperseded, after which the control plane is stopped. After ErrOmitted and others, the
-// peer must be asked again.
+// Errors: ErrSuperseded and ErrRemoved, after which the control plane is stopped. After ErrOmitted
+// and others, the peer must be asked again.
 func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) error {
 	if len(a.Recoveries) == 0 {
 		return nil
 	}
-	if a.Removed { // it was declared lost while unreachable, so its next start is refused
+	if a.Removed {
+		if self, known := rc.core.CachedState().Broker(rc.core.id.Broker); !known ||
+			self.State == root.BrokerDecommissioning {
+			rc.stopAsRemoved()
+			return ErrRemoved
+		}
+		// It was declared lost while unreachable, so its next start is refused.
 		return rc.stopAsSuperseded(nil)
 	}
 	if !rc.seeking.CompareAndSwap(false, true) {

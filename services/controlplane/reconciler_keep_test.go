@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -145,4 +146,22 @@ func TestBrokerThatWasDeclaredLostStopsEvenIfNothingIsOmitted(t *testing.T) {
 	if err := lost.cp.Reconciler.LeaveOmittedHistory(t.Context(), reported); !errors.Is(err, ErrSuperseded) {
 		t.Errorf("the broker keeps running: %v", err)
 	}
+}
+
+func TestDecommissionAfterARecoveryEndsWithoutAFailure(t *testing.T) {
+	t.Parallel()
+	cl := three(t)
+	out := cl.nodes[0]
+	if err := out.cp.SetBrokerState(t.Context(), out.id, root.BrokerDecommissioning); err != nil {
+		t.Fatal(err)
+	}
+	reported := Assignment{Removed: true, Recoveries: []Recovery{{}}}
+	if err := out.cp.Reconciler.LeaveOmittedHistory(t.Context(), reported); !errors.Is(err, ErrRemoved) {
+		t.Errorf("got %v, want ErrRemoved", err)
+	}
+	err := <-out.ran
+	if out.ran <- err; !errors.Is(err, ErrRemoved) {
+		t.Errorf("Run: %v", err)
+	}
+	out.kill()
 }
