@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
@@ -40,6 +41,7 @@ type fetchCall struct {
 	reads     []*read
 	room      int // bytes that the response can still take
 	primaries primaries
+	rest      pause.Backoff // between polls while a partition is blocked
 }
 
 // source is a topic of a request.
@@ -74,6 +76,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	f := &fetchCall{
 		Call: c, server: s, room: max(min(int(req.MaxBytes), maxFetchBytes, allowance), 1),
 		primaries: primaries{replicas: s.deps.Replicas},
+		rest:      pause.Backoff{First: time.Millisecond, Most: blockedInterval},
 	}
 	f.prepareReads(ctx, req, res)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
@@ -131,7 +134,7 @@ func (f *fetchCall) listRemoteSegments() (remote []*metadata.Segment) {
 func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) bool {
 	w := newWatcher(&f.server.deps)
 	defer w.stop()
-	began, bytes, complete, wait := time.Now(), 0, false, pollInterval
+	began, bytes, complete, blocked := time.Now(), 0, false, false
 	for _, r := range f.reads {
 		if bytes > 0 && time.Since(began) > slowRead {
 			f.room = 0 // the other partitions only report their ends
@@ -140,7 +143,7 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 			r.err = f.readConfirmed(ctx, r, w)
 		}
 		if isTransient(r.err) {
-			wait = blockedInterval
+			blocked = true
 		} else if r.err != nil || r.filled {
 			complete = true
 		}
@@ -148,9 +151,18 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 			bytes += max(r.bytes, 1)
 		}
 	}
-	wait = min(wait, time.Until(deadline))
-	return !complete && f.room > 0 && bytes < minBytes && wait > 0 &&
-		w.wait(ctx, f.Draining, wait) && time.Now().Before(deadline)
+	wait := min(pollInterval, time.Until(deadline))
+	if complete || f.room <= 0 || bytes >= minBytes || wait <= 0 {
+		return false
+	}
+	if blocked {
+		wait = min(wait, blockedInterval)
+	}
+	// A watch fires at once while its segment has records that cannot be read.
+	if blocked && len(w.records) > 0 {
+		_ = pause.For(ctx, min(f.rest.Next(), wait))
+	}
+	return w.wait(ctx, f.Draining, wait) && time.Now().Before(deadline)
 }
 
 // readConfirmed returns a final error only if the metadata is as new as the request (INV-W4).

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
@@ -111,5 +112,41 @@ func TestFetchReleasesTheMemoryForDecoding(t *testing.T) {
 	}}, 11))
 	if held == 0 || held > 1<<20 {
 		t.Errorf("a fetch of 1,000 partitions holds %d bytes", held)
+	}
+}
+
+// unreadable is a primary that has reported new records, and then fails each call.
+type unreadable struct {
+	fetch.Replicas
+	calls int
+}
+
+func (*unreadable) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) func() {
+	tasks.Notify(c)
+	return func() {}
+}
+
+func (u *unreadable) Committed(context.Context, *metadata.Segment) (storage.End, error) {
+	u.calls++
+	return 0, storage.ErrUnavailable
+}
+
+func TestBlockedFetchDoesNotSpin(t *testing.T) {
+	const waitMillis = 100
+	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
+	w := fakecluster.New(t, brokers...)
+	topic := w.AddTopic("t")
+	w.MustApply(&metadata.ReplaceRanges{
+		TopicName: "t", Topic: topic.UID, Ranges: []storage.RangeID{topic.Owners()[0].ID}, Partitions: new(uint32(1)),
+	})
+	w.AddOpen(w.Topic(topic.UID), 2, brokers...)
+	s, primary := newServer(), &unreadable{}
+	s.deps.ControlPlane, s.deps.Replicas = staleCache{cached: w.Topic(topic.UID)}, primary
+	afterFetch(s, func(*kmsg.FetchResponse) {})
+	play(t, s, format(&kmsg.FetchRequest{MaxWaitMillis: waitMillis, MinBytes: 1, Topics: []kmsg.FetchRequestTopic{
+		{Topic: "t", Partitions: make([]kmsg.FetchRequestTopicPartition, 1)},
+	}}, 11))
+	if primary.calls == 0 || primary.calls > waitMillis { // a slow machine only makes fewer calls
+		t.Errorf("%d calls in %d ms", primary.calls, waitMillis)
 	}
 }
