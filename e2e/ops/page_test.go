@@ -69,7 +69,8 @@ func runBlocks(t *testing.T, blocks []block) (printed []string) {
 	dir, address := t.TempDir(), newLoopback()
 	var script strings.Builder
 	for i, b := range blocks {
-		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, strings.ReplaceAll(b.commands, "127.0.0.1", address))
+		commands := strings.ReplaceAll(b.commands, "127.0.0.1", address)
+		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, commands)
 	}
 	run(t, dir, script.String())
 	for i := range blocks {
