@@ -55,7 +55,7 @@ type site struct {
 	// policyBucket is the bucket that policies can name, or nil until one does.
 	policyBucket *world.Bucket
 	erasures     []erasure
-	recovered    bool // some replicas are lost for good
+	recovered    bool // some replicas are permanently lost
 	// failedDisk is the broker whose disk fails, or nil.
 	failedDisk *world.Broker
 	corrupted  bool
