@@ -164,3 +164,18 @@ func TestConsumersOfSeveralTopicsAreKeptApart(t *testing.T) {
 		}
 	}
 }
+
+func TestStaticMemberRebalancesOnlyIfItsTopicsChange(t *testing.T) {
+	const ab, ba, a = "\x02\x00\x01a\x00\x01b", "\x02\x00\x01b\x00\x01a", "\x01\x00\x01a"
+	subscribe := func(id, topics string) Member {
+		m := newMember(id, "static")
+		m.Protocols[0].Metadata = "\x00\x01\x00\x00\x00" + topics
+		return m
+	}
+	for topics, state := range map[string]State{ab + "user data": Stable, ba: Stable, a: Joining} {
+		g := loadStable(newMember("leader", ""), subscribe("old", ab))
+		if join(g, subscribe("", topics)); g.State() != state {
+			t.Errorf("with the topics %q, the group is %s", topics, g.State())
+		}
+	}
+}

@@ -2,6 +2,7 @@ package classic
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
@@ -115,10 +116,20 @@ func (g *Group) needsRebalance(m *session, was Member) bool {
 	case g.state == Joining:
 		return true
 	case m.ID != was.ID: // while Syncing, the leader assigns to the old ID
-		return g.state == Syncing || g.electProtocol() != g.protocol
+		return g.state == Syncing || g.electProtocol() != g.protocol || g.hasOtherTopics(m.Member, was)
 	}
 	// The leader joins when it sees new partitions.
 	return !slices.Equal(m.Protocols, was.Protocols) || g.state == Stable && m == g.members[0]
+}
+
+// hasOtherTopics reports whether two subscriptions name different topics. Their bytes differ after
+// any restart, because they include the member's partitions.
+func (g *Group) hasOtherTopics(a, b Member) bool {
+	r := Record{ProtocolType: g.protocolType, Protocol: g.protocol}
+	a.Assignment, b.Assignment = "", ""
+	first, _ := r.parseTopics(a)
+	second, _ := r.parseTopics(b)
+	return !maps.EqualFunc(first, second, slices.Equal)
 }
 
 // listShared returns the names of those protocols that all members support, apart from one.
