@@ -72,7 +72,7 @@ func (s *Service) commit(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetCommitRequest, res *kmsg.OffsetCommitResponse,
 ) error {
 	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
-	refusal := s.applyFor(ctx, c, req.Group, who, func(g *classic.Group) error { return g.CheckCommit(who, s.now()) })
+	refusal := s.checkCommitter(ctx, c, req.Group, who)
 	topics := make([]topicWork, len(req.Topics))
 	for i, t := range req.Topics {
 		if topics[i] = (topicWork{name: t.Topic, err: refusal}); refusal == nil {
@@ -94,6 +94,20 @@ func (s *Service) commit(
 		res.Topics = append(res.Topics, out)
 	}
 	return nil
+}
+
+// checkCommitter returns nil if the caller may commit by a membership that is as new as the request
+// (INV-W7). A deposed coordinator learns from the read that its group in memory is not current.
+func (s *Service) checkCommitter(ctx context.Context, c *kafka.Call, name string, who classic.Caller) error {
+	if err := authorize(ctx, c, name); err != nil {
+		return err
+	}
+	reading, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	if _, err := s.deps.ControlPlane.ReadKafkaGroup(reading, name); err != nil {
+		return err
+	}
+	return s.apply(ctx, name, who, func(g *classic.Group) error { return g.CheckCommit(who, s.now()) })
 }
 
 func checkCommitted(t *metadata.Topic, p kmsg.OffsetCommitRequestTopicPartition) error {
