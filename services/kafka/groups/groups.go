@@ -74,7 +74,7 @@ func New(self storage.BrokerID, deps Deps) *Service {
 	kafka.Register(deps.Server, kafka.API{Max: 5, MaxBytes: classic.MaxBytes}, s.sync)
 	kafka.Register(deps.Server, kafka.API{Max: 4}, s.heartbeat)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
-	kafka.Register(deps.Server, kafka.API{Min: 2, Max: 8}, s.commit)
+	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 8}, s.commit)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 7}, s.fetchOffsets)
 	kafka.Register(deps.Server, kafka.API{Max: 4}, s.listGroups)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.describeGroups)
