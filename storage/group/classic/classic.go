@@ -84,6 +84,7 @@ type Group struct {
 	stamp   uint64 // of the stored record
 	unsaved *Record
 	outbox  []delivery
+	failure error // of the last Store
 
 	state                  State
 	generation             int32
@@ -120,7 +121,7 @@ type Store func(expect uint64, r Record) (stamp uint64, _ error)
 func (g *Group) Flush(store Store) error {
 	if g.unsaved != nil {
 		stamp, err := store(g.stamp, *g.unsaved)
-		if err != nil {
+		if g.failure = err; err != nil {
 			return err
 		}
 		g.stamp, g.unsaved = stamp, nil
@@ -135,13 +136,18 @@ func (g *Group) Flush(store Store) error {
 // NeedsStore reports whether Flush will store a record.
 func (g *Group) NeedsStore() bool { return g.unsaved != nil }
 
-// Close answers all waiters with ErrClosed. The group must not be used afterwards.
+// Close answers all waiters with ErrClosed, or with ErrFull if that has failed a Flush. The group
+// must not be used afterwards.
 func (g *Group) Close() {
 	for _, m := range g.members {
 		g.answer(m, Reply{}, 0)
 	}
+	cause := ErrClosed
+	if errors.Is(g.failure, ErrFull) {
+		cause = ErrFull
+	}
 	for _, d := range g.outbox {
-		d.to(Reply{Err: ErrClosed})
+		d.to(Reply{Err: cause})
 	}
 }
 

@@ -179,3 +179,14 @@ func TestStaticMemberRebalancesOnlyIfItsTopicsChange(t *testing.T) {
 		}
 	}
 }
+
+func TestWaitersLearnThatTheRecordHadNoRoom(t *testing.T) {
+	for failure, told := range map[error]error{ErrFull: ErrFull, errors.New("no quorum"): ErrClosed} {
+		g := Load(Record{}, 0)
+		r := join(g, newMember("", ""))
+		g.Tick(second)
+		want(t, g.Flush(func(uint64, Record) (uint64, error) { return 0, failure }), failure)
+		g.Close()
+		want(t, r.Err, told)
+	}
+}
