@@ -155,3 +155,27 @@ func TestBadInputSparesOtherRequests(t *testing.T) {
 	check(t, bystander.produce(request("t", 0, 0, good)))
 	c.wantCount("t", 1)
 }
+
+func TestOnlyTheFirstBatchOfAFetchExceedsItsLimits(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 4)
+	asked := kmsg.FetchRequestTopic{Topic: "t"}
+	for p := range int32(4) {
+		c.send(&kgo.Record{Topic: "t", Partition: p, Value: make([]byte, 6000)})
+		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p})
+	}
+	for _, limits := range [][3]int32{{10_000, 10_000, 1}, {15_000, 10_000, 2}, {100_000, 1000, 1}, {100_000, 10_000, 4}} {
+		for i := range asked.Partitions {
+			asked.Partitions[i].PartitionMaxBytes = limits[1]
+		}
+		res := c.dial(0).call(&kmsg.FetchRequest{Version: 4, MaxBytes: limits[0], Topics: []kmsg.FetchRequestTopic{asked}})
+		var batches int32
+		for _, p := range res.(*kmsg.FetchResponse).Topics[0].Partitions {
+			batches += int32(min(len(p.RecordBatches), 1))
+		}
+		if batches != limits[2] {
+			t.Errorf("%d batches within %d bytes, and %d for each partition", batches, limits[0], limits[1])
+		}
+	}
+}

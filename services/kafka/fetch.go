@@ -40,6 +40,7 @@ type fetchCall struct {
 	server    *Server
 	reads     []*read
 	room      int // bytes that the response can still take
+	taken     int // bytes that it has
 	primaries primaries
 	rest      pause.Backoff // between polls while a partition is blocked
 }
@@ -235,11 +236,12 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		}
 		r.base = in.Partition.Base
 		had := r.bytes
+		r.first = f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
 			frontier.Position{Range: in.ID, Slice: in.Slice, Offset: at},
 			fetch.Options{MaxBytes: r.maxBytes - r.bytes}, &r.page)
 		r.next = in.Partition.OffsetOf(next)
-		f.room -= r.bytes - had
+		f.room, f.taken = f.room-(r.bytes-had), f.taken+r.bytes-had
 		if len(result.Gaps) > 0 {
 			f.reportJump(ctx, r)
 		}

@@ -16,9 +16,10 @@ var errNoMemory = fmt.Errorf("no memory for the response: %w", storage.ErrOverlo
 
 // page is the fetch.Sink that collects the stored batches of one partition.
 type page struct {
-	ticket *admission.Ticket
-	// maxBytes limits bytes, but the first batch is always taken.
+	ticket   *admission.Ticket
 	maxBytes int
+	// first means that the response is still empty. Only its first batch may exceed maxBytes.
+	first bool
 	// base is that of the range being read, and end is the Kafka offset at which to stop.
 	base, end int64
 
@@ -45,7 +46,7 @@ func (p *page) Full() bool { return p.filled || p.next >= p.end }
 func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 	h := &b.Header
 	size := records.MaxExportBytes(h)
-	if p.filled = p.bytes > 0 && p.bytes+size > p.maxBytes; p.filled {
+	if p.filled = (p.bytes > 0 || !p.first) && p.bytes+size > p.maxBytes; p.filled {
 		return fetch.Taken{}, nil
 	}
 	if !p.ticket.ReserveResponse(p.ticket.CostOf(size - len(b.Data))) { // the read has reserved the rest
