@@ -211,6 +211,14 @@ func (t *Ticket) Require(ctx context.Context, need access.Need) error {
 // Expires returns when the caller's credential expires, or 0.
 func (t *Ticket) Expires() storage.Time { return t.terms.Expires }
 
+// LimitWait shortens a long poll, so that it ends when the caller's credential expires.
+func (t *Ticket) LimitWait(wait time.Duration) time.Duration {
+	if t.terms.Expires == 0 {
+		return wait
+	}
+	return max(0, min(wait, time.Until(time.Unix(0, int64(t.terms.Expires)))))
+}
+
 // Prepaid returns a ticket for a part of the call that runs on another goroutine. The call must
 // have reserved and charged that part already.
 func (t *Ticket) Prepaid() *Ticket {

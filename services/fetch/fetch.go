@@ -161,7 +161,8 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 		return r, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding %d is not one of TEXT, JSON, DATA, RAW",
 			req.GetEncoding())
 	}
-	r.Wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
+	r.Wait = admission.From(ctx).LimitWait(time.Duration(wait) * time.Millisecond)
+	r.encoding = resolveEncoding(ctx, req.GetEncoding())
 	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
 	r.batchVersion = max(1, req.GetBatchVersion())
 	r.Filter, err = parseFilter(req.GetFilter())

@@ -70,7 +70,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 		res.ErrorCode, _ = c.Report(ctx, kerr.FetchSessionIDNotFound)
 		return nil
 	}
-	wait := min(max(time.Duration(req.MaxWaitMillis)*time.Millisecond, 0), maxFetchWait)
+	wait := c.Ticket.LimitWait(min(max(time.Duration(req.MaxWaitMillis)*time.Millisecond, 0), maxFetchWait))
 	ctx, cancel := context.WithTimeout(ctx, wait+readTimeout)
 	defer cancel()
 	allowance, _ := c.Ticket.Allowance()
