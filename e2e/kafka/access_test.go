@@ -124,3 +124,17 @@ func TestWriteRateDelaysAProducer(t *testing.T) {
 	c.addUser(user)
 	check(t, <-done)
 }
+
+func TestMetadataNamesEachTopicOnceAndCreatesNoInternalOne(t *testing.T) {
+	t.Parallel()
+	c := startEnforcing(t)
+	w, _ := c.signIn(c.addUser(&v1.User{Name: "owner", Grants: &v1.Grants{Manage: []string{"*"}}}))
+	req := &kmsg.MetadataRequest{Version: 8, AllowAutoTopicCreation: true}
+	for _, name := range []string{"t", "__consumer_offsets", "t", "t"} {
+		req.Topics = append(req.Topics, kmsg.MetadataRequestTopic{Topic: &name})
+	}
+	got := w.call(req).(*kmsg.MetadataResponse).Topics
+	if len(got) != 2 || got[0].ErrorCode != 0 || got[1].ErrorCode != kerr.UnknownTopicOrPartition.Code {
+		t.Errorf("%+v", got)
+	}
+}

@@ -64,6 +64,7 @@ func (s *Server) describeTopics(
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
 		return c.addPartitioned(ctx, res, nodes)
 	}
+	req.Topics = dropRepeats(req.Topics)
 	nameOf := func(i int) string { return *cmp.Or(req.Topics[i].Topic, new("")) }
 	stale := s.refreshTopics(ctx, len(req.Topics), nameOf)
 	for i, asked := range req.Topics {
@@ -80,6 +81,18 @@ func (s *Server) describeTopics(
 		}
 	}
 	return nil
+}
+
+// dropRepeats keeps the first mention of each topic, because each adds all its partitions to the
+// response.
+func dropRepeats(topics []kmsg.MetadataRequestTopic) []kmsg.MetadataRequestTopic {
+	seen := map[string]bool{}
+	return slices.DeleteFunc(topics, func(t kmsg.MetadataRequestTopic) bool {
+		name := *cmp.Or(t.Topic, new(string(t.TopicID[:])))
+		repeated := seen[name]
+		seen[name] = true
+		return repeated
+	})
 }
 
 // refreshTopics brings the cache of n topics up to date, and reports those for which it failed.
@@ -162,7 +175,9 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, c
 		return nil, kerr.UnknownTopicID
 	}
 	t, err := c.FindTopic(ctx, *name, access.Read, access.Write, access.Manage, access.View)
-	if !create || !errors.Is(err, storage.ErrTopicNotFound) {
+	// Tools take a topic with one of these names for Kafka's own.
+	if !create || !errors.Is(err, storage.ErrTopicNotFound) ||
+		*name == "__consumer_offsets" || *name == "__transaction_state" {
 		return t, err
 	}
 	if !s.cfg.AutoCreate {
