@@ -84,7 +84,7 @@ type Group struct {
 	stamp   uint64 // of the stored record
 	unsaved *Record
 	outbox  []delivery
-	failure error // of the last Store
+	failure error // of the last Flush
 
 	state                  State
 	generation             int32
@@ -118,10 +118,11 @@ type Store func(expect uint64, r Record) (stamp uint64, _ error)
 
 // Flush stores the record if it has changed, and then sends the replies. After an error, the only
 // method to call is Close.
-func (g *Group) Flush(store Store) error {
+func (g *Group) Flush(store Store) (err error) {
+	defer func() { g.failure = err }()
 	if g.unsaved != nil {
 		stamp, err := store(g.stamp, *g.unsaved)
-		if g.failure = err; err != nil {
+		if err != nil {
 			return err
 		}
 		g.stamp, g.unsaved = stamp, nil
