@@ -267,7 +267,8 @@ type Topic struct {
 	// Number of Kafka partitions; 0 if the topic is elastic.
 	KafkaPartitions int32 `protobuf:"varint,11,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
-	// `retention.bytes`, with the values that they have in Kafka.
+	// `retention.bytes`, with the values that they have in Kafka. From feature level 18, it also has
+	// Kafka's other topic settings. `warnings` names those that have no effect.
 	Overrides map[string]string `protobuf:"bytes,12,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Which records the topic's policy and overrides keep, as text for people.
 	Keeps string `protobuf:"bytes,20,opt,name=keeps,proto3" json:"keeps,omitempty"`

@@ -101,7 +101,8 @@ class Topic(Message[_TopicFields]):
             ```
         overrides:
             Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
-            `retention.bytes`, with the values that they have in Kafka.
+            `retention.bytes`, with the values that they have in Kafka. From feature level 18, it also has
+            Kafka's other topic settings. `warnings` names those that have no effect.
 
             ```proto
             map<string, string> overrides = 12;

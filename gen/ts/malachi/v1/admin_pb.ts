@@ -105,7 +105,8 @@ export type Topic = Message<"malachi.v1.Topic"> & {
 
   /**
    * Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
-   * `retention.bytes`, with the values that they have in Kafka.
+   * `retention.bytes`, with the values that they have in Kafka. From feature level 18, it also has
+   * Kafka's other topic settings. `warnings` names those that have no effect.
    *
    * @generated from field: map<string, string> overrides = 12;
    */

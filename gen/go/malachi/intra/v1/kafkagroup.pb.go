@@ -89,7 +89,9 @@ type PutKafkaGroup struct {
 	// The stamp of the current record, or 0 if there is none.
 	Expect uint64 `protobuf:"fixed64,2,opt,name=expect,proto3" json:"expect,omitempty"`
 	// Unset deletes the record.
-	Record        *KafkaGroupRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	Record *KafkaGroupRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	// The user that the membership counts against; from level 18.
+	Owner         uint64 `protobuf:"fixed64,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -143,6 +145,13 @@ func (x *PutKafkaGroup) GetRecord() *KafkaGroupRecord {
 		return x.Record
 	}
 	return nil
+}
+
+func (x *PutKafkaGroup) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
 }
 
 type KafkaGroupRecord struct {
@@ -398,11 +407,12 @@ const file_malachi_internal_v1_kafkagroup_proto_rawDesc = "" +
 	"\vKafkaOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n" +
-	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"z\n" +
+	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"\x90\x01\n" +
 	"\rPutKafkaGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06expect\x18\x02 \x01(\x06R\x06expect\x12=\n" +
-	"\x06record\x18\x03 \x01(\v2%.malachi.internal.v1.KafkaGroupRecordR\x06record\"\xf9\x01\n" +
+	"\x06record\x18\x03 \x01(\v2%.malachi.internal.v1.KafkaGroupRecordR\x06record\x12\x14\n" +
+	"\x05owner\x18\x04 \x01(\x06R\x05owner\"\xf9\x01\n" +
 	"\x10KafkaGroupRecord\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x06R\x05stamp\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x10R\x04time\x12\x1e\n" +

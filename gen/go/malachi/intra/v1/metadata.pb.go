@@ -1309,7 +1309,11 @@ type GroupChange struct {
 	Beats      uint64                 `protobuf:"varint,12,opt,name=beats,proto3" json:"beats,omitempty"`
 	Force      bool                   `protobuf:"varint,13,opt,name=force,proto3" json:"force,omitempty"`
 	// From level 15.
-	Offsets       []*KafkaOffset `protobuf:"bytes,14,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Offsets []*KafkaOffset `protobuf:"bytes,14,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	// The offsets that a STORE expects to replace, without metadata; from level 18.
+	Replaced []*KafkaOffset `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`
+	// The user that the group's growth counts against; from level 18.
+	Owner         uint64 `protobuf:"fixed64,16,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1442,6 +1446,20 @@ func (x *GroupChange) GetOffsets() []*KafkaOffset {
 	return nil
 }
 
+func (x *GroupChange) GetReplaced() []*KafkaOffset {
+	if x != nil {
+		return x.Replaced
+	}
+	return nil
+}
+
+func (x *GroupChange) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
 type WorkedPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -1518,7 +1536,9 @@ type GroupRecord struct {
 	// When ExpireGroups first found the group without members; from level 4.
 	IdleSince int64 `protobuf:"varint,8,opt,name=idle_since,json=idleSince,proto3" json:"idle_since,omitempty"`
 	// A Kafka group has these instead of members and positions; from level 15.
-	Offsets       []*KafkaOffset `protobuf:"bytes,9,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Offsets []*KafkaOffset `protobuf:"bytes,9,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	// The user that the group counts against; from level 18.
+	Owner         uint64 `protobuf:"fixed64,10,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1614,6 +1634,13 @@ func (x *GroupRecord) GetOffsets() []*KafkaOffset {
 		return x.Offsets
 	}
 	return nil
+}
+
+func (x *GroupRecord) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
 }
 
 // Marks the memberless groups of a topic as idle, and deletes those that have been idle for
@@ -6679,8 +6706,10 @@ type TopicOverrides struct {
 	Millis           *int64                 `protobuf:"zigzag64,2,opt,name=millis,proto3,oneof" json:"millis,omitempty"`
 	Bytes            *int64                 `protobuf:"zigzag64,3,opt,name=bytes,proto3,oneof" json:"bytes,omitempty"`
 	FormerPartitions uint32                 `protobuf:"varint,4,opt,name=former_partitions,json=formerPartitions,proto3" json:"former_partitions,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Other settings of Kafka, as sorted lines of NAME=VALUE; from level 18.
+	Declared      string `protobuf:"bytes,5,opt,name=declared,proto3" json:"declared,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopicOverrides) Reset() {
@@ -6739,6 +6768,13 @@ func (x *TopicOverrides) GetFormerPartitions() uint32 {
 		return x.FormerPartitions
 	}
 	return 0
+}
+
+func (x *TopicOverrides) GetDeclared() string {
+	if x != nil {
+		return x.Declared
+	}
+	return ""
 }
 
 // What a protected topic keeps in addition to its settings. See keep.Hold.
@@ -6894,7 +6930,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05nonce\x18\a \x01(\x06R\x05nonce\x12\x16\n" +
 	"\x06bucket\x18\b \x01(\tR\x06bucket\"J\n" +
 	"\fChangeGroups\x12:\n" +
-	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xf8\x03\n" +
+	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xcc\x04\n" +
 	"\vGroupChange\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -6914,11 +6950,13 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"generation\x12\x14\n" +
 	"\x05beats\x18\f \x01(\x04R\x05beats\x12\x14\n" +
 	"\x05force\x18\r \x01(\bR\x05force\x12:\n" +
-	"\aoffsets\x18\x0e \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\"s\n" +
+	"\aoffsets\x18\x0e \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12<\n" +
+	"\breplaced\x18\x0f \x03(\v2 .malachi.internal.v1.KafkaOffsetR\breplaced\x12\x14\n" +
+	"\x05owner\x18\x10 \x01(\x06R\x05owner\"s\n" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xef\x02\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\x85\x03\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -6931,7 +6969,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\tcommitted\x18\a \x01(\x03R\tcommitted\x12\x1d\n" +
 	"\n" +
 	"idle_since\x18\b \x01(\x03R\tidleSince\x12:\n" +
-	"\aoffsets\x18\t \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\"\xaf\x01\n" +
+	"\aoffsets\x18\t \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12\x14\n" +
+	"\x05owner\x18\n" +
+	" \x01(\x06R\x05owner\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7417,12 +7457,13 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
-	"\x04base\x18\x03 \x01(\x03R\x04base\"\xa4\x01\n" +
+	"\x04base\x18\x03 \x01(\x03R\x04base\"\xc0\x01\n" +
 	"\x0eTopicOverrides\x12\x18\n" +
 	"\acleanup\x18\x01 \x01(\rR\acleanup\x12\x1b\n" +
 	"\x06millis\x18\x02 \x01(\x12H\x00R\x06millis\x88\x01\x01\x12\x19\n" +
 	"\x05bytes\x18\x03 \x01(\x12H\x01R\x05bytes\x88\x01\x01\x12+\n" +
-	"\x11former_partitions\x18\x04 \x01(\rR\x10formerPartitionsB\t\n" +
+	"\x11former_partitions\x18\x04 \x01(\rR\x10formerPartitions\x12\x1a\n" +
+	"\bdeclared\x18\x05 \x01(\tR\bdeclaredB\t\n" +
 	"\a_millisB\b\n" +
 	"\x06_bytes\"\x95\x02\n" +
 	"\tTopicHold\x12\x19\n" +
@@ -7648,87 +7689,88 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	75,  // 36: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
 	13,  // 37: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
 	76,  // 38: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	75,  // 39: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 40: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	17,  // 41: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	76,  // 42: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	75,  // 43: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	20,  // 44: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	22,  // 45: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 46: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 47: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	22,  // 48: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 49: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 50: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	26,  // 51: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 52: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 53: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 54: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 55: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 56: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 57: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 58: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 59: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 60: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 61: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 62: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 63: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 64: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 65: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 66: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 67: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 68: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 69: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 70: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 71: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 72: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 73: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 74: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 75: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 76: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 77: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 78: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 79: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 80: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 81: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 82: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 83: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 84: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 85: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	77,  // 86: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 87: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 88: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 89: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 90: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 91: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 92: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	78,  // 93: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	79,  // 94: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 95: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 96: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 97: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 98: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 99: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	80,  // 100: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 101: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	72,  // 102: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 103: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	20,  // 104: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 105: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	81,  // 106: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 107: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 108: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 109: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 110: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 111: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 112: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 113: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 114: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	115, // [115:115] is the sub-list for method output_type
-	115, // [115:115] is the sub-list for method input_type
-	115, // [115:115] is the sub-list for extension type_name
-	115, // [115:115] is the sub-list for extension extendee
-	0,   // [0:115] is the sub-list for field type_name
+	76,  // 39: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	75,  // 40: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 41: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	17,  // 42: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	76,  // 43: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	75,  // 44: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	20,  // 45: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	22,  // 46: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 47: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 48: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	22,  // 49: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 50: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 51: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	26,  // 52: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 53: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 54: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 55: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28,  // 56: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26,  // 57: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29,  // 58: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27,  // 59: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 60: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27,  // 61: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52,  // 62: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 63: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 64: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 65: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 66: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26,  // 67: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 68: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 69: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 70: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 71: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 72: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 73: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54,  // 74: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26,  // 75: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 76: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 77: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47,  // 78: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 79: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46,  // 80: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 81: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 82: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 83: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51,  // 84: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50,  // 85: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48,  // 86: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	77,  // 87: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	49,  // 88: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52,  // 89: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26,  // 90: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 91: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53,  // 92: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,   // 93: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	78,  // 94: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	79,  // 95: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 96: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 97: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 98: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 99: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 100: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	80,  // 101: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 102: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	72,  // 103: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 104: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	20,  // 105: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 106: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	81,  // 107: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 108: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 109: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 110: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 111: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 112: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 113: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 114: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 115: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	116, // [116:116] is the sub-list for method output_type
+	116, // [116:116] is the sub-list for method input_type
+	116, // [116:116] is the sub-list for extension type_name
+	116, // [116:116] is the sub-list for extension extendee
+	0,   // [0:116] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }

@@ -178,7 +178,9 @@ type TopicMeasure struct {
 	// Offsets that the broker has yet to add to the key index.
 	Unindexed uint64 `protobuf:"varint,8,opt,name=unindexed,proto3" json:"unindexed,omitempty"`
 	// How many of the offsets are control batches.
-	Controls      uint64 `protobuf:"varint,9,opt,name=controls,proto3" json:"controls,omitempty"`
+	Controls uint64 `protobuf:"varint,9,opt,name=controls,proto3" json:"controls,omitempty"`
+	// The size of each open segment of the query, or 0 if it is unknown. Empty before 0.5.0.
+	SegmentBytes  []uint64 `protobuf:"varint,10,rep,packed,name=segment_bytes,json=segmentBytes,proto3" json:"segment_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -276,6 +278,13 @@ func (x *TopicMeasure) GetControls() uint64 {
 	return 0
 }
 
+func (x *TopicMeasure) GetSegmentBytes() []uint64 {
+	if x != nil {
+		return x.SegmentBytes
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_stats_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_stats_proto_rawDesc = "" +
@@ -288,7 +297,7 @@ const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x123\n" +
 	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"L\n" +
 	"\x0fMeasureResponse\x129\n" +
-	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\"\xb8\x02\n" +
+	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\"\xdd\x02\n" +
 	"\fTopicMeasure\x12\x18\n" +
 	"\aoffsets\x18\x01 \x01(\x04R\aoffsets\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1e\n" +
@@ -300,7 +309,9 @@ const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\x0ffetched_records\x18\x06 \x01(\x01R\x0efetchedRecords\x12#\n" +
 	"\rfetched_bytes\x18\a \x01(\x01R\ffetchedBytes\x12\x1c\n" +
 	"\tunindexed\x18\b \x01(\x04R\tunindexed\x12\x1a\n" +
-	"\bcontrols\x18\t \x01(\x04R\bcontrols2i\n" +
+	"\bcontrols\x18\t \x01(\x04R\bcontrols\x12#\n" +
+	"\rsegment_bytes\x18\n" +
+	" \x03(\x04R\fsegmentBytes2i\n" +
 	"\fStatsService\x12Y\n" +
 	"\aMeasure\x12#.malachi.internal.v1.MeasureRequest\x1a$.malachi.internal.v1.MeasureResponse\"\x03\x90\x02\x01B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
