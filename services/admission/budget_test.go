@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
 )
 
 // Stalled connections cannot starve small calls.
@@ -76,6 +77,20 @@ func TestWaitingCallsAreServedInOrder(t *testing.T) {
 		got := fmt.Sprint(<-served, " ", <-served, " ", <-served)
 		if synctest.Wait(); got != "holding early late" || b.reserved() != 0 || len(b.waiting) != 0 {
 			t.Errorf("order %q; %d bytes reserved, %d waiting", got, b.reserved(), len(b.waiting))
+		}
+	})
+}
+
+func TestLongPollEndsWhenItsCredentialExpires(t *testing.T) {
+	inv.Covers(t, "INV-O9")
+	synctest.Test(t, func(t *testing.T) {
+		in := func(d time.Duration) storage.Time { return storage.Time(time.Now().Add(d).UnixNano()) }
+		for expires, want := range map[storage.Time]time.Duration{
+			0: time.Minute, in(time.Hour): time.Minute, in(time.Second): time.Second, in(-time.Second): 0,
+		} {
+			if got := (&Ticket{terms: Terms{Expires: expires}}).LimitWait(time.Minute); got != want {
+				t.Errorf("with an expiry at %d, the wait is %v, want %v", expires, got, want)
+			}
 		}
 	})
 }

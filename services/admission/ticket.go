@@ -62,6 +62,9 @@ func (t *Ticket) adoptTerms() {
 // Owner identifies the user, or else the connection, against which the call's resources count.
 func (t *Ticket) Owner() string { return t.terms.Account.Owner }
 
+// User returns the name of the caller's user, or "" unless the cluster enforces access control.
+func (t *Ticket) User() string { return t.pass.Terms().Account.Owner }
+
 // IsGuest reports whether no user with a suitable grant answers for the call.
 func (t *Ticket) IsGuest() bool { return t.terms.Guest }
 
@@ -285,6 +288,9 @@ func (t *Ticket) End(ctx context.Context, err error) error {
 	t.ReleaseResponse()
 	return t.pass.End(ctx, err)
 }
+
+// SetZone sets Call.Zone, for a protocol that has the caller's zone in the body of a request.
+func (t *Ticket) SetZone(hint string) { t.call.Zone = hint }
 
 // Zone returns the caller's zone, or "" unless it has named one that has a broker.
 func (t *Ticket) Zone() string {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
 )
 
 const (
@@ -92,8 +93,10 @@ func (c Topics) importGroups(
 ) error {
 	for len(groups) > 0 {
 		n, size := 0, 0
-		for n < len(groups) && (n == 0 || size < importBytes) {
-			size += segmentBytes + len(groups[n].Start)*positionBytes
+		// A name that needs a higher feature level must not fail the other groups of its command.
+		free := group.NeedsLevelNames(groups[0].Group)
+		for n < len(groups) && size < importBytes && group.NeedsLevelNames(groups[n].Group) == free {
+			size += segmentBytes + len(groups[n].Group) + len(groups[n].Start)*positionBytes
 			size += len(groups[n].Offsets)*positionBytes + groups[n].Offsets.CountMetadata()
 			n++
 		}

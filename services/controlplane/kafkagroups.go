@@ -17,7 +17,9 @@ import (
 // storage.ErrConflict, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafkaGroup) error {
-	cmd.Record.Time = c.core.now()
+	if cmd.Record.Time = c.core.now(); c.core.CachedState().Level < metadata.LevelShares {
+		cmd.Owner = 0
+	}
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)
 }
 

@@ -132,6 +132,9 @@ type Change struct {
 	CountCrashes bool
 	// Offsets are those of a Kafka group (Store, Restore).
 	Offsets Offsets
+	// Replaced has the offsets that the proposer read before it checked the committer's generation
+	// (Store). The change fails if another one has overtaken it in one of these partitions.
+	Replaced Offsets
 }
 
 // Worked is an offset up to which a member has processed a range.

@@ -2,6 +2,7 @@ package group
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -13,6 +14,9 @@ import (
 // LevelKafka is the feature level that introduced Kafka groups.
 const LevelKafka storage.Level = 15
 
+// LevelReplaced is the feature level that introduced Change.Replaced.
+const LevelReplaced storage.Level = 18
+
 // Limits of the metadata of one offset, and of all that a group has in a topic, in bytes.
 const (
 	MaxMetadata      = 4 << 10
@@ -22,6 +26,9 @@ const (
 // ErrOtherKind means that Kafka and native consumers have used one group name in one topic.
 var ErrOtherKind = fmt.Errorf("a group cannot have both Kafka and native consumers in one topic: "+
 	"use another name, or delete the group: %w", storage.ErrInvalid)
+
+// ErrOvertaken means that an offset has changed since the proposer of a commit read it.
+var ErrOvertaken = errors.New("another commit has overtaken this one")
 
 // Offset is what a Kafka consumer has committed for a partition. It can be outside the log.
 type Offset struct {
@@ -86,6 +93,14 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 			all[i] = o
 		} else {
 			all = slices.Insert(all, i, o)
+		}
+	}
+	// A later generation commits only after the proposer's check, and so after its read (INV-W7). A
+	// change that is applied twice finds its own offsets.
+	for _, expected := range c.Replaced {
+		number := expected.Partition
+		if now := g.Offsets.Find(number).Next; now != expected.Next && now != all.Find(number).Next {
+			return nil, ErrOvertaken
 		}
 	}
 	if err := all.Check(); err != nil {

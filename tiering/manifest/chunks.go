@@ -13,6 +13,7 @@ const LevelChunks storage.Level = 4
 const (
 	chunkedVersion = 2
 	offsetsVersion = 3 // of a file or chunk that has a Kafka group
+	namesVersion   = 4 // of one that has a name of group.LevelNames
 	// maxChunkedBytes exceeds what the metadata accepts: 100,000 groups with
 	// 2,048 positions each take less than half of it.
 	maxChunkedBytes = 16 << 30
@@ -28,6 +29,9 @@ func countFitting(groups []GroupPosition) int {
 	for i := range groups {
 		messages += 2 + len(groups[i].Frontier.Positions) // the group, its cursor, and the positions
 		messages += len(groups[i].Offsets) + groups[i].Offsets.CountMetadata()/32
+		if len(groups[i].Name) > MaxName {
+			messages += len(groups[i].Name) / 32
+		}
 		if i == MaxGroups || i > 0 && messages > maxMessages {
 			return i
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -26,7 +27,8 @@ const (
 	compactedVersion   = 3 // of a topic with compaction state
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
 	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
-	newestTopicVersion = partitionerVersion
+	declaredVersion    = 6 // of a topic with declared settings
+	newestTopicVersion = declaredVersion
 	heldVersion        = 2 // of a cluster with held changes
 	kindTopic          = 1
 	kindCluster        = 2
@@ -111,6 +113,8 @@ func settingsVersion(level storage.Level) uint16 {
 		return partitionedVersion
 	case keep.Level:
 		return partitionerVersion
+	case override.LevelDeclared:
+		return declaredVersion
 	}
 	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
 }
@@ -144,7 +148,7 @@ func finishFile(b []byte, version, kind uint16) []byte {
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
-	newest := [...]uint16{kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: offsetsVersion}[kind]
+	newest := [...]uint16{kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: namesVersion}[kind]
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")

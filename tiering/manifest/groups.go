@@ -44,12 +44,12 @@ func (g *Groups) Check() error {
 	}
 	for i := range g.Groups {
 		p := &g.Groups[i]
-		if !isValidText(p.Name, 1, MaxName) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
-			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
-		}
-		check := p.Frontier.Check
+		check, longest := p.Frontier.Check, MaxName
 		if len(p.Offsets) > 0 {
-			check = p.Offsets.Check
+			check, longest = p.Offsets.Check, group.MaxKafkaName
+		}
+		if !isValidText(p.Name, 1, longest) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
+			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
 		}
 		if err := check(); err != nil {
 			return invalid("group %.40q: %v", p.Name, err)
@@ -86,10 +86,17 @@ func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 }
 
 func chooseChunkVersion(groups []GroupPosition) uint16 {
-	if slices.ContainsFunc(groups, func(g GroupPosition) bool { return len(g.Offsets) > 0 }) {
-		return offsetsVersion
+	version := uint16(formatVersion)
+	for i := range groups {
+		if len(groups[i].Offsets) == 0 {
+			continue
+		}
+		if group.NeedsLevelNames(groups[i].Name) {
+			return namesVersion
+		}
+		version = offsetsVersion
 	}
-	return formatVersion
+	return version
 }
 
 // DecodeGroups reads what Groups.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.

@@ -37,3 +37,21 @@ func TestOffsetMetadataCountsTowardsAChunk(t *testing.T) {
 		t.Fatal("the groups differ: ", err)
 	}
 }
+
+func TestFrozenKafkaGroupNames(t *testing.T) {
+	want := sampleGroups(4)
+	want.Groups = append(want.Groups, offsetsAt("team/größe "+strings.Repeat("x", MaxName), group.Offset{Next: 1}))
+	file := frozen(t, "groups-v4", want)
+	if got, err := DecodeGroups(file); err != nil || !reflect.DeepEqual(got, want) || file[8] != namesVersion {
+		t.Fatalf("%+v, %v", got, err)
+	}
+}
+
+func TestFrozenDeclaredSettings(t *testing.T) {
+	want := sampleTopic()
+	want.Overrides.Declared = "message.timestamp.type=LogAppendTime\nsegment.ms=5\n"
+	file := frozen(t, "topic-v6", want)
+	if got, err := DecodeTopic(file); err != nil || got.Overrides != want.Overrides || file[8] != declaredVersion {
+		t.Fatalf("%+v, %v", got, err)
+	}
+}

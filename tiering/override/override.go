@@ -1,6 +1,7 @@
 // Package override defines the retention and compaction settings that a topic can have in place of
 // those of its policy. They have the names and the meaning of Kafka's topic configuration. The
-// package is pure, and the metadata stores its values from feature level 14.
+// package is pure, and the metadata stores its values from feature level 14. From LevelDeclared, a
+// topic also keeps the rest of that configuration.
 package override
 
 import (
@@ -95,6 +96,7 @@ type Set struct {
 	// FormerPartitions is the most partitions that the topic has had since Bytes was set. It keeps
 	// a conversion, which passes through one range, from lowering the limit.
 	FormerPartitions uint32
+	Declared         Declared
 }
 
 // IsZero reports whether nothing is overridden.
@@ -114,8 +116,7 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 		case name == NameBytes:
 			s.Bytes, err = parseLimit(name, text)
 		default:
-			err = fmt.Errorf("override %.60q: want %s, %s or %s: %w",
-				name, NameCleanup, NameMillis, NameBytes, storage.ErrInvalid)
+			s.Declared, err = s.Declared.with(name, text)
 		}
 		if err != nil {
 			return Set{}, err
@@ -140,7 +141,7 @@ func (s Set) Texts() map[string]string {
 	if s.IsZero() {
 		return nil
 	}
-	out := map[string]string{}
+	out := maps.Collect(s.Declared.All)
 	if s.Cleanup != 0 {
 		out[NameCleanup] = s.Cleanup.String()
 	}
@@ -199,7 +200,7 @@ func (s Set) Apply(p tiering.Policy, partitions int, segmentBytes uint64) tierin
 // limit can, because partitions can be added.
 func (s Set) Extends(p tiering.Policy) bool {
 	own := s.Apply(p, 1, 0)
-	return p.Compaction && !own.Compaction ||
+	return p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0) ||
 		p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value) ||
 		p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet)
 }
@@ -209,7 +210,9 @@ func (s Set) ToProto() *intrav1.TopicOverrides {
 	if s.IsZero() {
 		return nil
 	}
-	p := &intrav1.TopicOverrides{Cleanup: uint32(s.Cleanup), FormerPartitions: s.FormerPartitions}
+	p := &intrav1.TopicOverrides{
+		Cleanup: uint32(s.Cleanup), FormerPartitions: s.FormerPartitions, Declared: string(s.Declared),
+	}
 	if s.Millis.IsSet {
 		p.Millis = new(s.Millis.Value)
 	}
@@ -225,7 +228,7 @@ func FromProto(p *intrav1.TopicOverrides) Set {
 		return Set{}
 	}
 	return Set{
-		Cleanup: Cleanup(p.Cleanup), FormerPartitions: p.FormerPartitions,
+		Cleanup: Cleanup(p.Cleanup), FormerPartitions: p.FormerPartitions, Declared: Declared(p.Declared),
 		Millis: Limit{p.Millis != nil, p.GetMillis()}, Bytes: Limit{p.Bytes != nil, p.GetBytes()},
 	}
 }

@@ -68,7 +68,7 @@ func TestOverridesHaveKafkasMeaning(t *testing.T) {
 func TestInvalidOverridesAreRefused(t *testing.T) {
 	for _, text := range []string{
 		"retention.ms=", "retention.ms=7d", "retention.bytes=-2", "retention.ms=9223372036854775808",
-		"cleanup.policy=", "cleanup.policy=compact,", "segment.ms=1",
+		"cleanup.policy=", "cleanup.policy=compact,", "segment=1",
 	} {
 		if _, err := parse(Set{}, text); !errors.Is(err, storage.ErrInvalid) {
 			t.Errorf("%s: %v", text, err)

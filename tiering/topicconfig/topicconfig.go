@@ -64,6 +64,8 @@ func ifChanged[T comparable](next *T, current T) *T {
 // Level returns the feature level that is required to store s.
 func Level(s Settings) storage.Level {
 	switch { // highest level first
+	case s.Overrides.Declared != "":
+		return override.LevelDeclared
 	case !s.Hold.IsZero():
 		return keep.Level
 	case !s.Overrides.IsZero():
@@ -76,6 +78,8 @@ func Level(s Settings) storage.Level {
 // even if it sets the zero value, because an older version would ignore it.
 func UpdateLevel(u Update) storage.Level {
 	switch { // highest level first
+	case u.Overrides != nil && u.Overrides.Declared != "":
+		return override.LevelDeclared
 	case !u.Hold.IsZero():
 		return keep.Level
 	case u.Overrides != nil:

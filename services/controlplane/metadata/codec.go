@@ -66,7 +66,7 @@ func Encode(cmd Command) ([]byte, error) {
 		p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: expiryToProto(c)}
 	case *PutKafkaGroup:
 		p.Body = &intrav1.MetadataCommand_PutKafkaGroup{PutKafkaGroup: &intrav1.PutKafkaGroup{
-			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(),
+			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(), Owner: uint64(c.Owner),
 		}}
 	case *Compact:
 		p.Body = &intrav1.MetadataCommand_Compact{Compact: compactToProto(c)}
@@ -187,7 +187,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = d.decodeExpiry(b.ExpireGroups)
 	case *intrav1.MetadataCommand_PutKafkaGroup:
 		put := b.PutKafkaGroup
-		cmd = &PutKafkaGroup{put.GetName(), put.GetExpect(), classic.RecordFromProto(put.GetRecord())}
+		cmd = &PutKafkaGroup{put.GetName(), put.GetExpect(), classic.RecordFromProto(put.GetRecord()), Owner(put.GetOwner())}
 	default:
 		if cmd = d.decodeTierCommand(b); cmd != nil {
 			break

@@ -215,7 +215,7 @@ func goldenLogs() map[string][]Command {
 		"level3-groups": goldenGroupsCommands(), "level4-expiry": goldenExpiryCommands(),
 		"level8-crashes":      goldenCrashCommands(),
 		"level15-kafkagroups": goldenKafkaGroupCommands(), "level14-partitions": goldenPartitionCommands(),
-		"level14-overrides": goldenOverrideCommands(),
+		"level14-overrides": goldenOverrideCommands(), "level18-groups": goldenShareCommands(),
 	}
 }
 

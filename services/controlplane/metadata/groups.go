@@ -28,6 +28,7 @@ type GroupChange struct {
 	TopicName string
 	Topic     storage.TopicUID
 	Group     string
+	Owner     Owner // if the group is new or grows
 	group.Change
 }
 
@@ -68,6 +69,7 @@ type groupEntry struct {
 	group *group.Group
 	// idleSince is set by ExpireGroups, and cleared by every change of the group.
 	idleSince storage.Time
+	owner     Owner
 }
 
 func lessGroups(a, b groupEntry) bool {
@@ -98,7 +100,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		return GroupResult{Outcome: refused.Outcome, Detail: refused.Detail}
 	}
 	rules := rulesOf(max(s.level, LevelGroups)) // the vnode may not have adopted the level yet
-	if err := rules.validName("group", c.Group); err != nil {
+	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
 	id := GroupID{t.UID, c.Group}
@@ -128,13 +130,14 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		}
 		return out
 	}
-	if c.Kind != group.Restore && !s.hasKafkaRoom(sizeOfOffsets(now)-sizeOfOffsets(old.group)) {
-		return GroupResult{Outcome: OutcomeLimit, Detail: noKafkaRoom}
+	next, refusal := groupEntry{GroupID: id, group: now, owner: c.Owner}, ""
+	if next.owner, refusal = s.checkRoom(old.measure(), next.measure()); refusal != "" && c.Kind != group.Restore {
+		return GroupResult{Outcome: OutcomeLimit, Detail: refusal}
 	}
 	if now == nil {
 		s.dropGroup(old)
 	} else {
-		s.storeGroup(groupEntry{GroupID: id, group: now})
+		s.storeGroup(next)
 	}
 	return GroupResult{Outcome: OutcomeOK, Changed: id}
 }
@@ -149,6 +152,7 @@ func groupOutcome(err error) Outcome {
 		{group.ErrNotOwner, OutcomeNotOwner},
 		{group.ErrMembers, OutcomeHasMembers},
 		{group.ErrMemberAlive, OutcomeConflict},
+		{group.ErrOvertaken, OutcomeConflict},
 		{storage.ErrTooLarge, OutcomeLimit},
 	} {
 		if errors.Is(err, o.err) {
@@ -224,6 +228,8 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 			Beats:      g.Beats,
 			Force:      g.Force,
 			Offsets:    g.Offsets.ToProto(),
+			Replaced:   g.Replaced.ToProto(),
+			Owner:      uint64(g.Owner),
 		}
 		if !g.Member.IsZero() {
 			out.Member = g.Member[:]
@@ -249,10 +255,11 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			TopicName: g.GetTopicName(),
 			Topic:     topic,
 			Group:     g.GetGroup(),
+			Owner:     Owner(g.GetOwner()),
 			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
 				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
 				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(),
-				Offsets: group.OffsetsFromProto(g.GetOffsets())},
+				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
 		}
 		if len(g.GetMember()) > 0 {
 			out.Member = group.MemberID(d.id(g.GetMember()))
@@ -288,7 +295,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	p := &intrav1.GroupRecord{
 		TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed),
 	}
-	p.IdleSince = int64(e.idleSince)
+	p.IdleSince, p.Owner = int64(e.idleSince), uint64(e.owner)
 	p.Offsets = g.Offsets.ToProto()
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
@@ -344,7 +351,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 				},
 			})
 		}
-		e := groupEntry{id, g, storage.Time(p.IdleSince)}
+		e := groupEntry{id, g, storage.Time(p.IdleSince), Owner(p.Owner)}
 		if twice := st.storeGroup(e); twice || d.bad || st.topic(id.Topic) == nil {
 			return corrupt("consumer group %.40q", p.Name)
 		}

@@ -19,6 +19,7 @@ type PutKafkaGroup struct {
 	Name   string
 	Expect uint64
 	Record classic.Record
+	Owner  Owner // if the membership grows
 }
 
 func (*PutKafkaGroup) isCommand() {}
@@ -26,13 +27,16 @@ func (*PutKafkaGroup) isCommand() {}
 type kafkaEntry struct {
 	name   string
 	record classic.Record
+	owner  Owner
 }
 
 func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 	rules := rulesOf(max(s.level, group.LevelKafka))
 	old, exists := s.kafkaGroups.Get(kafkaEntry{name: c.Name})
+	next := kafkaEntry{c.Name, c.Record, c.Owner}
+	owner, refusal := s.checkRoom(old.measure(), next.measure())
 	switch {
-	case rules.validName("group", c.Name) != nil:
+	case s.checkGroupName(rules, c.Name, true) != nil:
 		return reject(OutcomeInvalid, "malformed group name")
 	case old.record.Stamp == c.Record.Stamp:
 		return Result{Outcome: OutcomeOK, Already: true}
@@ -42,13 +46,59 @@ func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 		return reject(OutcomeLimit, "there are too many Kafka groups: delete some")
 	case c.Record.Stamp == 0:
 		s.kafkaGroups.Delete(old)
-		s.kafkaBytes -= sizeOfMembers(old.record)
-	case !s.hasKafkaRoom(sizeOfMembers(c.Record) - sizeOfMembers(old.record)):
-		return reject(OutcomeLimit, noKafkaRoom)
+		s.account(old.measure(), usage{})
+	case refusal != "":
+		return Result{Outcome: OutcomeLimit, Detail: refusal}
 	default:
-		s.storeMembers(kafkaEntry{c.Name, c.Record})
+		next.owner = owner
+		s.storeMembers(next)
 	}
 	return Result{Outcome: OutcomeOK}
+}
+
+// checkGroupName returns storage.ErrInvalid for a name that a group of this kind cannot have.
+func (s *state) checkGroupName(r *rules, name string, kafka bool) error {
+	if kafka && s.level >= group.LevelNames {
+		return group.CheckKafkaName(name)
+	}
+	return r.validName("group", name)
+}
+
+// hasFreeGroupName reports whether a command stores a Kafka group whose name needs
+// group.LevelNames. Machine.Apply checks it against the rules of that level.
+func hasFreeGroupName(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *PutKafkaGroup:
+		return group.NeedsLevelNames(c.Name)
+	case *ChangeGroups:
+		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool {
+			return len(g.Offsets) > 0 && group.NeedsLevelNames(g.Group)
+		})
+	}
+	return false
+}
+
+// groupsLevel returns the feature level that names, owners and replaced offsets require.
+func groupsLevel(cmd Command) (level storage.Level) {
+	if hasFreeGroupName(cmd) {
+		level = group.LevelNames
+	}
+	switch c := cmd.(type) {
+	case *PutKafkaGroup:
+		if c.Owner != 0 {
+			level = max(level, LevelShares)
+		}
+	case *ChangeGroups:
+		for _, g := range c.Changes {
+			if g.Owner != 0 {
+				level = max(level, LevelShares)
+			}
+			if len(g.Replaced) > 0 {
+				level = max(level, group.LevelReplaced)
+			}
+		}
+	}
+	return level
 }
 
 func needsKafkaGroupLevel(cmd Command) bool {
@@ -146,19 +196,23 @@ func (t *Topic) OffsetsAt(f frontier.Frontier) (out group.Offsets) {
 // recoverKafkaGroups removes the members of v's Kafka groups, which may be outdated. They get the
 // whole of group_max_idle to return.
 func (s *state) recoverKafkaGroups(v *View) {
-	for name, r := range v.KafkaGroups {
-		s.storeMembers(kafkaEntry{name, r.AfterRecovery()})
-	}
-	for id, g := range v.Groups {
-		if g.IsKafka() {
-			s.storeGroup(groupEntry{GroupID: id, group: g})
+	v.st.kafkaGroups.Ascend(func(e kafkaEntry) bool {
+		e.record = e.record.AfterRecovery()
+		s.storeMembers(e)
+		return true
+	})
+	v.st.groups.Ascend(func(e groupEntry) bool {
+		if e.idleSince = 0; e.group.IsKafka() {
+			s.storeGroup(e)
 		}
-	}
+		return true
+	})
 }
 
 func (w *frameWriter) writeKafkaGroups(st *state) {
 	st.kafkaGroups.Ascend(func(e kafkaEntry) bool {
-		w.writeFrame(frameKafkaGroup, &intrav1.PutKafkaGroup{Name: e.name, Record: e.record.ToProto()})
+		w.writeFrame(frameKafkaGroup,
+			&intrav1.PutKafkaGroup{Name: e.name, Record: e.record.ToProto(), Owner: uint64(e.owner)})
 		return w.err == nil
 	})
 }
@@ -169,7 +223,7 @@ func (r *frameReader) readKafkaGroups(st *state, n uint64) error {
 		if err := r.readFrame(frameKafkaGroup, &p); err != nil {
 			return err
 		}
-		e := kafkaEntry{p.Name, classic.RecordFromProto(p.Record)}
+		e := kafkaEntry{p.Name, classic.RecordFromProto(p.Record), Owner(p.Owner)}
 		if twice := st.storeMembers(e); twice || e.record.Stamp == 0 {
 			return corrupt("Kafka group %.40q", p.Name)
 		}

@@ -14,7 +14,7 @@ import (
 )
 
 func putMembers(expect, stamp uint64) *PutKafkaGroup {
-	return &PutKafkaGroup{"readers", expect, classic.Record{
+	return &PutKafkaGroup{Name: "readers", Expect: expect, Record: classic.Record{
 		Stamp: stamp, Time: 5, Generation: 3, ProtocolType: "consumer", Protocol: "range",
 		Members: []classic.Member{{
 			ID: "m", Instance: "i", ClientID: "\xff", Host: "h", SessionMS: 1, RebalanceMS: 2,

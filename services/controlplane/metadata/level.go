@@ -24,7 +24,9 @@ const LevelAdopt storage.Level = 2
 // LevelOf returns the feature level that a command requires, which is stored in its log entry.
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
-func LevelOf(cmd Command) storage.Level { return max(settingsLevel(cmd), commandLevel(cmd)) }
+func LevelOf(cmd Command) storage.Level {
+	return max(settingsLevel(cmd), groupsLevel(cmd), commandLevel(cmd))
+}
 
 // settingsLevel returns the feature level that the topic settings in a command require.
 func settingsLevel(cmd Command) storage.Level {

@@ -10,6 +10,7 @@ import (
 	"github.com/google/btree"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -56,7 +57,9 @@ type state struct {
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
 	kafkaGroups     *btree.BTreeG[kafkaEntry]
-	kafkaBytes      int // derived from groups and kafkaGroups: see kafkabytes.go
+	// Derived from groups and kafkaGroups: see shares.go.
+	kafkaBytes int
+	usages     *btree.BTreeG[usage]
 
 	outgoing *View      // the frozen state of an arc that is moving to another vnode
 	incoming []*TakeArc // the chunks that a new vnode has received; append-only
@@ -81,6 +84,7 @@ func newState() state {
 		nonces:          btree.NewG(degree, lessNonces),
 		groups:          btree.NewG(degree, lessGroups),
 		kafkaGroups:     btree.NewG(degree, func(a, b kafkaEntry) bool { return a.name < b.name }),
+		usages:          btree.NewG(degree, func(a, b usage) bool { return a.owner < b.owner }),
 		interner:        newInterner(),
 	}
 }
@@ -101,7 +105,7 @@ func (s *state) clone() state {
 	c.byName, c.byUID, c.deleting = s.byName.Clone(), s.byUID.Clone(), s.deleting.Clone()
 	c.importing, c.tombs, c.nonces = s.importing.Clone(), s.tombs.Clone(), s.nonces.Clone()
 	c.tombstonesByAge, c.compacted, c.groups = s.tombstonesByAge.Clone(), s.compacted.Clone(), s.groups.Clone()
-	c.kafkaGroups, c.floors = s.kafkaGroups.Clone(), s.floors.Clone()
+	c.kafkaGroups, c.floors, c.usages = s.kafkaGroups.Clone(), s.floors.Clone(), s.usages.Clone()
 	return c
 }
 
@@ -163,6 +167,9 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 	before := m.st.level
 	if level >= partition.Level && needsPartitionLevel(cmd) { // the vnode may not have adopted the level yet
 		m.st.level = max(m.st.level, partition.Level)
+	}
+	if level >= group.LevelNames && hasFreeGroupName(cmd) {
+		m.st.level = max(m.st.level, group.LevelNames)
 	}
 	r := m.st.apply(cmd)
 	if r.Outcome == OutcomeOK && !r.Already {

@@ -13,7 +13,7 @@ func ValidTopicName(name string) error { return rulesOf(storage.CurrentLevel).va
 // ValidPolicyName is like ValidTopicName for a policy name.
 func ValidPolicyName(name string) error { return ValidPolicyNameAt(storage.CurrentLevel, name) }
 
-// ValidGroupName is like ValidTopicName for a consumer group name.
+// ValidGroupName is like ValidTopicName for the name of a native consumer group.
 func ValidGroupName(name string) error { return rulesOf(storage.CurrentLevel).validName("group", name) }
 
 // ValidPolicyNameAt is like ValidPolicyName at a given feature level.

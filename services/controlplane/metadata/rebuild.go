@@ -114,6 +114,9 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 	if g.IsKafka() {
 		b.st.level = max(b.st.level, group.LevelKafka)
 	}
+	if group.NeedsLevelNames(id.Name) {
+		b.st.level = max(b.st.level, group.LevelNames)
+	}
 	return nil
 }
 

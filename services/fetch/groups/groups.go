@@ -17,6 +17,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
@@ -182,7 +183,9 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 		m.topic, c.Start = now, f.Positions
 	}
 	began := s.deps.Now()
-	g, err = s.deps.Records.ChangeGroup(ctx, m.newChange(c))
+	change := m.newChange(c)
+	change.Owner = metadata.OwnerOf(admission.From(ctx).User())
+	g, err = s.deps.Records.ChangeGroup(ctx, change)
 	if errors.Is(err, group.ErrNoGroup) { // it was deleted since it was read
 		return s.join(ctx, req)
 	}

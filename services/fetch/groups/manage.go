@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -139,6 +140,7 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	}
 	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: change,
+		Owner: metadata.OwnerOf(admission.From(ctx).User()),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)

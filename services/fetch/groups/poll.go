@@ -137,7 +137,7 @@ func awaitAllowance(ctx context.Context, ticket *admission.Ticket, page *v1.Fetc
 	if debt == 0 {
 		return true
 	}
-	wait := min(debt, max(time.Duration(page.GetWaitMs())*time.Millisecond, minThrottle))
+	wait := admission.From(ctx).LimitWait(min(debt, max(time.Duration(page.GetWaitMs())*time.Millisecond, minThrottle)))
 	page.WaitMs = max(0, page.GetWaitMs()-int32(wait.Milliseconds()))
 	if pause.For(ctx, wait) != nil {
 		return false

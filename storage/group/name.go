@@ -1,0 +1,32 @@
+package group
+
+import (
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// LevelNames is the feature level from which a Kafka group can have any name that CheckKafkaName
+// accepts.
+const LevelNames storage.Level = 18
+
+// MaxKafkaName limits the name of a Kafka group, in bytes. It is frozen with LevelNames.
+const MaxKafkaName = 1024
+
+// CheckKafkaName returns storage.ErrInvalid unless a Kafka group can have the name.
+func CheckKafkaName(name string) error {
+	if name == "" || len(name) > MaxKafkaName || !utf8.ValidString(name) {
+		return fmt.Errorf("the name of a Kafka group must have 1 to %d bytes of UTF-8: %w",
+			MaxKafkaName, storage.ErrInvalid)
+	}
+	return nil
+}
+
+// NeedsLevelNames reports whether a name is valid only for a Kafka group, from LevelNames.
+func NeedsLevelNames(name string) bool {
+	const plain = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
+	return CheckKafkaName(name) == nil &&
+		(len(name) > storage.MaxTopicName || name[0] == '.' || name[0] == '-' || strings.TrimLeft(name, plain) != "")
+}
