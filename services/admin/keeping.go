@@ -136,8 +136,15 @@ func listPolicyWarnings(p root.NamedPolicy) (out []string) {
 // listTopicWarnings points out compaction that inherits a retention, and overrides without effect.
 func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	effective, resolved := st.PolicyOf(t)
+	if names := t.Overrides.Declared.ListInert(); names != nil {
+		out = append(out, fmt.Sprintf("these Kafka settings of topic %s have no effect: %s",
+			t.Name, strings.Join(names, ", ")))
+	}
+	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
+		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, s.Text))
+	}
 	if !resolved || !effective.Compaction {
-		return nil
+		return out
 	}
 	p, _ := st.NamedPolicy(t.Policy)
 	for _, l := range listRetentionLimits(effective, t.Overrides) {

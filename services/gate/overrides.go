@@ -34,6 +34,9 @@ func CheckProtection(
 	after := before
 	after.Overrides = set
 	_, less := root.Change{Before: state, After: state}.Compare(&before, &after)
+	if own, _ := state.PolicyOf(&after); own.Compaction {
+		less = less || set.Declared.CompactionLag() < t.Overrides.Declared.CompactionLag()
+	}
 	if _, exists := state.NamedPolicy(policy); exists && !less {
 		return nil
 	}

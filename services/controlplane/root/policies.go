@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // MaxPolicies bounds the policies of a cluster.
@@ -55,6 +56,11 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
 	}
 	return p
+}
+
+// Guarantees returns what a topic's declared settings are compared with.
+func (p Policy) Guarantees() override.Guarantees {
+	return override.Guarantees{Replicas: p.ReplicationFactor, Quorum: p.Quorum(), Tombstones: p.TombstoneRetention}
 }
 
 // NamedPolicy looks up a policy by name; "" means "default".

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // A pass starts by itself once a topic has as many new bytes as compacted ones, so it writes about
@@ -64,6 +65,10 @@ type rangePlan struct {
 	// ancestors are whole: sealed, and with the horizon at their end.
 	horizon storage.Offset
 	whole   bool
+	// scanEnd is the horizon for compaction, which an erasure ignores. It is lower if the range is
+	// lagging: it or an ancestor has a dirty segment that is younger than the compaction lag.
+	scanEnd storage.Offset
+	lagging bool
 	purge   storage.Offset // tombstones before it are due for removal
 	// repair is the end of the segments that hold erased records, or have an outdated object.
 	repair storage.Offset
@@ -81,6 +86,7 @@ func makePlan(in planInput) *plan {
 	for _, r := range p.ranges {
 		if !slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return !p.byID[from.Range].whole }) {
 			p.findHorizon(r)
+			p.findScanEnd(r)
 		}
 	}
 	p.planErasures()
@@ -171,6 +177,28 @@ func (p *plan) findHorizon(r *rangePlan) {
 	r.whole = r.State == metadata.RangeSealed
 }
 
+// findScanEnd applies the compaction lag. Records that a pass does not scan neither supersede
+// others nor are superseded.
+func (p *plan) findScanEnd(r *rangePlan) {
+	r.scanEnd = r.horizon
+	lag := p.topic.Overrides.Declared.CompactionLag()
+	if lag == 0 || !p.policy.Compaction {
+		return
+	}
+	end := r.FirstDirty()
+	r.lagging = slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return p.byID[from.Range].lagging })
+	for _, seg := range r.Closed {
+		if !r.lagging && seg.End.Holds(end) {
+			if r.lagging = !p.hasElapsed(seg.SealTime, lag); !r.lagging {
+				end = seg.End.Next()
+			}
+		}
+	}
+	if r.scanEnd = min(r.horizon, end); r.lagging && r.Compaction.Wanted > end {
+		p.waiting = "some records are younger than the topic's " + override.NameCompactionLag
+	}
+}
+
 // mayReplace reports whether a pass may use an entry with data, and otherwise notes the obstacle.
 func (p *plan) mayReplace(r *rangePlan, i int) bool {
 	seg := r.Closed[i]
@@ -245,8 +273,8 @@ func (p *plan) planCompaction() {
 	for _, r := range p.ranges {
 		from := r.FirstDirty()
 		p.cleanBytes += CountBytes(r.Range, r.Start, from)
-		if from < r.horizon {
-			p.dirtyBytes += CountBytes(r.Range, from, r.horizon)
+		if from < r.scanEnd {
+			p.dirtyBytes += CountBytes(r.Range, from, r.scanEnd)
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
 		}
@@ -287,7 +315,7 @@ func (p *plan) delayShadowPurges() {
 	}
 	for _, r := range p.ranges {
 		if r.purge > 0 && p.mayHaveMovedKeys(r) && since <= r.Compaction.Aging.Time {
-			r.purge, p.compacts = 0, p.compacts || oldest.FirstDirty() < oldest.horizon
+			r.purge, p.compacts = 0, p.compacts || oldest.FirstDirty() < oldest.scanEnd
 			needed = max(needed, r.Compaction.Aging.Time)
 		}
 	}

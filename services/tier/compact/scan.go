@@ -32,8 +32,8 @@ func (w *rangeWork) findTally(o storage.Offset) *tally {
 // countKeys returns how many keys the key map needs room for.
 func (p *pass) countKeys() (n uint64) {
 	for _, r := range p.plan.ranges {
-		if p.plan.compacts && r.horizon > r.FirstDirty() {
-			n = min(n+uint64(r.horizon-r.FirstDirty()), p.cfg.MaxKeys)
+		if p.plan.compacts && r.scanEnd > r.FirstDirty() {
+			n = min(n+uint64(r.scanEnd-r.FirstDirty()), p.cfg.MaxKeys)
 		}
 	}
 	return n
@@ -55,13 +55,13 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 		if work[r.ID] = w; !p.plan.compacts || rules.Full() {
 			continue
 		}
-		err := p.eachSegment(ctx, r.Range, r.FirstDirty(), r.horizon, nil, func(seg object) error {
+		err := p.eachSegment(ctx, r.Range, r.FirstDirty(), r.scanEnd, nil, func(seg object) error {
 			return p.scanSegment(ctx, rules, w, seg)
 		})
 		if err != nil && !errors.Is(err, errScanEnded) {
 			return nil, err
 		}
-		w.rules.SkipTo(r.horizon)
+		w.rules.SkipTo(r.scanEnd)
 	}
 	for kept := range rules.Survivors {
 		p.yield(ctx)
