@@ -48,7 +48,8 @@ func (a Action) includes(b Action) bool {
 	return a == b || a == Admin || a == Operate && b == View || a == Consume && b == Read
 }
 
-// Grant allows one action. Name and Group are patterns: a name, or a prefix followed by "*".
+// Grant allows one action. Name and Group are patterns: a name, or a prefix followed by "*". A
+// pattern of groups can have the escapes of EscapeGroup.
 type Grant struct {
 	Action Action
 	Name   string // of topics, policies or Kafka groups; empty for the cluster
@@ -75,9 +76,12 @@ func (g Grant) Validate() error {
 		return invalid("unknown action %d", g.Action)
 	case g.Action.OnCluster() && g.Name+g.Group != "", g.Action != Consume && g.Group != "":
 		return invalid("%s takes no such pattern", g.Action)
-	case !g.Action.OnCluster() && !isPattern(g.Name), g.Action == Consume && !isPattern(g.Group):
+	case !g.Action.OnCluster() && g.Action != Group && !isPattern(g.Name):
 		return invalid("%s %s: a pattern is a name (letters, digits, . _ -), a prefix followed by *, or *; "+
 			"give each pattern separately", g.Action, Quote(g.Pattern()))
+	case g.hasFreeGroup() && !isGroupPattern(g.groupPattern()):
+		return invalid("%s %s: a pattern is a name, a prefix followed by *, or *; give each pattern separately, "+
+			"and write the characters %% * , of a group's name as %%25 %%2A %%2C", g.Action, Quote(g.Pattern()))
 	}
 	return nil
 }
@@ -136,10 +140,12 @@ func (g Grant) Covers(other Grant) bool {
 
 // matches reports whether pattern includes a name, or all names of another pattern.
 func matches(pattern, name string) bool {
-	if prefix, ok := strings.CutSuffix(pattern, "*"); ok {
-		return strings.HasPrefix(name, prefix)
+	pattern, isPrefix := strings.CutSuffix(pattern, "*")
+	name, isMany := strings.CutSuffix(name, "*")
+	if pattern, name = unescape(pattern), unescape(name); isPrefix {
+		return strings.HasPrefix(name, pattern)
 	}
-	return pattern == name
+	return pattern == name && !isMany
 }
 
 // intersect returns what both grants allow.
@@ -167,7 +173,8 @@ func intersect(a, b Grant) (Grant, bool) {
 
 // Need is what a call requires: any one of Actions on a name. Denials suggest the first.
 type Need struct {
-	Actions     []Action
+	Actions []Action
+	// The name of a group, in either field, must be from EscapeGroup.
 	Name, Group string
 	// AnyName means that a grant for any name is enough. An empty Name does not mean that.
 	AnyName bool
@@ -208,9 +215,15 @@ func (gs Grants) Meet(n Need) bool {
 	return false
 }
 
-// HasGroup reports whether the grants need LevelGroup.
-func (gs Grants) HasGroup() bool {
-	return slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group })
+// GroupsLevel returns the feature level that grants for Kafka groups need, or 0.
+func (gs Grants) GroupsLevel() storage.Level {
+	switch {
+	case slices.ContainsFunc(gs, Grant.hasFreeGroup):
+		return LevelFreeGroups
+	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group }):
+		return LevelGroup
+	}
+	return 0
 }
 
 // Sorted returns a sorted copy without duplicates.

@@ -16,3 +16,37 @@ func TestGroupGrantIsSeparateAndNeedsItsLevel(t *testing.T) {
 		}
 	}
 }
+
+func TestAPatternCanNameAnyGroup(t *testing.T) {
+	for pattern, names := range map[string][2]string{ // one that matches, and one that does not
+		"team/app": {"team/app", "team/ap"}, "$Default": {"$Default", "$"}, "order service": {"order service", "order"},
+		"größe:*": {"größe:*", "größe*"}, "a%2A": {"a*", "ab"}, "%2A*": {"*,", "a"}, "100%25": {"100%", "100%25"},
+		"a%2Cb%0A": {"a,b\n", "a"}, "a%20b": {"a b", "a%20b"},
+	} {
+		for action, prefix := range map[Action]string{Group: "", Consume: "t/"} {
+			g, err := ParseGrant(action, prefix+pattern)
+			if level := (&User{Grants: Grants{g}}).Level(); err != nil || level != LevelFreeGroups {
+				t.Errorf("%s needs level %d: %v", g, level, err)
+			}
+			for i, name := range names {
+				need := Need{Actions: []Action{action}, Name: EscapeGroup(name)}
+				if action == Consume {
+					need.Name, need.Group = "t", need.Name
+				}
+				if (Grants{g}).Meet(need) != (i == 0) || need.Grant().Validate() != nil {
+					t.Errorf("wrong decision of %s for %s", g, need.Grant())
+				}
+			}
+		}
+	}
+	for _, bad := range []string{"", "a,b", "a*b", "**", "100%", " a", "a\n", "\xff"} {
+		if _, err := ParseGrant(Group, bad); err == nil {
+			t.Errorf("%q is accepted", bad)
+		}
+	}
+	for _, narrow := range []string{"a", "a%2A", "a%2A*"} { // a token must not widen its user's grant
+		if (Grant{Action: Group, Name: narrow}).Covers(Grant{Action: Group, Name: "a*"}) {
+			t.Errorf("%s covers a*", narrow)
+		}
+	}
+}

@@ -88,8 +88,8 @@ func (u *User) Validate() error {
 // Level returns the feature level that storing the user requires.
 func (u *User) Level() storage.Level {
 	switch {
-	case u.Grants.HasGroup():
-		return LevelGroup
+	case u.Grants.GroupsLevel() > 0:
+		return u.Grants.GroupsLevel()
 	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):
 		return partition.Level
 	case u.Limits.Ranges > 0:

@@ -65,8 +65,10 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 	}
 	if p.rule.listsTopics {
 		ctx = admission.WithListFilter(ctx, func(topic, group string) bool {
-			return p.mode != access.Enforce ||
-				p.caller.May(access.Need{Actions: p.rule.actions, Name: topic, Group: group, AnyGroup: group == ""})
+			return p.mode != access.Enforce || p.caller.May(access.Need{ // topic can be a Kafka group
+				Actions: p.rule.actions, Name: access.EscapeGroup(topic), Group: access.EscapeGroup(group),
+				AnyGroup: group == "",
+			})
 		})
 	}
 	if p.rule.details != nil {

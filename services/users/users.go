@@ -109,8 +109,8 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 	if err == nil && limit != nil {
 		err = s.checkLevel(ctx, access.LevelKeyLimit)
 	}
-	if err == nil && scope.HasGroup() {
-		err = s.checkLevel(ctx, access.LevelGroup)
+	if err == nil && scope.GroupsLevel() > 0 {
+		err = s.checkLevel(ctx, scope.GroupsLevel())
 	}
 	if err != nil {
 		return nil, err
