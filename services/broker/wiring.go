@@ -55,6 +55,10 @@ func (b *Broker) wireDataPath() {
 		SegmentMaxBytes: b.segmentMaxBytes,
 		Topic:           b.cp.Await,
 		ReadFolded:      b.tier.Buckets.Page,
+		IsFirstOfPartition: func(id storage.RangeID) bool {
+			t, ok := b.cp.CachedTopicByUID(id.Topic)
+			return ok && t.IsFirstOfPartition(id)
+		},
 		ReadClosed: func(
 			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 		) ([]reader.Batch, storage.End, error) {

@@ -79,6 +79,7 @@ type Table struct {
 	byProducer     map[storage.ProducerID]*stream
 	marks          int
 	oldest, newest *stream
+	complete       bool // see MarkComplete
 }
 
 // stream is one producer. Its marks are of one epoch.
@@ -90,6 +91,11 @@ type stream struct {
 
 // NewTable returns an empty table.
 func NewTable() *Table { return &Table{byProducer: map[storage.ProducerID]*stream{}} }
+
+// MarkComplete states that the table has every producer that ever wrote to its Kafka partition, so
+// that an unknown one must begin with sequence 0. An eviction ends that, and Join and Encode drop
+// it.
+func (t *Table) MarkComplete() { t.complete = true }
 
 // Len is the number of marks.
 func (t *Table) Len() int { return t.marks }
@@ -113,6 +119,9 @@ func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	s := t.byProducer[h.Producer]
 	if s != nil && h.Kafka {
 		return s.classifyKafka(h)
+	}
+	if t.complete && h.Kafka && h.Pinned && h.Sequence&kafkaSequenceMask != 0 {
+		return OutOfOrder, Location{} // its first batch could never be stored afterwards
 	}
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
 		return New, Location{}
@@ -180,7 +189,7 @@ func (t *Table) addMark(id storage.ProducerID, m Mark) {
 	}
 	t.marks += len(s.marks)
 	for t.marks > Max && t.oldest != s {
-		t.marks -= len(t.oldest.marks)
+		t.marks, t.complete = t.marks-len(t.oldest.marks), false
 		delete(t.byProducer, t.oldest.id)
 		t.unlink(t.oldest)
 	}

@@ -40,6 +40,14 @@ func (t *Topic) PartitionOf(r *Range) *int32 {
 	return new(r.Partition.Number)
 }
 
+// IsFirstOfPartition reports whether a range begins a Kafka partition to which no producer can have
+// written before: not in a deleted topic of this name, before a conversion, or before a restore.
+func (t *Topic) IsFirstOfPartition(id storage.RangeID) bool {
+	r := t.Range(id)
+	return r != nil && r.Partition.Pinned && r.Partition.Base == 0 &&
+		!slices.ContainsFunc(t.ranges, func(other *Range) bool { return other.Restored || other.ID.Timeline != 0 })
+}
+
 // IsRepartitioned reports whether the topic has several partitions, and retains records from before
 // it had that many.
 func (t *Topic) IsRepartitioned() bool {

@@ -145,7 +145,10 @@ func (h *History) LoadInitialTable(
 	if err != nil {
 		return nil, err
 	}
-	return producers.Join(slice, table), nil
+	if table = producers.Join(slice, table); t.Segment(id).Base == 0 && t.IsFirstOfPartition(id.Range) {
+		table.MarkComplete()
+	}
+	return table, nil
 }
 
 // Window returns how long after the last seal a range remembers its producers.
