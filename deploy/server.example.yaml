@@ -52,6 +52,10 @@ gossip: 127.0.0.1:4044
 # Create a missing topic when a Kafka client with the `manage` grant asks for it.
 kafka_auto_create: false
 
+# Accept a Kafka topic that asks for more replicas, or a longer tombstone retention, than its policy
+# gives. The topic gets only what the policy gives.
+kafka_ignore_guarantees: false
+
 # Bootstrap a single-broker cluster if the data directory is empty. Without `bootstrap`,
 # `bootstrap_expect` or `join`, an empty broker waits for `malachi cluster init` and logs the full
 # command. Default: `false`.

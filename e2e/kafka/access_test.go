@@ -2,7 +2,9 @@ package kafka
 
 import (
 	"crypto/sha256"
+	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 
@@ -136,5 +138,43 @@ func TestMetadataNamesEachTopicOnceAndCreatesNoInternalOne(t *testing.T) {
 	got := w.call(req).(*kmsg.MetadataResponse).Topics
 	if len(got) != 2 || got[0].ErrorCode != 0 || got[1].ErrorCode != kerr.UnknownTopicOrPartition.Code {
 		t.Errorf("%+v", got)
+	}
+}
+
+func TestDescribeACLsShowsTheGrantsToAnAdmin(t *testing.T) {
+	inv.Covers(t, "INV-W6")
+	t.Parallel()
+	c := startEnforcing(t)
+	userKey := c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{
+		Write: []string{"shop.*"}, Consume: []string{"orders/a", "orders/b"}, Group: []string{"a%2Cb"},
+	}})
+	adminKey, _ := newKey("admin")
+	describe := func(key string, name *string) (got []string) {
+		w, _ := c.signIn(key)
+		res := w.call(&kmsg.DescribeACLsRequest{
+			Version: 1, ResourceType: kmsg.ACLResourceTypeAny, ResourceName: name, Operation: kmsg.ACLOperationAny,
+			ResourcePatternType: kmsg.ACLResourcePatternTypeMatch, PermissionType: kmsg.ACLPermissionTypeAny,
+		}).(*kmsg.DescribeACLsResponse)
+		if res.ErrorCode != 0 {
+			got = append(got, kerr.TypedErrorForCode(res.ErrorCode).Message)
+		}
+		for _, r := range res.Resources {
+			for _, a := range r.ACLs {
+				got = append(got, fmt.Sprint(a.Principal, " ", a.Operation, r.ResourceType, r.ResourcePatternType, " ", r.ResourceName))
+			}
+		}
+		return got
+	}
+	all := []string{
+		"User:app WRITE TOPIC PREFIXED shop.", "User:app READ TOPIC LITERAL orders", "User:app READ GROUP LITERAL a,b",
+		"User:app DELETE GROUP LITERAL a,b",
+	}
+	for _, c := range [][2][]string{
+		{describe(adminKey, nil), all}, {describe(adminKey, new("shop.carts")), all[:1]},
+		{describe(userKey, nil), {"CLUSTER_AUTHORIZATION_FAILED"}},
+	} {
+		if !slices.Equal(c[0], c[1]) {
+			t.Errorf("got %q, want %q", c[0], c[1])
+		}
 	}
 }

@@ -36,7 +36,11 @@ func (a adminClient) call(req kmsg.Request) kmsg.Response {
 }
 
 func (a adminClient) create(name string, partitions int32, configs ...string) error {
-	topic := kmsg.CreateTopicsRequestTopic{Topic: name, NumPartitions: partitions, ReplicationFactor: 1}
+	return a.createReplicated(name, partitions, 1, configs...)
+}
+
+func (a adminClient) createReplicated(name string, partitions int32, factor int16, configs ...string) error {
+	topic := kmsg.CreateTopicsRequestTopic{Topic: name, NumPartitions: partitions, ReplicationFactor: factor}
 	for _, pair := range configs {
 		key, value, _ := strings.Cut(pair, "=")
 		topic.Configs = append(topic.Configs, kmsg.CreateTopicsRequestTopicConfig{Name: key, Value: &value})
@@ -52,7 +56,7 @@ func (a adminClient) create(name string, partitions int32, configs ...string) er
 }
 
 func (a adminClient) remove(name string) error {
-	res := a.call(&kmsg.DeleteTopicsRequest{TopicNames: []string{name}})
+	res := a.call(&kmsg.DeleteTopicsRequest{Topics: []kmsg.DeleteTopicsRequestTopic{{Topic: &name}}})
 	return kerr.ErrorForCode(res.(*kmsg.DeleteTopicsResponse).Topics[0].ErrorCode)
 }
 
@@ -137,7 +141,7 @@ func TestAdminCallsManageTopics(t *testing.T) {
 	check(t, dry.create("t", -1))
 	wantError(t, a.create("t", 0), kerr.InvalidPartitions)
 	wantError(t, a.create("a b", 1), kerr.InvalidTopicException)
-	for _, bad := range []string{"retention.ms=7d", "unknown=1", "min.compaction.lag.ms=5", "cleanup.policy="} {
+	for _, bad := range []string{"retention.ms=7d", "unknown=1", "max.compaction.lag.ms=5", "cleanup.policy="} {
 		wantError(t, a.create("t", 1, bad), kerr.InvalidConfig)
 	}
 	check(t, a.create("t", 2, "retention.ms=900000", "segment.bytes=1000", "message.timestamp.type=CreateTime"))
@@ -152,7 +156,8 @@ func TestAdminCallsManageTopics(t *testing.T) {
 	check(t, dry.alter("t", opSet, "retention.ms=1"))
 	wantError(t, a.alter("t", opSet, "retention.ms=1", "retention.bytes=x"), kerr.InvalidConfig)
 	check(t, a.alter("t", opAppend, "cleanup.policy=compact"))
-	a.wantConfigs("t", "cleanup.policy=compact,delete retention.ms=900000")
+	a.wantConfigs("t", "cleanup.policy=compact,delete retention.ms=900000 message.timestamp.type=CreateTime "+
+		"segment.bytes=1000")
 	check(t, a.alter("t", opSubtract, "cleanup.policy=delete"))
 	wantError(t, a.alter("t", opSubtract, "cleanup.policy=compact"), kerr.InvalidConfig)
 	status := testcluster.Call(t, c.native.Compaction().GetCompaction, &v1.GetCompactionRequest{Topic: "t"})
@@ -160,7 +165,7 @@ func TestAdminCallsManageTopics(t *testing.T) {
 		t.Errorf("compaction without a bucket reports %v", status)
 	}
 	a.wantTrim("t", 0, -1, -1, kerr.PolicyViolation)
-	check(t, a.alter("t", opDelete, "cleanup.policy", "retention.ms"))
+	check(t, a.alter("t", opDelete, "cleanup.policy", "retention.ms", "message.timestamp.type", "segment.bytes"))
 	a.wantConfigs("t", "")
 
 	for _, want := range []error{kerr.PolicyViolation, nil} {

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -150,7 +151,7 @@ func TestBadGroupRequestsChangeNothing(t *testing.T) {
 	c.createPartitioned("t", 1)
 	w := c.dial(0)
 	check(t, w.commit("g", "t", place{0, 5}, "\xff"))
-	wantError(t, w.commit("a b", "t", place{}, ""), kerr.InvalidGroupID)
+	wantError(t, w.commit("\xff", "t", place{}, ""), kerr.InvalidGroupID)
 	wantError(t, w.commit("g", "t", place{1, 0}, ""), kerr.UnknownTopicOrPartition)
 	wantError(t, w.commit("g", "missing", place{}, ""), kerr.UnknownTopicOrPartition)
 	wantError(t, w.commit("g", "elastic", place{}, ""), kerr.InvalidTopicException)
@@ -233,4 +234,70 @@ func TestGroupsNeedTheirGrants(t *testing.T) {
 	c.add(withKey(testcluster.Call(t, c.native.Access().CreateToken, scope).GetToken()))
 	c.writeNative("t", 0, 10)
 	c.expect(c.poll(c.connect(withKey(key), kgo.ConsumeTopics("t")), 10))
+}
+
+func TestOffsetDeleteRemovesOnlyTheNamedPartitions(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 2)
+	w := c.dial(0)
+	remove := func(partition int32) error {
+		res := w.call(&kmsg.OffsetDeleteRequest{Group: "g", Topics: []kmsg.OffsetDeleteRequestTopic{
+			{Topic: "t", Partitions: []kmsg.OffsetDeleteRequestTopicPartition{{Partition: partition}}},
+		}}).(*kmsg.OffsetDeleteResponse)
+		if res.ErrorCode != 0 {
+			return kerr.ErrorForCode(res.ErrorCode)
+		}
+		return kerr.ErrorForCode(res.Topics[0].Partitions[0].ErrorCode)
+	}
+	check(t, w.commit("g", "t", place{0, 5}, "kept"))
+	check(t, w.commit("g", "t", place{1, 6}, ""))
+	check(t, remove(1))
+	all := w.call(&kmsg.OffsetFetchRequest{Version: 5, Group: "g"}).(*kmsg.OffsetFetchResponse).Topics
+	if len(all) != 1 || len(all[0].Partitions) != 1 || all[0].Partitions[0].Offset != 5 {
+		t.Errorf("the group keeps %+v", all)
+	}
+	check(t, remove(0))
+	wantError(t, remove(0), kerr.GroupIDNotFound)
+
+	check(t, w.commit("g", "t", place{0, 5}, ""))
+	join := joinRequest("g", 0)
+	join.ProtocolType, join.Protocols[0].Metadata = "consumer", (&kmsg.ConsumerMemberMetadata{Topics: []string{"t"}}).AppendTo(nil)
+	_, err := w.join(join)
+	check(t, err)
+	wantError(t, remove(0), kerr.GroupSubscribedToTopic)
+	w.wantCommitted("g", "t", 5, "", nil)
+}
+
+func TestAnyGroupNameWorksWithGrantsAndBackups(t *testing.T) {
+	inv.Covers(t, "INV-W6")
+	t.Parallel()
+	base, bucket := testcluster.New(t, 1), "dir:"+t.TempDir()
+	key, hash := newKey("admin")
+	base.ClientConfig.Credential = client.StaticCredential(key)
+	base.Brokers[0].AdminKeys, base.Brokers[0].Bucket = append(base.Brokers[0].AdminKeys, hash), bucket
+	c := start(t, base)
+	c.createPartitioned("t", 1)
+	c.writeNative("t", 0, 3)
+	names := []string{"team/app", "$Default", "order service", "a*", "größe\n" + strings.Repeat("x", 1000)}
+	patterns := []string{"team/app", "$Default", "order service", "a%2A", "größe*"}
+	w, _ := c.signIn(c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Group: patterns, Consume: []string{"t/*"}}}))
+	for _, name := range names {
+		check(t, w.commit(name, "t", place{0, 1}, ""))
+		testcluster.Call(t, c.native.Groups().DescribeGroup, &v1.DescribeGroupRequest{Topic: "t", Group: name})
+	}
+	wantError(t, w.commit("ab", "t", place{}, ""), kerr.GroupAuthorizationFailed)
+	if listed := w.call(&kmsg.ListGroupsRequest{}).(*kmsg.ListGroupsResponse).Groups; len(listed) != len(names) {
+		t.Errorf("%d groups are listed", len(listed))
+	}
+	testcluster.Call(t, c.native.Admin().FlushTopic, &v1.FlushTopicRequest{Topic: "t"})
+	uid := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic().GetUid()
+	restored := start(t, testcluster.New(t, 1))
+	testcluster.Call(t, restored.native.Admin().RestoreTopic,
+		&v1.RestoreTopicRequest{From: bucket, Cluster: c.native.Cluster(), Uid: uid})
+	for _, name := range names {
+		restored.dial(0).wantCommitted(name, "t", 1, "", nil)
+		check(t, restored.resetGroup(name, fromEarliest))
+		check(t, restored.dial(0).deleteGroup(name))
+	}
 }

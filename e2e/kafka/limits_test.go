@@ -1,17 +1,24 @@
 package kafka
 
 import (
+	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"regexp"
+	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
@@ -156,26 +163,92 @@ func TestBadInputSparesOtherRequests(t *testing.T) {
 	c.wantCount("t", 1)
 }
 
-func TestOnlyTheFirstBatchOfAFetchExceedsItsLimits(t *testing.T) {
+func TestWaitingCallsEndWithTheirCredential(t *testing.T) {
+	inv.Covers(t, "INV-O9")
 	t.Parallel()
-	c := start(t, testcluster.New(t, 1))
-	c.createPartitioned("t", 4)
-	asked := kmsg.FetchRequestTopic{Topic: "t"}
-	for p := range int32(4) {
-		c.send(&kgo.Record{Topic: "t", Partition: p, Value: make([]byte, 6000)})
-		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p})
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	first, _ := c.signIn(c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Group: []string{"g"}}}))
+	_, err := first.join(joinRequest("g", 0))
+	check(t, err)
+	// The join would wait ten minutes for the first member. A slow machine can also miss the token.
+	token := testcluster.Call(t, c.native.Access().CreateToken,
+		&v1.CreateTokenRequest{AllGrants: true, Lifetime: durationpb.New(3 * time.Second)}).GetToken()
+	second, _ := c.signIn(token)
+	second.SetDeadline(time.Now().Add(testwait.Limit))
+	second.Write(new(kmsg.RequestFormatter).AppendRequest(nil, joinRequest("g", 0), 1))
+	if _, err := second.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Error("a join outlasts its token")
 	}
-	for _, limits := range [][3]int32{{10_000, 10_000, 1}, {15_000, 10_000, 2}, {100_000, 1000, 1}, {100_000, 10_000, 4}} {
-		for i := range asked.Partitions {
-			asked.Partitions[i].PartitionMaxBytes = limits[1]
-		}
-		res := c.dial(0).call(&kmsg.FetchRequest{Version: 4, MaxBytes: limits[0], Topics: []kmsg.FetchRequestTopic{asked}})
-		var batches int32
-		for _, p := range res.(*kmsg.FetchResponse).Topics[0].Partitions {
-			batches += int32(min(len(p.RecordBatches), 1))
-		}
-		if batches != limits[2] {
-			t.Errorf("%d batches within %d bytes, and %d for each partition", batches, limits[0], limits[1])
+}
+
+func TestUserCannotFillTheRoomOfOthersGroups(t *testing.T) {
+	inv.Covers(t, "INV-O11")
+	if testing.Short() {
+		t.Skip("stores 96 MiB of metadata")
+	}
+	t.Parallel()
+	c := startEnforcing(t)
+	c.createPartitioned("t", 32)
+	signIn := func(user string) wire {
+		w, _ := c.signIn(c.addUser(&v1.User{
+			Name: user, Grants: &v1.Grants{Group: []string{user + "*"}, Consume: []string{"t/" + user + "*"}},
+		}))
+		return w
+	}
+	greedy, topic := signIn("greedy"), kmsg.OffsetCommitRequestTopic{Topic: "t"}
+	for p := range int32(32) {
+		topic.Partitions = append(topic.Partitions,
+			kmsg.OffsetCommitRequestTopicPartition{Partition: p, Metadata: new(strings.Repeat("x", 4096))})
+	}
+	for i, code := 0, int16(0); code == 0; i++ {
+		code = greedy.call(&kmsg.OffsetCommitRequest{
+			Version: 2, Group: fmt.Sprint("greedy", i), Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{topic},
+		}).(*kmsg.OffsetCommitResponse).Topics[0].Partitions[0].ErrorCode
+	}
+	c.awaitLog("reached its share")
+	other := signIn("other")
+	_, err := other.join(joinRequest("other", 200<<10))
+	check(t, err)
+	_, err = greedy.join(joinRequest("greedy", 200<<10))
+	wantError(t, err, kerr.GroupMaxSizeReached)
+}
+
+// The test is not parallel, because it counts the allocations of the whole process.
+func TestNoListMakesTheBrokerAllocateMuch(t *testing.T) {
+	inv.Covers(t, "INV-O10")
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 64)
+	w := c.dial(0)
+	check(t, w.commit("g", "t", place{}, strings.Repeat("x", 4096)))
+	_, err := w.join(joinRequest("m", 200<<10))
+	check(t, err)
+	var tagged kmsg.SyncGroupRequestGroupAssignment
+	tagged.UnknownTags.Set(9, nil)
+	repeated := kmsg.OffsetFetchRequestTopic{Topic: "t", Partitions: make([]int32, 100)}
+	invalid := make([]string, 16_000)
+	for i := range invalid {
+		invalid[i] = fmt.Sprint("\xff", i)
+	}
+	for _, req := range []kmsg.Request{
+		&kmsg.MetadataRequest{Version: 1, Topics: slices.Repeat([]kmsg.MetadataRequestTopic{{Topic: new("t")}}, 80_000)},
+		&kmsg.DescribeGroupsRequest{Groups: slices.Repeat([]string{"m"}, 80_000)},
+		&kmsg.OffsetFetchRequest{Version: 5, Group: "g", Topics: slices.Repeat([]kmsg.OffsetFetchRequestTopic{repeated}, 600)},
+		&kmsg.DescribeConfigsRequest{Resources: slices.Repeat(
+			[]kmsg.DescribeConfigsRequestResource{{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: "t"}}, 30_000)},
+		&kmsg.SyncGroupRequest{Version: 4, GroupAssignment: slices.Repeat([]kmsg.SyncGroupRequestGroupAssignment{tagged}, 190_000)},
+		&kmsg.DeleteGroupsRequest{Groups: make([]string, 120_000)},
+		&kmsg.DeleteGroupsRequest{Groups: invalid},
+	} {
+		var before, after runtime.MemStats
+		w, encoded := c.dial(0), new(kmsg.RequestFormatter).AppendRequest(nil, req, 1)
+		runtime.ReadMemStats(&before)
+		w.Write(encoded)
+		w.Read(make([]byte, 1))
+		runtime.ReadMemStats(&after)
+		allocated := (after.TotalAlloc - before.TotalAlloc) >> 20
+		if t.Logf("%T of %d bytes: %d MiB", req, len(encoded), allocated); allocated > 32 {
+			t.Fail()
 		}
 	}
 }

@@ -28,7 +28,7 @@ const (
 	workTime = 400 * time.Millisecond
 )
 
-func kafkaGroup(t *model.Topic) string { return "kafka-" + t.Name }
+func kafkaGroup(t *model.Topic) string { return "kafka/" + t.Name }
 
 // process checks the records that a member has received, and commits them unless commit is nil.
 // Any goroutine may call it.
@@ -278,6 +278,8 @@ func (r *run) rewindGroups(s step) string {
 			r.must(request(r, req, func(res *kmsg.DeleteGroupsResponse) []int16 {
 				return unless(res.Groups[0].ErrorCode, kerr.GroupIDNotFound)
 			}))
+		case s[2] == "kafka-offsets" && g.Kafka:
+			r.deleteKafkaOffsets(t, g.Name)
 		default:
 			req := &v1.DeleteGroupRequest{Topic: t.Name, Group: g.Name, Force: true}
 			_, err := try(r, r.client.Groups().DeleteGroup, req)
@@ -286,4 +288,19 @@ func (r *run) rewindGroups(s step) string {
 		t.Rewind(map[bool]model.Reader{false: model.Group, true: model.KafkaGroup}[g.Kafka], true)
 	}
 	return ""
+}
+
+// deleteKafkaOffsets deletes a group's offsets one partition at a time.
+func (r *run) deleteKafkaOffsets(t *model.Topic, group string) {
+	for n := range int32(t.Partitions) {
+		req := &kmsg.OffsetDeleteRequest{Group: group, Topics: []kmsg.OffsetDeleteRequestTopic{
+			{Topic: t.Name, Partitions: []kmsg.OffsetDeleteRequestTopicPartition{{Partition: n}}},
+		}}
+		r.must(request(r, req, func(res *kmsg.OffsetDeleteResponse) []int16 {
+			if res.ErrorCode != 0 {
+				return unless(res.ErrorCode, kerr.GroupIDNotFound)
+			}
+			return []int16{res.Topics[0].Partitions[0].ErrorCode}
+		}))
+	}
 }

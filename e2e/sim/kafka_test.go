@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 // The timestamps with which ListOffsets asks for the ends of a partition.
@@ -202,7 +203,9 @@ func (r *run) trimWithKafka(t *model.Topic) (removes func(*model.Place) bool, _ 
 }
 
 func (r *run) deleteWithKafka(name string) error {
-	req := &kmsg.DeleteTopicsRequest{TopicNames: []string{name}, TimeoutMillis: adminTimeoutMillis}
+	req := &kmsg.DeleteTopicsRequest{
+		Topics: []kmsg.DeleteTopicsRequestTopic{{Topic: &name}}, TimeoutMillis: adminTimeoutMillis,
+	}
 	return request(r, req, func(res *kmsg.DeleteTopicsResponse) []int16 {
 		return unless(res.Topics[0].ErrorCode, kerr.UnknownTopicOrPartition)
 	})
@@ -240,4 +243,19 @@ func (r *run) overrideWithKafka(topic, name, value string) error {
 	return request(r, req, func(res *kmsg.IncrementalAlterConfigsResponse) []int16 {
 		return []int16{res.Resources[0].ErrorCode}
 	})
+}
+
+// replaceWithKafka is overrideWithKafka by AlterConfigs, which must repeat the other settings.
+func (r *run) replaceWithKafka(topic, name, value string) error {
+	all := kmsg.AlterConfigsRequestResource{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: topic}
+	for own, text := range call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: topic}).GetTopic().GetOverrides() {
+		if own != name {
+			all.Configs = append(all.Configs, kmsg.AlterConfigsRequestResourceConfig{Name: own, Value: &text})
+		}
+	}
+	if value != "inherit" {
+		all.Configs = append(all.Configs, kmsg.AlterConfigsRequestResourceConfig{Name: name, Value: &value})
+	}
+	req := &kmsg.AlterConfigsRequest{Resources: []kmsg.AlterConfigsRequestResource{all}}
+	return request(r, req, func(res *kmsg.AlterConfigsResponse) []int16 { return []int16{res.Resources[0].ErrorCode} })
 }

@@ -56,7 +56,8 @@ var kinds = []kind{
 	{"members TOPIC leave|die|healthy", 2, (*run).shareGroup, "Heartbeat"},
 	{"kafka-members PARTITIONED leave|die", 2, (*run).shareKafkaGroup, ""},
 	{"late-commit PARTITIONED at-once|after-split", 1, (*run).commitLate, ""},
-	{"rewind TOPIC reset|delete|kafka", 2, (*run).rewindGroups, "ResetGroup DeleteGroup kafka/DeleteGroups"},
+	{"rewind TOPIC reset|delete|kafka|kafka-offsets", 2, (*run).rewindGroups,
+		"ResetGroup DeleteGroup kafka/DeleteGroups kafka/OffsetDelete"},
 
 	{"recreate TOPIC native|kafka", 3, (*run).recreate,
 		"CreateTopic DeleteTopic kafka/CreateTopics kafka/DeleteTopics"},
@@ -68,8 +69,8 @@ var kinds = []kind{
 	{"tombstone-retention POLICY 5s|5s|off CONSENT", 3, (*run).updatePolicy, ""},
 	{"move-retention table|events 15s|1h", 1, (*run).moveRetention, ""},
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
-		"cleanup.policy=delete|cleanup.policy=inherit native|kafka", 4, (*run).override,
-		"kafka/IncrementalAlterConfigs"},
+		"cleanup.policy=delete|cleanup.policy=inherit|min.compaction.lag.ms=2000 native|kafka|kafka-all", 4,
+		(*run).override, "kafka/IncrementalAlterConfigs kafka/AlterConfigs"},
 	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
 	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},
 	{"split TOPIC 0|1|2|3 stay|merge", 3, (*run).splitRange, "SplitRange MergeRanges"},
@@ -117,12 +118,14 @@ var kinds = []kind{
 // omittedCalls gives the reason for each call that no step makes.
 var omittedCalls = map[string]string{
 	"Subscribe kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
+		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
-	"kafka/Metadata": "it changes state only with kafka_auto_create, and then through CreateTopic",
-	"Join Reconcile": "a member that polls needs neither",
-	"RaiseLevel":     "all brokers have one version; see e2e/upgrade",
-	"ReclaimBucket":  "it follows a clone or a rollback of all disks, after which the manual promises nothing",
+	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
+	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
+	"Join Reconcile":                  "a member that polls needs neither",
+	"RaiseLevel":                      "all brokers have one version; see e2e/upgrade",
+	"ReclaimBucket":                   "it follows a clone or a rollback of all disks, after which the manual promises nothing",
 }
 
 func (k kind) name() string { return strings.Fields(k.usage)[0] }

@@ -241,9 +241,12 @@ func (r *run) override(s step) string {
 	t := r.model.Topic(s[1])
 	name, value, _ := strings.Cut(s[2], "=")
 	var err error
-	if s[3] == "kafka" {
+	switch s[3] {
+	case "kafka":
 		err = r.overrideWithKafka(t.Name, name, value)
-	} else {
+	case "kafka-all":
+		err = r.replaceWithKafka(t.Name, name, value)
+	default:
 		_, err = try(r, r.admin.UpdateTopic,
 			&v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{name: value}})
 	}

@@ -70,9 +70,10 @@ func TestKafkaFeaturesNeedTheirLevels(t *testing.T) {
 		}
 	})
 	expectFrom(15, "malachi cluster level 15", func() []error {
-		res, err := (&kmsg.FindCoordinatorRequest{CoordinatorKey: "g"}).RequestWith(ctx, k.SeedBrokers()[0])
-		if err == nil && res.ErrorCode != 0 {
-			err = errors.New(*res.ErrorMessage)
+		req := kmsg.FindCoordinatorRequest{CoordinatorKeys: []string{"g"}}
+		res, err := req.RequestWith(ctx, k.SeedBrokers()[0])
+		if err == nil && res.Coordinators[0].ErrorCode != 0 {
+			err = errors.New(*res.Coordinators[0].ErrorMessage)
 		}
 		return []error{err, grant("member", &v1.Grants{Group: []string{"g"}})}
 	})

@@ -69,6 +69,8 @@ var (
 	seePolicies = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
 	// kafkaAdmin makes its changes through native calls, which are audited.
 	kafkaAdmin = &rule{actions: manage.actions, needs: perItem, itemized: true}
+	// kafkaAny is for calls that any Kafka client may make.
+	kafkaAny = &rule{actions: onAnyTopicGrant, needs: perItem, itemized: true}
 
 	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
 	exportLogs  = &rule{actions: anyOf(access.Write), needs: ifNamed(onTopicHeader), flow: writes}
@@ -209,15 +211,23 @@ var rules = map[string]*rule{
 	"kafka/OffsetFetch":     {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
 	"kafka/ListGroups":      seeKafkaGroups,
 	"kafka/DescribeGroups":  seeKafkaGroups,
+	"kafka/OffsetDelete":    {actions: kafkaMember.actions, needs: perItem, itemized: true},
 	"kafka/DeleteGroups":    {actions: kafkaMember.actions, needs: perItem, itemized: true},
 
-	"kafka/DescribeCluster":         {actions: onAnyTopicGrant, needs: perItem, itemized: true},
+	"kafka/DescribeCluster":         kafkaAny,
 	"kafka/DescribeConfigs":         {actions: inspect.actions, needs: perItem, itemized: true},
 	"kafka/CreateTopics":            kafkaAdmin,
 	"kafka/DeleteTopics":            kafkaAdmin,
 	"kafka/CreatePartitions":        kafkaAdmin,
 	"kafka/IncrementalAlterConfigs": kafkaAdmin,
 	"kafka/DeleteRecords":           kafkaAdmin,
+	"kafka/AlterConfigs":            kafkaAdmin,
+
+	"kafka/AlterPartitionAssignments":  kafkaAdmin,
+	"kafka/ListPartitionReassignments": kafkaAny,
+	"kafka/DescribeLogDirs":            {actions: inspect.actions, needs: perItem, itemized: true, listsTopics: true},
+	"kafka/DescribeACLs":               kafkaAny, // it calls ListUsers
+	"kafka/Unsupported":                kafkaAny,
 
 	// The operations port.
 	"GET /metrics":  view,
@@ -256,7 +266,7 @@ func onTopic(actions []access.Action, request any, _ admission.Call) []access.Ne
 		n.Name = r.PathValue("topic")
 	}
 	if r, ok := request.(interface{ GetGroup() string }); ok {
-		n.Group = r.GetGroup()
+		n.Group = access.EscapeGroup(r.GetGroup())
 	}
 	return []access.Need{n}
 }

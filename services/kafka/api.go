@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -14,26 +15,26 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 )
 
-// maxFieldBytes is the default limit of a request, and that of a Produce request without its
-// records.
+// maxFieldBytes is the default limit of a request, and that of any request without its opaque
+// bytes.
 const maxFieldBytes = 256 << 10
 
 // API describes how one kind of request is served.
 type API struct {
 	// Min and Max are the supported versions.
 	Min, Max int16
-	// MaxBytes limits a request. Default 256 KiB. Decoding reserves 128 times its size, so it
-	// must not exceed 2 MiB.
+	// MaxBytes limits a request. Default 256 KiB. A higher limit needs CountOpaqueBytes.
 	MaxBytes int
+	// CountOpaqueBytes validates a body, and returns how much of it costs no more than its size to
+	// decode. Such a body is pooled, so the handler must not keep parts of it.
+	CountOpaqueBytes func(kmsg.Request, []byte) (int, error)
 
 	public bool // it precedes authentication
-	// countRecordBytes validates a body, and returns how much of it is not decoded by kmsg. Such a
-	// body is pooled.
-	countRecordBytes func(kmsg.Request, []byte) (int, error)
 
 	route string
 	serve func(context.Context, *Call, kmsg.Request, kmsg.Response) error
@@ -72,11 +73,13 @@ type Call struct {
 	ResponseBytes int
 
 	conn     *conn
-	turn     *pipeline.Request // nil unless it is a Produce request
-	size     int               // of the request
-	failure  *kerr.Error       // the first one in the response
-	silent   bool              // send no response
-	hangUp   bool              // close the connection after the response
+	turn     *pipeline.Request                 // nil unless it is a Produce request
+	size     int                               // of the request
+	failure  *kerr.Error                       // the first one in the response
+	messages int                               // of errors in the response
+	readAll  func() (*metadata.Catalog, error) // see NameTopic
+	silent   bool                              // send no response
+	hangUp   bool                              // close the connection after the response
 	releases []func()
 }
 
@@ -142,17 +145,45 @@ func CallNative[Request, Response any](
 
 func (s *Server) listVersions(
 	_ context.Context,
-	_ *Call,
+	c *Call,
 	req *kmsg.ApiVersionsRequest,
 	res *kmsg.ApiVersionsResponse,
 ) error {
 	if req.Version > s.apis[kmsg.ApiVersions].Max { // the client asks again in a listed version
 		res.Version, res.ErrorCode = 0, kerr.UnsupportedVersion.Code
 	}
+	if req.ClusterID != nil && req.NodeID >= 0 &&
+		(*req.ClusterID != s.deps.ControlPlane.CachedState().Cluster.String() || req.NodeID != s.cfg.Self.NodeID()) {
+		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
+	}
+	c.conn.library = identifyLibrary(req)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
 		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
 			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,
 		})
 	}
+	// Without this entry, a librdkafka that is set to the new group protocol waits forever.
+	if c.conn.library == librdkafka {
+		res.ApiKeys = append(res.ApiKeys,
+			kmsg.ApiVersionsResponseApiKey{ApiKey: kmsg.ConsumerGroupHeartbeat.Int16(), MaxVersion: 1})
+	}
 	return nil
+}
+
+// library is a client library that needs special treatment, or 0.
+type library uint8
+
+const (
+	java library = iota + 1
+	librdkafka
+)
+
+func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
+	switch name := req.ClientSoftwareName; {
+	case name == "apache-kafka-java":
+		return java
+	case strings.Contains(name+req.ClientSoftwareVersion, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
+		return librdkafka
+	}
+	return 0
 }

@@ -52,8 +52,10 @@ var (
 	errPanic       = fmt.Errorf("a request caused a panic: %w", errHangUp)
 	errHTTP        = errors.New("an HTTP client called the Kafka port: give it the API address")
 	errNoHandshake = errors.New("the client sent a credential before the SASL handshake")
-	errMalformed   = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 )
+
+// ErrMalformed closes the connection of a request that cannot be decoded.
+var ErrMalformed = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 
 // conn is one client connection. Only the newest request reads from it, and only the oldest writes.
 type conn struct {
@@ -63,6 +65,7 @@ type conn struct {
 	peer    string
 	idle    time.Duration // the longest wait for the next request; 0 before the first
 	overlap overlap
+	library library // by its own account
 	session
 }
 
@@ -162,15 +165,15 @@ func (c *conn) readPrefix() (f frame, _ error) {
 	in := kbin.Reader{Src: prefix}
 	f.size = int(in.Int32()) + 4 - prefixBytes
 	key, version := kmsg.Key(in.Int16()), in.Int16()
-	f.api, f.correlation = c.server.apis[key], in.Int32()
+	f.api, f.correlation = c.server.findAPI(key, version), in.Int32()
 	switch {
 	case prefix[0] == 0x16: // a TLS handshake, which the listener has logged
 		return f, errHangUp
 	case len(bytes.TrimLeft(prefix[:3], "ABCDEFGHIJKLMNOPQRSTUVWXYZ")) == 0:
 		return f, errHTTP
 	case f.size < 0:
-		return f, errMalformed
-	case f.api == nil || version < f.api.Min || version > f.api.Max && key != kmsg.ApiVersions:
+		return f, ErrMalformed
+	case f.api == nil: // the format of its response is unknown too
 		return f, fmt.Errorf("version %d of API %d (%s) is not supported", version, key, key.Name())
 	case f.size > f.api.MaxBytes:
 		return f, limitRequest(key.Name(), f.api.MaxBytes).Exceeded(f.size)
@@ -235,7 +238,7 @@ func (c *conn) serveFrame(ctx context.Context, f frame, turn *pipeline.Request) 
 	}
 	described := c.describeCall(f.api.route)
 	described.Public, described.Size = f.api.public, int64(f.size)
-	if f.api.countRecordBytes != nil {
+	if f.api.CountOpaqueBytes != nil {
 		described.Workspace = 2 * described.Size
 	}
 	var admitted context.Context
@@ -312,7 +315,7 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 
 // readFrame returns what follows the prefix.
 func (c *conn) readFrame(call *Call, f frame) (body []byte, _ error) {
-	if f.api.countRecordBytes != nil {
+	if f.api.CountOpaqueBytes != nil {
 		body = call.borrow(f.size)
 	} else {
 		body = make([]byte, f.size) // the handler may keep parts of it
@@ -336,22 +339,22 @@ func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 		kmsg.SkipTags(&in)
 	}
 	fields := len(in.Src)
-	if f.api.countRecordBytes != nil {
-		n, err := f.api.countRecordBytes(f.request, in.Src)
+	if f.api.CountOpaqueBytes != nil {
+		n, err := f.api.CountOpaqueBytes(f.request, in.Src)
 		if err != nil {
 			return err
 		}
 		if fields -= n; fields > maxFieldBytes {
-			return limitRequest("partition list of a", maxFieldBytes).Exceeded(fields)
+			return limitRequest("list of a", maxFieldBytes).Exceeded(fields)
 		}
 	}
 	if err := c.reserve(ctx, call.Ticket, fields*decodeCost); err != nil {
 		return err
 	}
 	if !in.Ok() || f.request.ReadFrom(in.Src) != nil {
-		return fmt.Errorf("%s: %w", f.api.route, errMalformed)
+		return fmt.Errorf("%s: %w", f.api.route, ErrMalformed)
 	}
-	return nil
+	return boundLists(f.request)
 }
 
 func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32, response kmsg.Response) error {

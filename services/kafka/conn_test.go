@@ -28,8 +28,8 @@ import (
 // script is a connection that delivers fixed bytes, and then fails as a stalled one does.
 type script struct {
 	net.Conn
-	in      io.Reader
-	written int
+	in  io.Reader
+	out []byte
 }
 
 func (s *script) Read(b []byte) (int, error) {
@@ -38,7 +38,7 @@ func (s *script) Read(b []byte) (int, error) {
 	}
 	return 0, os.ErrDeadlineExceeded
 }
-func (s *script) Write(b []byte) (int, error)   { s.written += len(b); return len(b), nil }
+func (s *script) Write(b []byte) (int, error)   { s.out = append(s.out, b...); return len(b), nil }
 func (*script) SetReadDeadline(time.Time) error { return nil }
 
 // noQuorum is a control plane with an empty cache that cannot be read.
@@ -46,6 +46,10 @@ type noQuorum struct{ ControlPlane }
 
 func (noQuorum) ReadAll(context.Context) (*metadata.Catalog, error) {
 	return nil, storage.ErrUnavailable
+}
+
+func (noQuorum) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	return nil, metadata.ErrNotApplied
 }
 
 func (noQuorum) CachedState() *root.State                   { return &root.State{} }
@@ -78,7 +82,7 @@ func play(t *testing.T, s *Server, input []byte) (written int, err error) {
 			t.Errorf("%d bytes of %s stay reserved", n, budget)
 		}
 	}
-	return socket.written, err
+	return len(socket.out), err
 }
 
 func format(req kmsg.Request, version int16) []byte {
@@ -112,7 +116,7 @@ func TestEveryAPIRefusesOversizedAndStalledRequests(t *testing.T) {
 		if written, err := play(t, s, b); written == 0 {
 			t.Errorf("%x got no response: %v", b, err)
 		}
-		for size, want := range map[uint32]error{9 << 20: storage.ErrTooLarge, 1 << 31: errMalformed, 4000: os.ErrDeadlineExceeded} {
+		for size, want := range map[uint32]error{9 << 20: storage.ErrTooLarge, 1 << 31: ErrMalformed, 4000: os.ErrDeadlineExceeded} {
 			binary.BigEndian.PutUint32(b, size)
 			if written, err := play(t, s, b); written > 0 || !errors.Is(err, want) {
 				t.Errorf("%x: got %v, want %v", b, err, want)
@@ -233,9 +237,11 @@ func TestOutageIsNotAnUnknownTopic(t *testing.T) {
 	inv.Covers(t, "INV-W4")
 	s, got := newServer(), ""
 	s.deps.Observe = func(_, code string, _ time.Duration) { got = code }
-	play(t, s, format(&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: new("t")}}}, 12))
-	if got != "LEADER_NOT_AVAILABLE" {
-		t.Errorf("got %s", got)
+	for _, topic := range []kmsg.MetadataRequestTopic{{Topic: new("t")}, {TopicID: [16]byte{1}}} {
+		play(t, s, format(&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{topic}}, 12))
+		if got != "LEADER_NOT_AVAILABLE" {
+			t.Errorf("%+v: got %s", topic, got)
+		}
 	}
 }
 

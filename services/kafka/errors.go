@@ -70,6 +70,10 @@ func describeError(err error) (*kerr.Error, string) {
 	return kerr.UnknownServerError, text
 }
 
+// maxMessages limits the explanations in one response, which can be much longer than what was
+// asked.
+const maxMessages = 1000
+
 // Report returns the code and message that a response carries for an error, or 0 and nil for nil.
 // The request is counted under its first one. An error from Fail or package kerr keeps its code,
 // and any other is taken to be about a topic or partition.
@@ -80,6 +84,9 @@ func (c *Call) Report(ctx context.Context, err error) (int16, *string) {
 	code, text := describeError(err)
 	if c.failure = cmp.Or(c.failure, code); code == kerr.UnknownServerError {
 		c.Warn(ctx, "a Kafka request failed unexpectedly", "error", err)
+	}
+	if c.messages++; c.messages > maxMessages {
+		return code.Code, &code.Message
 	}
 	return code.Code, new(fmt.Sprintf("%.500s", text))
 }

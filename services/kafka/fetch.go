@@ -3,6 +3,8 @@ package kafka
 import (
 	"cmp"
 	"context"
+	"errors"
+	"math"
 	"math/rand/v2"
 	"time"
 
@@ -25,13 +27,17 @@ const (
 	pollInterval = time.Second
 	// readTimeout is how long a request may read, besides its wait.
 	readTimeout = 10 * time.Second
-	// slowRead is how long a primary may take to fail before a request skips it, and how long
-	// a request with records keeps reading other partitions.
+	// slowRead is how long a request with records keeps reading other partitions.
 	slowRead = 500 * time.Millisecond
 	// entryBytes bounds the encoding of a topic or a partition, without its name and records.
 	entryBytes = 64
 	// entryMemory is what a waiting request keeps for a topic or a partition.
 	entryMemory = 512
+	// markerVersion is the first version whose clients all skip a commit marker. kafka-go, which
+	// stops at the one before, delivers it as a record.
+	markerVersion = 11
+	// topicIDVersion is the first version of Fetch and of Produce that names topics by ID.
+	topicIDVersion = 13
 )
 
 // fetchCall is one Fetch request in progress.
@@ -39,8 +45,10 @@ type fetchCall struct {
 	*Call
 	server    *Server
 	reads     []*read
-	room      int // bytes that the response can still take
-	taken     int // bytes that it has
+	room      int    // bytes that the response can still take
+	taken     int    // bytes that it has
+	markers   bool   // the client skips them
+	zone      string // of the client, or ""
 	primaries primaries
 	rest      pause.Backoff // between polls while a partition is blocked
 }
@@ -74,12 +82,15 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	ctx, cancel := context.WithTimeout(ctx, wait+readTimeout)
 	defer cancel()
 	allowance, _ := c.Ticket.Allowance()
+	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
-		Call: c, server: s, room: max(min(int(req.MaxBytes), maxFetchBytes, allowance), 1),
-		primaries: primaries{replicas: s.deps.Replicas},
-		rest:      pause.Backoff{First: time.Millisecond, Most: blockedInterval},
+		Call: c, server: s, markers: req.Version >= markerVersion, zone: c.Ticket.Zone(),
+		rest: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
 	}
 	f.prepareReads(ctx, req, res)
+	f.primaries.server, f.primaries.patient = s, len(f.reads) == 1
+	// The entries count too, unless they would leave little room for records.
+	f.room = max(min(int(req.MaxBytes)-min(f.ResponseBytes, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
 	c.Ticket.Shrink(entryMemory * (len(res.Topics) + len(f.reads)))
 	f.primaries.prefetch(ctx, f.listRemoteSegments())
@@ -95,12 +106,10 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 // prepareReads authorizes the topics, and adds their entries to res.
 func (f *fetchCall) prepareReads(ctx context.Context, req *kmsg.FetchRequest, res *kmsg.FetchResponse) {
 	for _, topic := range req.Topics {
-		from, err := &source{name: topic.Topic}, f.checkServing(topic.Topic)
-		if err == nil {
-			from.Topic, err = f.FindTopic(ctx, topic.Topic, access.Read)
-		}
+		from, err := f.findSource(ctx, topic, req.Version)
 		entries := make([]kmsg.FetchResponseTopicPartition, len(topic.Partitions))
-		res.Topics = append(res.Topics, kmsg.FetchResponseTopic{Topic: topic.Topic, Partitions: entries})
+		res.Topics = append(res.Topics,
+			kmsg.FetchResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: entries})
 		f.ResponseBytes += len(topic.Topic) + entryBytes*(1+len(entries))
 		for i, p := range topic.Partitions {
 			entries[i].Default()
@@ -113,6 +122,17 @@ func (f *fetchCall) prepareReads(ctx context.Context, req *kmsg.FetchRequest, re
 	}
 	// A response can end below the client's limit, so the order of the request could starve some.
 	rand.Shuffle(len(f.reads), func(i, j int) { f.reads[i], f.reads[j] = f.reads[j], f.reads[i] })
+}
+
+func (f *fetchCall) findSource(ctx context.Context, asked kmsg.FetchRequestTopic, version int16) (*source, error) {
+	from, err := &source{name: asked.Topic}, error(nil)
+	if version >= topicIDVersion {
+		from.name, err = f.NameTopic(ctx, asked.TopicID)
+	}
+	if err = cmp.Or(f.checkServing(from.name), err); err == nil {
+		from.Topic, err = f.FindTopic(ctx, from.name, access.Read)
+	}
+	return from, err
 }
 
 // listRemoteSegments returns the open segments whose primary is another broker.
@@ -145,10 +165,10 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 		}
 		if isTransient(r.err) {
 			blocked = true
-		} else if r.err != nil || r.filled {
+		} else if r.err != nil || r.filled || r.response.PreferredReadReplica >= 0 {
 			complete = true
 		}
-		if r.next > r.offset {
+		if r.bytes > 0 || r.next > r.offset && f.markers {
 			bytes += max(r.bytes, 1)
 		}
 	}
@@ -209,6 +229,8 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 		r.end, err = askForEnd(ctx, p, deps.Replicas.Latest)
 	}
 	switch {
+	case err == nil && r.next <= r.end && f.redirect(r): // a client asks its leader to confirm any error
+		return nil
 	case r.next < r.end: // sealed segments are readable without the primary
 		return f.fillPage(ctx, r, p)
 	case err != nil:
@@ -224,9 +246,26 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 	return err
 }
 
+// redirect sends a consumer to a broker in its own zone, if it is not there yet.
+func (f *fetchCall) redirect(r *read) bool {
+	if f.zone == "" || r.bytes > 0 {
+		return false
+	}
+	s, t := f.server, r.topic.Topic
+	near, found := s.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.response.Partition,
+		CountReplicas(s.deps.ControlPlane.CachedState(), t))
+	if found {
+		r.response.PreferredReadReplica, r.next = near, r.offset
+	}
+	return found
+}
+
 // fillPage reads the ranges of a partition in turn.
 func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition) error {
 	r.maxBytes = max(min(r.maxBytes, r.bytes+f.room), 1)
+	if r.bytes == 0 {
+		r.format.AppendTime = r.topic.Overrides.Declared.ShowsAppendTime()
+	}
 	for !r.Full() && f.room > 0 {
 		in, at := p.Locate(r.next)
 		if next := in.Partition.OffsetOf(at); next > r.next {
@@ -236,12 +275,17 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		}
 		r.base = in.Partition.Base
 		had := r.bytes
-		r.first = f.taken == 0
+		if r.room = f.room; f.taken == 0 { // as in Kafka, or a large record would block its partition
+			r.room = math.MaxInt
+		}
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
 			frontier.Position{Range: in.ID, Slice: in.Slice, Offset: at},
 			fetch.Options{MaxBytes: r.maxBytes - r.bytes}, &r.page)
 		r.next = in.Partition.OffsetOf(next)
 		f.room, f.taken = f.room-(r.bytes-had), f.taken+r.bytes-had
+		if r.filled && r.bytes == 0 { // or each further partition could read a batch in vain
+			f.room = 0
+		}
 		if len(result.Gaps) > 0 {
 			f.reportJump(ctx, r)
 		}
@@ -272,6 +316,14 @@ func (f *fetchCall) finish(ctx context.Context) {
 	for _, r := range f.reads {
 		data, err := r.export(&exporter, free[:0:r.bytes])
 		free = free[r.bytes:]
+		// Without a marker, the client would never reach the end offset (INV-W3).
+		if len(r.batches) == 0 && r.next > r.offset && f.markers {
+			data = records.AppendMarker(nil, r.next-1, storage.Time(time.Now().UnixNano()))
+		}
+		overdue := errors.Is(r.err, errOverdue) // an error would make some clients pause all partitions
+		if overdue {
+			r.err = nil
+		}
 		f.ResponseBytes += len(data)
 		if r.response.RecordBatches = data; len(data) == 0 { // otherwise the next request gets the error
 			r.response.RecordBatches = []byte{}
@@ -280,7 +332,7 @@ func (f *fetchCall) finish(ctx context.Context) {
 		switch {
 		case len(data) > 0:
 			r.response.HighWatermark = max(r.end, r.next)
-		case r.response.ErrorCode == 0: // librdkafka ignores an error if it has reached the watermark
+		case r.response.ErrorCode == 0 && !overdue: // librdkafka ignores an error if it has reached the watermark
 			r.response.HighWatermark = r.end
 		}
 		r.response.LastStableOffset = r.response.HighWatermark
@@ -290,12 +342,9 @@ func (f *fetchCall) finish(ctx context.Context) {
 // export appends the page to dst, up to the first batch that cannot be decoded.
 func (r *read) export(e *records.Exporter, dst []byte) (_ []byte, err error) {
 	for _, b := range r.batches {
-		if dst, err = e.Append(dst, b.Data, b.from, b.base); err != nil {
+		if dst, err = e.Append(dst, b.Data, b.from, b.base, r.format); err != nil {
 			return dst, err
 		}
-	}
-	if len(dst) == 0 && r.next > r.offset { // or the client would never reach the end offset (INV-W3)
-		dst = records.AppendMarker(dst, r.next-1, storage.Time(time.Now().UnixNano()))
 	}
 	return dst, nil
 }

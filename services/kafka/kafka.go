@@ -1,15 +1,17 @@
 // Package kafka serves the Kafka protocol as an adapter over Malachi's services.
 //
 //   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
+//   - lists.go bounds the lists of requests and responses.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
 //   - produce.go appends, and overlap.go lets consecutive Produce requests share an fsync.
-//   - unsupported.go refuses transactions.
-//   - partitions.go resolves partitions, fetch.go reads them, and offsets.go searches them.
+//   - unsupported.go refuses transactions and the calls without a handler.
+//   - partitions.go resolves partitions, fetch.go reads them, offsets.go finds their offsets, and
+//     search.go searches them by time.
 //   - errors.go assigns Kafka's error codes.
 //
-// Run owns one goroutine per connection, and one per Produce request. Other requests are served one
-// at a time. Nothing is durable.
+// Run owns one goroutine per connection, one per Produce request, and those that ask primaries for
+// their ends. Other requests are served one at a time. Nothing is durable.
 package kafka
 
 import (
@@ -78,7 +80,9 @@ type Server struct {
 	connections atomic.Int64
 	jumps       atomic.Uint64
 	warnings    pause.Limiter
-	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
+	latencies   sync.Map       // *latency by storage.BrokerID
+	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
+	blocked     sync.Map       // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
 	startDrain context.CancelFunc
@@ -92,16 +96,16 @@ func New(cfg Config, deps Deps) *Server {
 		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics},
 	}
 	s.draining, s.startDrain = context.WithCancel(context.Background())
-	Register(s, API{Max: 3, public: true}, s.listVersions)
+	Register(s, API{Max: 5, public: true}, s.listVersions)
 	Register(s, API{Max: 1, public: true}, chooseMechanism)
 	// Version 2 adds only tags, which anyone could use to make the decoder allocate.
 	Register(s, API{Max: 1, MaxBytes: maxSASLBytes}, authenticate)
-	Register(s, API{Max: 12}, s.describeTopics)
-	Register(s, API{Max: 4}, initProducer)
+	Register(s, API{Max: 13}, s.describeTopics)
+	Register(s, API{Max: 5}, initProducer)
 	// librdkafka compresses only if Produce starts at version 0.
-	Register(s, API{Max: 11, MaxBytes: storage.MaxRequestBytes, countRecordBytes: countRecordBytes}, s.produce)
-	Register(s, API{Min: 4, Max: 12}, s.fetch)
-	Register(s, API{Min: 1, Max: 6}, s.listOffsets)
+	Register(s, API{Max: 13, MaxBytes: storage.MaxRequestBytes, CountOpaqueBytes: countRecordBytes}, s.produce)
+	Register(s, API{Min: 4, Max: 18}, s.fetch)
+	Register(s, API{Min: 1, Max: 11}, s.listOffsets)
 	return s
 }
 
@@ -111,6 +115,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) {
 	defer close(s.stopped)
 	defer context.AfterFunc(ctx, s.startDrain)()
 	defer context.AfterFunc(s.draining, func() { _ = l.Close() })()
+	defer s.asking.Wait()
 	var conns sync.WaitGroup
 	defer conns.Wait()
 	for {

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -28,8 +30,6 @@ const (
 	refreshTimeout = time.Second
 	// maxRefreshes is how many topics a request reads at a time. Concurrent reads share messages.
 	maxRefreshes = 256
-	// partitionMemory is what a partition takes in a response.
-	partitionMemory = 256
 )
 
 // FindTopic returns a topic, possibly from the cache, if the caller has a grant for one of the
@@ -48,6 +48,33 @@ func (c *Call) FindTopic(ctx context.Context, name string, actions ...access.Act
 	return c.conn.server.ReadTopic(ctx, name)
 }
 
+// NameTopic returns the name of the topic with an ID. It checks no grant. Errors: UNKNOWN_TOPIC_ID,
+// which never rests on a cache that lags (INV-W4), and retryable ones.
+func (c *Call) NameTopic(ctx context.Context, id storage.TopicUID) (string, error) {
+	topics := c.conn.server.deps.ControlPlane
+	switch t, err := topics.CachedActiveTopic(id); {
+	case err == nil:
+		return t.Name, nil
+	case id.IsZero(), errors.Is(err, storage.ErrTopicNotFound):
+		return "", kerr.UnknownTopicID
+	}
+	if c.readAll == nil {
+		c.readAll = sync.OnceValues(func() (*metadata.Catalog, error) {
+			ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+			defer cancel()
+			return topics.ReadAll(ctx)
+		})
+	}
+	all, err := c.readAll()
+	if err != nil {
+		return "", fmt.Errorf("find a topic by its ID: %s: %w", storage.Text(err), storage.ErrUnavailable)
+	}
+	if t, _ := all.FindTopic(id); t != nil {
+		return t.Name, nil
+	}
+	return "", kerr.UnknownTopicID
+}
+
 // describeTopics serves Metadata. It shows an elastic topic only if asked by name, so that no
 // consumer's pattern matches it.
 func (s *Server) describeTopics(
@@ -64,35 +91,40 @@ func (s *Server) describeTopics(
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
 		return c.addPartitioned(ctx, res, nodes)
 	}
-	req.Topics = dropRepeats(req.Topics)
-	nameOf := func(i int) string { return *cmp.Or(req.Topics[i].Topic, new("")) }
-	stale := s.refreshTopics(ctx, len(req.Topics), nameOf)
+	names, failures := make([]string, len(req.Topics)), make([]error, len(req.Topics))
 	for i, asked := range req.Topics {
-		out := kmsg.NewMetadataResponseTopic()
-		out.Topic, out.TopicID = new(nameOf(i)), asked.TopicID
-		t, err := s.findOrCreateTopic(ctx, c, asked.Topic, req.AllowAutoTopicCreation || req.Version < 4)
-		if err != nil && rpc.Retryable(err) {
+		if names[i] = *cmp.Or(asked.Topic, new("")); isByID(asked) {
+			names[i], failures[i] = c.NameTopic(ctx, asked.TopicID)
+		}
+	}
+	stale := s.refreshTopics(ctx, len(names), func(i int) string { return names[i] })
+	for i, asked := range req.Topics {
+		var t *metadata.Topic
+		err := failures[i]
+		if err == nil {
+			t, err = s.findOrCreateTopic(ctx, c, names[i], !isByID(asked) && (req.AllowAutoTopicCreation || req.Version < 4))
+		}
+		if isByID(asked) && (errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != asked.TopicID) {
+			err = kerr.UnknownTopicID
+		} else if err != nil && rpc.Retryable(err) {
 			err = kerr.LeaderNotAvailable
+		}
+		out := kmsg.NewMetadataResponseTopic()
+		if out.Topic, out.TopicID = asked.Topic, asked.TopicID; req.Version < 12 {
+			out.Topic = cmp.Or(out.Topic, new("")) // it cannot be null
 		}
 		if out.ErrorCode, _ = c.Report(ctx, err); err != nil {
 			res.Topics = append(res.Topics, out)
-		} else if err := c.addTopic(res, nodes, t, stale[i]); err != nil {
+		} else if err := c.addTopic(res, nodes, t, stale[i] && !isByID(asked)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// dropRepeats keeps the first mention of each topic, because each adds all its partitions to the
-// response.
-func dropRepeats(topics []kmsg.MetadataRequestTopic) []kmsg.MetadataRequestTopic {
-	seen := map[string]bool{}
-	return slices.DeleteFunc(topics, func(t kmsg.MetadataRequestTopic) bool {
-		name := *cmp.Or(t.Topic, new(string(t.TopicID[:])))
-		repeated := seen[name]
-		seen[name] = true
-		return repeated
-	})
+// isByID allows for Java, which sends an empty name with an ID.
+func isByID(t kmsg.MetadataRequestTopic) bool {
+	return t.Topic == nil || *t.Topic == "" && t.TopicID != [16]byte{}
 }
 
 // refreshTopics brings the cache of n topics up to date, and reports those for which it failed.
@@ -116,21 +148,24 @@ func (s *Server) refreshTopics(ctx context.Context, n int, nameOf func(int) stri
 }
 
 // addTopic omits the ID of a stale topic, whose name another topic may have taken. A client that
-// has seen two IDs for a name can refuse to use it.
+// has seen two IDs for a name can refuse to use it. Java and librdkafka do not, and need an ID.
 func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.Topic, stale bool) error {
-	if !c.Ticket.ReserveResponse(int(countShown(t)-1) * partitionMemory) {
-		return errNoMemory
+	s, count := c.conn.server, countShown(t)
+	factor := CountReplicas(s.deps.ControlPlane.CachedState(), t)
+	if err := c.ReserveEntries(int(count), len(t.Name)+int(count)*factor*8); err != nil {
+		return err
 	}
 	out := kmsg.NewMetadataResponseTopic()
-	if out.Topic = new(t.Name); !stale {
+	if out.Topic = new(t.Name); !stale || c.conn.library != 0 {
 		out.TopicID = t.UID
 	}
-	nodes = c.conn.server.viewForTopic(nodes, t.Name)
-	for i := range countShown(t) {
-		leader := []int32{nodes.Leader(t.UID, i).NodeID()}
-		out.Partitions = append(out.Partitions, kmsg.MetadataResponseTopicPartition{
-			Partition: i, Leader: leader[0], LeaderEpoch: -1, Replicas: leader, ISR: leader,
-		})
+	nodes, out.Partitions = s.viewForTopic(nodes, t.Name), make([]kmsg.MetadataResponseTopicPartition, count)
+	for i := range count {
+		replicas, online := nodes.ListReplicas(t.UID, i, factor)
+		out.Partitions[i] = kmsg.MetadataResponseTopicPartition{
+			Partition: i, Leader: replicas[0], LeaderEpoch: -1, Replicas: replicas, ISR: replicas[:online],
+			OfflineReplicas: replicas[online:],
+		}
 	}
 	res.Topics = append(res.Topics, out)
 	return nil
@@ -140,7 +175,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 // outage, and some clients need it for any work, so it falls back on the cache.
 func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, nodes *Nodes) error {
 	s, visible := c.conn.server, admission.ListFilter(ctx)
-	topics, complete := s.listTopics(ctx)
+	topics, complete := s.ListTopics(ctx)
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
 		return t.Partitions.Count == 0 || !visible(t.Name, "")
 	})
@@ -157,8 +192,9 @@ func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, n
 	return nil
 }
 
-// listTopics returns the cached topics if a metadata shard does not respond.
-func (s *Server) listTopics(ctx context.Context) (topics []*metadata.Topic, complete bool) {
+// ListTopics returns all topics, or the cached ones if a metadata shard does not respond. It checks
+// no grant.
+func (s *Server) ListTopics(ctx context.Context) (topics []*metadata.Topic, complete bool) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	if all, err := s.deps.ControlPlane.ReadAll(ctx); err == nil {
@@ -170,22 +206,19 @@ func (s *Server) listTopics(ctx context.Context) (topics []*metadata.Topic, comp
 	return topics, false
 }
 
-func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, create bool) (*metadata.Topic, error) {
-	if name == nil {
-		return nil, kerr.UnknownTopicID
-	}
-	t, err := c.FindTopic(ctx, *name, access.Read, access.Write, access.Manage, access.View)
+func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, create bool) (*metadata.Topic, error) {
+	t, err := c.FindTopic(ctx, name, access.Read, access.Write, access.Manage, access.View)
 	// Tools take a topic with one of these names for Kafka's own.
 	if !create || !errors.Is(err, storage.ErrTopicNotFound) ||
-		*name == "__consumer_offsets" || *name == "__transaction_state" {
+		name == "__consumer_offsets" || name == "__transaction_state" {
 		return t, err
 	}
 	if !s.cfg.AutoCreate {
 		c.Warn(ctx, "a Kafka client asked for a topic that does not exist: "+
-			"run `malachi topic create`, or set kafka_auto_create", "topic", access.Redact(*name))
+			"run `malachi topic create`, or set kafka_auto_create", "topic", access.Redact(name))
 		return nil, err
 	}
-	req := &v1.CreateTopicRequest{Name: *name, IfNotExists: true}
+	req := &v1.CreateTopicRequest{Name: name, IfNotExists: true}
 	if s.deps.ControlPlane.CachedState().Level >= partition.Level {
 		req.KafkaPartitions = 1
 	}
@@ -193,5 +226,5 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, c
 		req); err != nil {
 		return nil, err
 	}
-	return s.deps.ControlPlane.ReadTopic(ctx, *name)
+	return s.deps.ControlPlane.ReadTopic(ctx, name)
 }

@@ -1,6 +1,8 @@
 package kafka
 
 import (
+	"cmp"
+	"math"
 	"net"
 	"slices"
 	"strconv"
@@ -9,8 +11,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // nodesMaxAge is how long a view of the brokers is reused.
@@ -29,8 +35,23 @@ type Nodes struct {
 
 	leaders []storage.BrokerID // the healthy ones, or all if none is
 	others  *Nodes             // with the absent brokers as leaders; nil unless they are at least half
+	all     []node             // also those without a listener
 	taken   time.Time
 }
+
+// node is a broker that can be listed as a replica.
+type node struct {
+	id   storage.BrokerID
+	zone string
+	rank int
+}
+
+// The ranks of nodes, from the best.
+const (
+	rankServing = iota // it has a listener, and is healthy
+	rankOnline
+	rankOffline
+)
 
 // Nodes returns a recent view of the brokers.
 func (s *Server) Nodes() *Nodes {
@@ -56,7 +77,7 @@ func (s *Server) Nodes() *Nodes {
 			continue
 		}
 		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
-		if zone := b.Attributes["zone"]; zone != "" {
+		if zone := b.Attributes[zones.Attribute]; zone != "" {
 			node.Rack = &zone
 		}
 		if n.Brokers = append(n.Brokers, node); b.Absent {
@@ -67,8 +88,9 @@ func (s *Server) Nodes() *Nodes {
 			}
 		}
 	}
+	n.all = rankNodes(all, n.leaders)
 	if 2*missing >= len(all) && absent != nil {
-		n.others = &Nodes{Brokers: n.Brokers, leaders: absent}
+		n.others = &Nodes{Brokers: n.Brokers, leaders: absent, all: rankNodes(all, absent)}
 	}
 	if n.leaders == nil {
 		n.leaders = present
@@ -81,6 +103,19 @@ func (s *Server) Nodes() *Nodes {
 	n.Controller = placement.ChooseFirst(placement.KeyOfPartition(storage.TopicUID{}, 0), controllers).NodeID()
 	s.nodes.Store(n)
 	return n
+}
+
+func rankNodes(all []placement.Broker, serving []storage.BrokerID) (out []node) {
+	for _, b := range all {
+		n := node{b.ID, b.Attributes[zones.Attribute], rankOnline}
+		if slices.Contains(serving, b.ID) {
+			n.rank = rankServing
+		} else if b.Absent {
+			n.rank = rankOffline
+		}
+		out = append(out, n)
+	}
+	return out
 }
 
 // viewForTopic returns the variant of a view that has the leaders of a topic.
@@ -105,6 +140,71 @@ func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
 // usually the primary, but does not follow it: each change can reorder the requests in flight.
 func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID {
 	return placement.ChooseFirst(placement.KeyOfPartition(topic, partition), n.leaders)
+}
+
+// CountReplicas returns the replication factor that clients see: that of the topic's policy, or a
+// lower one that they have declared.
+func CountReplicas(state *root.State, t *metadata.Topic) int {
+	policy, _ := state.PolicyOf(t)
+	declared := int(t.Overrides.Declared.Number(override.NameReplicas))
+	return max(min(cmp.Or(declared, policy.ReplicationFactor), policy.ReplicationFactor), 1)
+}
+
+// ListReplicas returns the node IDs of up to factor brokers for a partition: its leader, then
+// online ones in other zones if possible, then offline ones. Any broker serves any partition, so
+// they need not hold its segments, and the list stays the same when those move.
+func (n *Nodes) ListReplicas(topic storage.TopicUID, partition int32, factor int) (ids []int32, online int) {
+	for i, replica := range n.chooseReplicas(topic, partition, factor) {
+		if ids = append(ids, replica.id.NodeID()); i == 0 || replica.rank != rankOffline {
+			online++
+		}
+	}
+	return ids, online
+}
+
+func (n *Nodes) chooseReplicas(topic storage.TopicUID, partition int32, factor int) []node {
+	key, chosen := placement.KeyOfPartition(topic, partition), make([]node, 0, factor)
+	for best := n.leaders; len(chosen) == 0 || len(chosen) < factor && len(best) > 0; best = n.listBest(chosen) {
+		next := node{id: placement.ChooseFirst(key, best)}
+		if i := slices.IndexFunc(n.all, func(b node) bool { return b.id == next.id }); i >= 0 {
+			next = n.all[i]
+		}
+		chosen = append(chosen, next)
+	}
+	return chosen
+}
+
+// listBest returns the brokers that are equally good as the next replica.
+func (n *Nodes) listBest(chosen []node) (best []storage.BrokerID) {
+	lowest := math.MaxInt
+	for _, b := range n.all {
+		cost := 2 * b.rank
+		if slices.ContainsFunc(chosen, func(c node) bool { return c.zone == b.zone }) {
+			cost++
+		}
+		switch {
+		case slices.Contains(chosen, b), cost > lowest:
+		case cost < lowest:
+			lowest, best = cost, append(best[:0], b.id)
+		default:
+			best = append(best, b.id)
+		}
+	}
+	return best
+}
+
+// findNear returns a replica that a consumer in a zone should read a partition from, instead of the
+// broker self. Java follows only to a broker that Metadata lists as a replica.
+func (n *Nodes) findNear(self storage.BrokerID, zone string, t storage.TopicUID, partition int32, factor int) (int32, bool) {
+	if slices.Contains(n.all, node{self, zone, rankServing}) {
+		return 0, false
+	}
+	for _, replica := range n.chooseReplicas(t, partition, factor) {
+		if replica.zone == zone && replica.rank == rankServing {
+			return replica.id.NodeID(), true
+		}
+	}
+	return 0, false
 }
 
 // checkServing returns NOT_LEADER_OR_FOLLOWER if a topic's clients should move to another broker.

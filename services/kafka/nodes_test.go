@@ -87,3 +87,32 @@ func TestBrokerWithAFullDiskIsNotTheController(t *testing.T) {
 		}
 	}
 }
+
+func TestReplicasSpanTheZonesAndStayListedInAnOutage(t *testing.T) {
+	for name, c := range map[string]struct{ size, down, online, zones int }{
+		"all are up": {6, 0, 3, 3}, "one of six is down": {6, 1, 3, 3}, "one of three is down": {3, 1, 2, 3},
+	} {
+		s := newServer()
+		s.deps.ControlPlane = twoPeers{}
+		s.deps.Brokers = func() (all []placement.Broker) {
+			for i := range c.size {
+				all = append(all, placement.Broker{
+					ID: storage.BrokerID(i + 1), Absent: i >= c.size-c.down,
+					Attributes: map[string]string{"zone": string(rune('a' + i%3))},
+				})
+			}
+			return all
+		}
+		for partition := range int32(20) {
+			n, zones := s.Nodes(), map[string]bool{}
+			for _, replica := range n.chooseReplicas(storage.TopicUID{}, partition, 3) {
+				zones[replica.zone] = true
+			}
+			ids, online := n.ListReplicas(storage.TopicUID{}, partition, 3)
+			if len(ids) != 3 || online != c.online || len(zones) != c.zones ||
+				ids[0] != n.Leader(storage.TopicUID{}, partition).NodeID() {
+				t.Errorf("%s: partition %d has %v in %v, of which %d are online", name, partition, ids, zones, online)
+			}
+		}
+	}
+}

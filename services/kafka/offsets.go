@@ -5,7 +5,6 @@ import (
 	"context"
 	"math"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -13,25 +12,21 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka/internal/each"
-	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
+// The timestamps that ask for a particular offset.
 const (
-	// The timestamps that ask for the end and the start of a partition.
-	latest, earliest = -1, -2
-	// maxConcurrentLookups limits the partitions of one request that are looked up at a time.
-	maxConcurrentLookups = 16
-	// clockSlack is how far ahead of its append time a record's time can be, and still be found.
-	clockSlack = storage.Time(time.Second)
-	// The searches of a request read searchStep bytes at a time, and stop after maxSearchBytes in
-	// total or after maxSearchTime. Each makes at least one step.
-	searchStep, maxSearchBytes = 256 << 10, 256 << 20
-	maxSearchTime              = 3 * time.Second
+	latest = -1 - iota
+	earliest
+	maxTimestamp
+	earliestLocal
+	lastUploaded
+	firstNotUploaded
 )
+
+// maxConcurrentLookups limits the partitions of one request that are looked up at a time.
+const maxConcurrentLookups = 16
 
 // lookup is a partition of a ListOffsets request.
 type lookup struct {
@@ -40,15 +35,7 @@ type lookup struct {
 	millis   int64
 	response *kmsg.ListOffsetsResponseTopicPartition
 	err      error
-}
-
-// search holds what the lookups of a request share.
-type search struct {
-	*Call
-	server   *Server
-	deadline time.Time
-	maxBytes int64
-	scanned  atomic.Int64
+	scanned  int // bytes
 }
 
 // listOffsets serves ListOffsets.
@@ -59,9 +46,7 @@ func (s *Server) listOffsets(
 	defer cancel()
 	lookups := s.prepareLookups(ctx, c, req, res)
 	allowance, _ := c.Ticket.Allowance()
-	shared := &search{
-		Call: c, server: s, deadline: time.Now().Add(maxSearchTime), maxBytes: int64(min(allowance, maxSearchBytes)),
-	}
+	shared := &search{Call: c, server: s, began: time.Now(), maxBytes: int64(min(allowance, maxSearchBytes))}
 	each.Run(len(lookups), maxConcurrentLookups, func(i int) {
 		if l := lookups[i]; l.err == nil {
 			l.err = shared.findOffset(ctx, l)
@@ -95,13 +80,15 @@ func (s *Server) prepareLookups(
 		for i, p := range topic.Partitions {
 			entries[i].Default()
 			entries[i].Partition = p.Partition
-			lookups = append(lookups, &lookup{topic.Topic, t, p.Timestamp, &entries[i], err})
+			lookups = append(lookups, &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0})
 		}
 	}
 	return lookups
 }
 
-func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool { return p.Timestamp >= 0 }
+func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool {
+	return p.Timestamp >= 0 || p.Timestamp == maxTimestamp
+}
 
 func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	p, err := FindPartition(l.topic, l.response.Partition)
@@ -111,6 +98,10 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 		l.response.Offset = p.Start()
 	case l.millis == latest:
 		l.response.Offset, err = s.server.ReadEnd(ctx, l.topic, l.response.Partition)
+	case l.millis == maxTimestamp:
+		err = s.findLatestTime(ctx, l, p)
+	case l.millis <= earliestLocal && l.millis >= firstNotUploaded:
+		l.response.Offset = findTierOffset(p, l.millis)
 	case l.millis < 0:
 		err = kerr.UnsupportedVersion
 	case l.millis <= math.MaxInt64/int64(time.Millisecond):
@@ -121,51 +112,24 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	return err
 }
 
-// searchRange looks for the first record whose own time is not before the lookup's. The index has
-// only append times, so it scans from there. At its limit it settles for an earlier record.
-func (s *search) searchRange(ctx context.Context, l *lookup, r *metadata.Range) error {
-	pages, ticket := s.server.deps.Fetch, s.Ticket.Temporary()
-	defer ticket.ReleaseResponse()
-	wanted := storage.Time(l.millis) * storage.Time(time.Millisecond)
-	at, err := pages.SeekRange(ctx, l.topic, r, wanted-clockSlack)
-	for steps := 0; err == nil; steps++ {
-		if steps > 0 && (s.scanned.Load() >= s.maxBytes || time.Now().After(s.deadline)) {
-			wanted = math.MinInt64
-		}
-		ticket.ReleaseResponse()
-		step := page{ticket: ticket, maxBytes: searchStep, base: r.Partition.Base, end: math.MaxInt64}
-		from := frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at}
-		at, _, err = pages.ReadRange(ctx, ticket, l.topic, from,
-			fetch.Options{MaxBytes: searchStep, Part: fetch.Part{Uncounted: true}}, &step)
-		s.scanned.Add(int64(step.decoded))
-		if found, damage := l.takeFirst(step.batches, wanted); found || damage != nil {
-			return damage
-		}
-		if at == from.Offset {
-			break
-		}
-	}
-	return err
-}
-
-// takeFirst answers the lookup with the first record that is not before a time, if there is one.
-func (l *lookup) takeFirst(batches []pageBatch, wanted storage.Time) (bool, error) {
-	var d batch.Decoder
-	for _, b := range batches {
-		if b.Header.MaxTime < wanted {
-			continue
-		}
-		_, _ = d.Open(b.Data) // Err reports a failure
-		for r := new(batch.Record); d.Next(r); {
-			if d.Offset() >= b.from && r.Time >= wanted {
-				l.response.Offset = b.base + int64(d.Offset())
-				l.response.Timestamp = max(time.Duration(r.Time).Milliseconds(), 0)
-				return true, nil
+// findTierOffset answers the lookups of tiered storage. Those of uploads give -1 before the first.
+func findTierOffset(p metadata.Partition, which int64) int64 {
+	local, uploaded := p.SealedEnd(), int64(-1)
+	for _, r := range p {
+		for _, seg := range r.Closed {
+			if len(seg.Replicas) > 0 && seg.DeleteTime() == 0 {
+				local = min(local, r.Partition.OffsetOf(seg.Base))
+			}
+			if seg.Place() != nil || seg.Folded() != nil {
+				uploaded = r.Partition.OffsetOf(seg.End.Next()) - 1
 			}
 		}
-		if d.Err() != nil {
-			return false, d.Err()
-		}
 	}
-	return false, nil
+	switch {
+	case which == earliestLocal:
+		return max(local, p.Start())
+	case which == firstNotUploaded && uploaded >= 0:
+		return uploaded + 1
+	}
+	return uploaded
 }

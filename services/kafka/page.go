@@ -2,7 +2,7 @@ package kafka
 
 import (
 	"errors"
-	"fmt"
+	"math"
 	"time"
 
 	"github.com/malachilog/malachi/services/admission"
@@ -12,14 +12,14 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
-var errNoMemory = fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
-
 // page is the fetch.Sink that collects the stored batches of one partition.
 type page struct {
 	ticket   *admission.Ticket
 	maxBytes int
-	// first means that the response is still empty. Only its first batch may exceed maxBytes.
-	first bool
+	// room is how large the page's first batch may be. If that exceeds maxBytes, it will be cut.
+	room int
+	// format says how the batches will be converted. Add sets its MaxBytes if it must cut one.
+	format records.Format
 	// base is that of the range being read, and end is the Kafka offset at which to stop.
 	base, end int64
 
@@ -45,18 +45,23 @@ func (p *page) Full() bool { return p.filled || p.next >= p.end }
 // Add implements fetch.Sink.
 func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 	h := &b.Header
-	size := records.MaxExportBytes(h)
-	if p.filled = (p.bytes > 0 || !p.first) && p.bytes+size > p.maxBytes; p.filled {
-		return fetch.Taken{}, nil
+	from, size := h.Base+storage.Offset(skip), p.format.MaxExportBytes(h)
+	if records.HasRecords(h, b.Data, from) {
+		if p.filled = p.bytes == 0 && size > p.room || p.bytes > 0 && p.bytes+size > p.maxBytes; p.filled {
+			return fetch.Taken{}, nil
+		}
+		if !p.ticket.ReserveResponse(p.ticket.CostOf(size - len(b.Data))) { // the read has reserved the rest
+			return fetch.Taken{}, ErrNoMemory
+		}
+		if size > p.maxBytes {
+			p.format.MaxBytes, p.format.AtLeastOne = p.maxBytes, p.room == math.MaxInt
+		}
+		p.batches = append(p.batches, pageBatch{*b, from, p.base})
+		p.bytes += size
+		p.filled = p.bytes >= p.maxBytes
 	}
-	if !p.ticket.ReserveResponse(p.ticket.CostOf(size - len(b.Data))) { // the read has reserved the rest
-		return fetch.Taken{}, errNoMemory
-	}
-	p.batches = append(p.batches, pageBatch{*b, h.Base + storage.Offset(skip), p.base})
-	p.bytes += size
 	p.decoded += int(h.PlainBytes)
 	p.next = p.base + int64(h.End())
-	p.filled = p.bytes >= p.maxBytes
 	return fetch.Taken{Records: min(h.Stored(), h.Records-skip), Offsets: h.Records - skip, Bytes: len(b.Data)}, nil
 }
 

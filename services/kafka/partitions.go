@@ -83,6 +83,9 @@ func askForEnd(
 		return p.SealedEnd(), nil
 	}
 	end, err := ask(ctx, head.Open)
+	if errors.Is(err, errOverdue) {
+		return p.SealedEnd(), err
+	}
 	if err != nil {
 		return p.SealedEnd(), fmt.Errorf("%s: %w", storage.Text(err), storage.ErrUnavailable)
 	}

@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,37 +12,53 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// slowPrimaries take a second for each response, and broker B then fails.
-type slowPrimaries struct{ fetch.Replicas }
+// slowPrimaries respond after a delay for each broker. Broker B then fails.
+type slowPrimaries struct {
+	fetch.Replicas
+	delays map[storage.BrokerID]time.Duration
+}
 
-func (slowPrimaries) Committed(_ context.Context, seg *metadata.Segment) (storage.End, error) {
-	if <-time.After(time.Second); seg.Primary() == fakecluster.BrokerB {
+func (s slowPrimaries) Committed(_ context.Context, seg *metadata.Segment) (storage.End, error) {
+	if <-time.After(s.delays[seg.Primary()]); seg.Primary() == fakecluster.BrokerB {
 		return 0, storage.ErrUnavailable
 	}
 	return storage.EndBefore(seg.Base), nil
 }
 
-func TestAFetchWaitsForItsPrimariesOnce(t *testing.T) {
+func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const healthy = 10
-		segments := make([]*metadata.Segment, 100)
-		for i := range segments {
-			segments[i] = &metadata.Segment{Base: storage.Offset(i), Replicas: []storage.BrokerID{fakecluster.BrokerB}}
-			if segments[i].ID.Seq = uint32(i); i >= len(segments)-healthy {
-				segments[i].Replicas[0] = fakecluster.BrokerA
+		const frozen, healthy, slow = fakecluster.BrokerB, fakecluster.BrokerC, storage.BrokerID(77)
+		s := newServer()
+		defer s.asking.Wait()
+		s.deps.Replicas = slowPrimaries{delays: map[storage.BrokerID]time.Duration{
+			frozen: time.Hour, healthy: time.Millisecond, slow: time.Second,
+		}}
+		readAll := func(count int, other storage.BrokerID) (found int, took time.Duration) {
+			segments := make([]*metadata.Segment, count)
+			for i := range segments {
+				segments[i] = &metadata.Segment{Base: storage.Offset(i), Replicas: []storage.BrokerID{other}}
+				if segments[i].ID.Seq = uint32(i); i >= count-10 {
+					segments[i].Replicas[0] = healthy
+				}
+			}
+			p, began := &primaries{server: s}, time.Now()
+			p.prefetch(t.Context(), segments)
+			for _, seg := range segments {
+				if end, err := p.readEnd(t.Context(), seg); err == nil && end.Next() == seg.Base {
+					found++
+				}
+			}
+			return found, time.Since(began)
+		}
+		for i, limit := range []time.Duration{2 * minPatience, 2 * time.Millisecond} {
+			if found, took := readAll(100, frozen); found != 10 || took > limit {
+				t.Errorf("request %d found %d ends in %v of simulated time", i, found, took)
 			}
 		}
-		p, began := &primaries{replicas: slowPrimaries{}}, time.Now()
-		p.prefetch(t.Context(), segments)
-		for i, seg := range segments {
-			end, err := p.readEnd(t.Context(), seg)
-			if failed := seg.Primary() == fakecluster.BrokerB; failed != errors.Is(err, storage.ErrUnavailable) ||
-				!failed && end.Next() != seg.Base {
-				t.Errorf("segment %d: got %d, %v", i, end, err)
-			}
-		}
-		if took := time.Since(began); took != 2*time.Second {
-			t.Errorf("took %v of simulated time, want one second for each broker", took)
+		readAll(12, slow)
+		<-time.After(2 * time.Second)
+		if found, _ := readAll(12, slow); found != 12 {
+			t.Errorf("once its latency is known, a slow primary leaves %d of 12 ends", found)
 		}
 	})
 }

@@ -57,31 +57,28 @@ func initProducer(
 	return nil
 }
 
-// countRecordBytes walks a Produce request without allocating, because kmsg sizes each array by
-// its declared length.
+// countRecordBytes is API.CountOpaqueBytes for Produce.
 func countRecordBytes(req kmsg.Request, body []byte) (n int, _ error) {
-	in := &kbin.Reader{Src: body}
-	readLength, readShortLength, skipTags := in.Int32, func() int32 { return int32(in.Int16()) }, func() {}
-	if req.IsFlexible() {
-		readLength = func() int32 { return int32(in.Uvarint()) - 1 }
-		readShortLength, skipTags = readLength, func() { kmsg.SkipTags(in) }
-	}
-	skip := func(length int32) int { return len(in.Span(int(max(length, 0)))) }
+	in := &Walker{kbin.Reader{Src: body}, req.IsFlexible()}
 	if req.GetVersion() >= 3 {
-		skip(readShortLength()) // the transactional ID
+		in.SkipString() // the transactional ID
 	}
-	skip(2 + 4) // acks and the timeout
-	for topics := readLength(); topics > 0 && in.Ok(); topics-- {
-		skip(readShortLength())
-		for partitions := readLength(); partitions > 0 && in.Ok(); partitions-- {
-			skip(4)
-			n += skip(readLength())
-			skipTags()
+	in.Span(2 + 4) // acks and the timeout
+	for topics := in.Length(); topics > 0 && in.Ok(); topics-- {
+		if req.GetVersion() >= topicIDVersion {
+			in.Span(len(storage.TopicUID{}))
+		} else {
+			in.SkipString()
 		}
-		skipTags()
+		for partitions := in.Length(); partitions > 0 && in.Ok(); partitions-- {
+			in.Span(4)
+			n += in.SkipBytes()
+			in.SkipTags()
+		}
+		in.SkipTags()
 	}
 	if !in.Ok() {
-		return 0, errMalformed
+		return 0, ErrMalformed
 	}
 	return n, nil
 }
@@ -144,6 +141,9 @@ func (s *Server) appendBatch(ctx context.Context, c *Call, w *write) {
 			time.AfterFunc(blockedMemory, func() { s.blocked.Delete(id) })
 		}
 	}
+	if err == nil && routed.Overrides.Declared.ShowsAppendTime() {
+		w.response.LogAppendTime = time.Duration(results[0].AppendTime).Milliseconds()
+	}
 	if w.err = err; err == nil && built.Count > 0 {
 		s.blocked.Delete(id) // not for an elastic topic, whose other ranges may still be blocked
 		// The original of a duplicate can be in an earlier range of the partition.
@@ -171,12 +171,16 @@ func (s *Server) prepareWrites(
 	}
 	for _, topic := range req.Topics {
 		var t *metadata.Topic
-		err := cmp.Or(refusal, c.checkServing(topic.Topic))
-		if err == nil {
+		var err error
+		if req.Version >= topicIDVersion {
+			topic.Topic, err = c.NameTopic(ctx, topic.TopicID)
+		}
+		if err = cmp.Or(refusal, c.checkServing(topic.Topic), err); err == nil {
 			t, err = s.findTarget(ctx, c, topic)
 		}
 		entries := make([]kmsg.ProduceResponseTopicPartition, len(topic.Partitions))
-		res.Topics = append(res.Topics, kmsg.ProduceResponseTopic{Topic: topic.Topic, Partitions: entries})
+		res.Topics = append(res.Topics,
+			kmsg.ProduceResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: entries})
 		for i, p := range topic.Partitions {
 			entries[i].Default()
 			entries[i].Partition, entries[i].BaseOffset = p.Partition, -1 // an elastic topic has no offsets

@@ -2,34 +2,106 @@ package kafka
 
 import (
 	"context"
+	"fmt"
+	"math"
+	"reflect"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
+// maxRefusedBytes is lower than other limits, because kmsg has larger structures for some of the
+// calls between Kafka's brokers.
+const maxRefusedBytes = maxFieldBytes / 2
+
 // refuseTransaction returns an authorization error, because some clients retry any other until
-// they time out.
+// they time out. Java does not, and would replace the text of that error by its own.
 func (c *Call) refuseTransaction(ctx context.Context) error {
 	const text = "Malachi does not support Kafka transactions: remove transactional.id, and use at-least-once delivery"
-	c.Warn(ctx, text)
+	if c.Warn(ctx, text); c.conn.library == java {
+		return Fail(kerr.InvalidRequest, text)
+	}
 	return Fail(kerr.TransactionalIDAuthorizationFailed, text)
 }
 
-// RefuseCoordinator serves FindCoordinator for a kind of coordinator that does not exist.
-func RefuseCoordinator(
-	ctx context.Context,
-	c *Call,
-	req *kmsg.FindCoordinatorRequest,
-	res *kmsg.FindCoordinatorResponse,
-) error {
+// RefuseCoordinator returns the error for a kind of coordinator that does not exist.
+func (c *Call) RefuseCoordinator(ctx context.Context, kind int8) error {
 	const transaction, text = 1, "Malachi does not support this kind of Kafka group: use a classic consumer group"
-	err := Fail(kerr.GroupAuthorizationFailed, text)
-	if req.CoordinatorType == transaction {
-		err = c.refuseTransaction(ctx)
-	} else {
-		c.Warn(ctx, text)
+	if kind == transaction {
+		return c.refuseTransaction(ctx)
 	}
-	res.NodeID, res.Port = -1, -1
-	res.ErrorCode, res.ErrorMessage = c.Report(ctx, err)
+	c.Warn(ctx, text)
+	return Fail(kerr.GroupAuthorizationFailed, text)
+}
+
+// findAPI returns how a request is served or refused, or nil if kmsg does not know it.
+func (s *Server) findAPI(key kmsg.Key, version int16) *API {
+	api := s.apis[key]
+	if api != nil && version >= api.Min && (version <= api.Max || key == kmsg.ApiVersions) {
+		return api
+	}
+	if known := key.Request(); known == nil || version < 0 || version > known.MaxVersion() {
+		return nil
+	}
+	refusal := &API{Max: math.MaxInt16, MaxBytes: maxRefusedBytes, route: "kafka/Unsupported", serve: refuseCall}
+	if api != nil {
+		refusal.Max = api.Max // a later version is not decoded
+	}
+	return refusal
+}
+
+// refuseCall responds with UNSUPPORTED_VERSION wherever the response has an error code.
+func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
+	key := kmsg.Key(req.Key())
+	text := fmt.Sprintf("Malachi does not support the Kafka call %s in version %d", key.Name(), req.GetVersion())
+	switch key {
+	case kmsg.ConsumerGroupHeartbeat:
+		text = "Malachi does not support group.protocol=consumer: set group.protocol=classic"
+	case kmsg.CreateACLs, kmsg.DeleteACLs:
+		text = "Malachi has grants instead of ACLs: change them with `malachi user`"
+	}
+	c.Warn(ctx, "refused an unsupported Kafka call", "error", text)
+	c.failure = kerr.UnsupportedVersion
+	fillRefusal(reflect.ValueOf(req).Elem(), reflect.ValueOf(res).Elem(), &text)
 	return nil
+}
+
+// fillRefusal gives a response an entry with the error for each entry of its request. It relies on
+// kmsg, which gives the fields that identify an entry the same names in both.
+func fillRefusal(asked, out reflect.Value, text *string) {
+	for field, value := range out.Fields() {
+		var source reflect.Value
+		if asked.Kind() == reflect.Struct {
+			source = asked.FieldByName(field.Name)
+		} else if field.Name != "ErrorCode" && field.Type == asked.Type() { // a number or a name in a list
+			source = asked
+		}
+		switch isList := value.Kind() == reflect.Slice && field.Type.Elem().Kind() == reflect.Struct; {
+		case field.Name == "ErrorCode":
+			value.SetInt(int64(kerr.UnsupportedVersion.Code))
+		case field.Name == "ErrorMessage" && field.Type == reflect.TypeOf(text):
+			value.Set(reflect.ValueOf(text))
+		case isList:
+			if !source.IsValid() && asked.Kind() == reflect.Struct && !out.FieldByName("ErrorCode").IsValid() {
+				source = findList(asked) // such as Creations for Results
+			}
+			if source.Kind() == reflect.Slice {
+				value.Set(reflect.MakeSlice(field.Type, source.Len(), source.Len()))
+				for i := range source.Len() {
+					fillRefusal(source.Index(i), value.Index(i), text)
+				}
+			}
+		case source.IsValid() && source.Type() == field.Type && field.Name != "UnknownTags":
+			value.Set(source)
+		}
+	}
+}
+
+func findList(asked reflect.Value) reflect.Value {
+	for _, value := range asked.Fields() {
+		if value.Kind() == reflect.Slice {
+			return value
+		}
+	}
+	return reflect.Value{}
 }

@@ -188,10 +188,8 @@ func (s *Service) askBroker(
 			continue
 		}
 		query := &intrav1.TopicQuery{Uid: t.UID[:]}
-		for _, r := range t.Ranges() {
-			if r.Open != nil && r.Open.Primary() == id {
-				query.Open = append(query.Open, rpc.SegmentKey(r.Open.ID))
-			}
+		for _, open := range listOpen(t, id) {
+			query.Open = append(query.Open, rpc.SegmentKey(open))
 		}
 		req.Topics = append(req.Topics, query)
 	}
@@ -208,6 +206,45 @@ func (s *Service) askBroker(
 	return intrav1connect.NewStatsServiceClient(peer).Measure(ctx, req)
 }
 
+// listOpen returns the open segments of which a broker is the primary.
+func listOpen(t *metadata.Topic, primary storage.BrokerID) (open []storage.SegmentID) {
+	for _, r := range t.Ranges() {
+		if r.Open != nil && r.Open.Primary() == primary {
+			open = append(open, r.Open.ID)
+		}
+	}
+	return open
+}
+
+func countSealedBytes(r *metadata.Range) (bytes uint64) {
+	for _, seg := range r.Closed {
+		if seg.DeleteTime() == 0 {
+			bytes += seg.DataBytes
+		}
+	}
+	return bytes
+}
+
+// MeasureRanges returns the retained bytes of each range of the topics. It omits the open segments
+// of brokers that do not respond, and checks no grant.
+func (s *Service) MeasureRanges(ctx context.Context, topics []*metadata.Topic) map[storage.RangeID]uint64 {
+	sizes := map[storage.RangeID]uint64{}
+	reports, _ := s.askBrokers(ctx, topics)
+	for i, t := range topics {
+		for _, r := range t.Ranges() {
+			sizes[r.ID] = countSealedBytes(r)
+		}
+		for id, report := range reports {
+			if open, bytes := listOpen(t, id), report.GetTopics()[i].GetSegmentBytes(); len(open) == len(bytes) {
+				for j := range open {
+					sizes[open[j].Range] += bytes[j]
+				}
+			}
+		}
+	}
+	return sizes
+}
+
 // sumTopic adds the brokers' shares to what the metadata records.
 func (s *Service) sumTopic(
 	ctx context.Context, t *metadata.Topic, shares map[storage.BrokerID]*intrav1.TopicMeasure,
@@ -217,11 +254,7 @@ func (s *Service) sumTopic(
 	complete := true
 	for _, r := range t.Ranges() {
 		records += s.deps.CountSealed(ctx, r)
-		for _, seg := range r.Closed {
-			if seg.DeleteTime() == 0 {
-				bytes += seg.DataBytes
-			}
-		}
+		bytes += countSealedBytes(r)
 		complete = complete && (r.Open == nil || shares[r.Open.Primary()] != nil)
 	}
 	for _, share := range shares {
@@ -256,7 +289,8 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 			if err != nil {
 				return nil, err
 			}
-			switch info, err := s.deps.Segment(id); {
+			info, err := s.deps.Segment(id)
+			switch share.SegmentBytes = append(share.SegmentBytes, uint64(info.Bytes)); {
 			case err == nil:
 				offsets := uint64(info.End.Next() - info.Base)
 				share.Offsets += offsets

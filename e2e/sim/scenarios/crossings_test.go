@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"connectrpc.com/connect/v2"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -146,5 +147,42 @@ func (f *fixture) checkIngestionAndReadLastStayLocal() {
 		if share := (f.readCrossings()[c.purpose] - before) / (calls * size); share > 0.3 {
 			f.t.Errorf("%s: %.2f of the bytes crossed zones", c.path, share)
 		}
+	}
+}
+
+func TestKafkaConsumersReadInTheirOwnZone(t *testing.T) {
+	for _, brokers := range []int{3, 6} {
+		t.Run(fmt.Sprint("brokers=", brokers), func(t *testing.T) {
+			if brokers > 3 {
+				skipIfShort(t)
+			}
+			simulate(t, setup{brokers: brokers, zones: []string{"a", "b", "c"}}, (*fixture).checkKafkaCrossings)
+		})
+	}
+}
+
+// checkKafkaCrossings runs a group in each zone, over sealed and open segments.
+func (f *fixture) checkKafkaCrossings() {
+	const partitions, count, size = 6, 24, 64 << 10
+	f.newTeam(partitions)
+	var sent []*kgo.Record
+	for i := range int32(count) {
+		r := &kgo.Record{Partition: i % partitions, Value: make([]byte, size)}
+		if rand.Read(r.Value); i == count/2 {
+			f.roll()
+		}
+		sent = append(sent, f.sendWithKafka([]*kgo.Record{r})...)
+	}
+	before := f.readCrossings()
+	for _, b := range f.Brokers()[:3] {
+		k := f.newKafka(kgo.Rack(b.Zone), kgo.ConsumerGroup(b.Zone), kgo.ConsumeTopics(topic), kgo.DisableAutoCommit(),
+			kgo.Balancers(kgo.RoundRobinBalancer()))
+		f.requireSameRecords(f.poll(k, count), sent)
+		k.Close()
+	}
+	got := f.readCrossings()
+	share := (got["read"] + got["fetch"] - before["read"] - before["fetch"]) / (3 * count * size)
+	if f.t.Logf("%.4f bytes crossed zones per byte read", share); share > 0.02 || got["all fetch"] < 3*count*size {
+		f.t.Errorf("bytes between zones: %v, and before the consumers %v", got, before)
 	}
 }

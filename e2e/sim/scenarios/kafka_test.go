@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -193,6 +194,7 @@ func TestKafkaOffsetsAndCommitsNeverGoBack(t *testing.T) {
 	simulate(t, setup{}, func(f *fixture) {
 		producer, w := f.newKafkaProducer(1, "", kgo.ProducerLinger(0)), f.newWorkers()
 		p := &partition{f: f, values: map[int64]string{}, offsets: map[string]int64{}}
+		byName := kgo.MaxVersions(kversion.V2_4_0()) // the requests have no topic IDs
 		var sent atomic.Int64
 		for range 3 {
 			w.start(func(*rand.Rand) bool {
@@ -206,7 +208,8 @@ func TestKafkaOffsetsAndCommitsNeverGoBack(t *testing.T) {
 		}
 		for i := range f.Brokers() {
 			// Requests on one connection wait for each other, so each worker has its own client.
-			reader, committer, offset := f.newKafka().SeedBrokers()[i], f.newKafka().SeedBrokers()[i], int64(0)
+			reader, committer := f.newKafka(byName).SeedBrokers()[i], f.newKafka(byName).SeedBrokers()[i]
+			var offset int64
 			w.start(func(*rand.Rand) bool {
 				p.fetchCommit(reader)
 				p.checkEnd(reader)
@@ -219,7 +222,7 @@ func TestKafkaOffsetsAndCommitsNeverGoBack(t *testing.T) {
 			})
 		}
 		w.runFaults(f.pickPrimary)
-		for _, b := range f.newKafka().SeedBrokers() {
+		for _, b := range f.newKafka(byName).SeedBrokers() {
 			read, offset := 0, int64(0)
 			f.until("a consumer reaches the end", func() bool {
 				read += len(p.fetch(b, &offset))

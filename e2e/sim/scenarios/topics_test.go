@@ -219,7 +219,11 @@ func TestWaitingKafkaDeletionSparesALaterTopic(t *testing.T) {
 		f.isolate(follower, leader)
 		var waiting sync.WaitGroup
 		waiting.Go(func() {
-			res, err := (&kmsg.DeleteTopicsRequest{TopicNames: names}).RequestWith(f.ctx, seed)
+			req := new(kmsg.DeleteTopicsRequest)
+			for _, name := range names {
+				req.Topics = append(req.Topics, kmsg.DeleteTopicsRequestTopic{Topic: &name})
+			}
+			res, err := req.RequestWith(f.ctx, seed)
 			isNotRefused := func(t kmsg.DeleteTopicsResponseTopic) bool { return t.ErrorCode != kerr.NotController.Code }
 			if err != nil || slices.ContainsFunc(res.Topics, isNotRefused) {
 				f.t.Errorf("the waiting request: %+v, %v", res, err)

@@ -50,6 +50,8 @@ type Config struct {
 	KafkaAdvertise string
 	// KafkaAutoCreate lets Kafka clients create a topic by asking for its metadata.
 	KafkaAutoCreate bool
+	// KafkaIgnoreGuarantees accepts Kafka topic settings that ask for more than the policy gives.
+	KafkaIgnoreGuarantees bool
 	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first
 	// waits until all those brokers report that they have no cluster.
 	Bootstrap bool

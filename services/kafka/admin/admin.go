@@ -40,25 +40,45 @@ type ControlPlane interface {
 	CachedTopic(name string) (*metadata.Topic, bool)
 }
 
+// Config holds the settings of the handlers.
+type Config struct {
+	Self storage.BrokerID
+	// AutoCreate is the value of kafka.Config.AutoCreate.
+	AutoCreate bool
+	// IgnoreGuarantees accepts topic settings that ask for more than the policy gives.
+	IgnoreGuarantees bool
+}
+
 // Deps are the collaborators of the handlers. All are required.
 type Deps struct {
 	Server       *kafka.Server
 	ControlPlane ControlPlane
 	Native       api.AdminServiceHandler
+	Access       api.AccessServiceHandler
+	// MeasureRanges returns the retained bytes of each range of the topics.
+	MeasureRanges func(context.Context, []*metadata.Topic) map[storage.RangeID]uint64
 }
 
-type service struct{ Deps }
+type service struct {
+	Deps
+	cfg Config
+}
 
 // Register adds the admin calls to the server, which must not be running yet.
-func Register(deps Deps) {
-	s := service{deps}
-	kafka.Register(s.Server, kafka.API{Max: 1}, s.describeCluster)
+func Register(cfg Config, deps Deps) {
+	s := service{deps, cfg}
+	kafka.Register(s.Server, kafka.API{Max: 2}, s.describeCluster)
 	kafka.Register(s.Server, kafka.API{Max: 7}, s.createTopics)
-	kafka.Register(s.Server, kafka.API{Max: 5}, s.deleteTopics)
+	kafka.Register(s.Server, kafka.API{Max: 6}, s.deleteTopics)
 	kafka.Register(s.Server, kafka.API{Max: 3}, s.createPartitions)
 	kafka.Register(s.Server, kafka.API{Max: 4}, s.describeConfigs)
 	kafka.Register(s.Server, kafka.API{Max: 1}, s.alterConfigs)
+	kafka.Register(s.Server, kafka.API{Max: 2}, s.replaceConfigs)
 	kafka.Register(s.Server, kafka.API{Max: 2}, s.deleteRecords)
+	kafka.Register(s.Server, kafka.API{Max: 1}, s.reassignPartitions)
+	kafka.Register(s.Server, kafka.API{}, listReassignments)
+	kafka.Register(s.Server, kafka.API{Max: 5}, s.describeLogDirs)
+	kafka.Register(s.Server, kafka.API{Max: 3}, s.describeACLs)
 }
 
 func (s service) describeCluster(

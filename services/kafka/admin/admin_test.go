@@ -31,7 +31,7 @@ func TestSlowAdmissionBindsOnlyTopicsThatAreOlderThanTheRequest(t *testing.T) {
 			"skewed":   {Name: "skewed", CreateTime: ago(time.Minute)},
 			"restored": {Name: "restored", CreateTime: ago(time.Hour), RestoreTime: ago(time.Second)},
 		}
-		s, all := service{Deps{ControlPlane: cache{topics: topics}}}, slices.Sorted(maps.Keys(topics))
+		s, all := service{Deps: Deps{ControlPlane: cache{topics: topics}}}, slices.Sorted(maps.Keys(topics))
 		for admission, want := range map[time.Duration][]string{time.Millisecond: all, 40 * time.Second: {"old"}} {
 			call := &kafka.Call{Began: time.Now().Add(-admission)}
 			arrived := noteArrival(s, call, all, func(name string) string { return name })

@@ -2,57 +2,89 @@ package admin
 
 import (
 	"context"
+	"maps"
 	"slices"
+	"strconv"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
-// ignored lists the settings that tune Kafka's storage, or that only the policy decides.
-var ignored = []string{
-	"compression.gzip.level", "compression.lz4.level", "compression.type", "compression.zstd.level",
-	"delete.retention.ms", "file.delete.delay.ms", "flush.messages", "flush.ms",
-	"follower.replication.throttled.replicas", "index.interval.bytes", "leader.replication.throttled.replicas",
-	"local.retention.bytes", "local.retention.ms", "max.message.bytes", "message.downconversion.enable",
-	"message.format.version", "min.cleanable.dirty.ratio", "min.insync.replicas", "preallocate",
-	"remote.storage.enable", "segment.bytes", "segment.index.bytes", "segment.jitter.ms", "segment.ms",
-	"unclean.leader.election.enable",
-}
-
-const unlimited = "9223372036854775807"
-
-// fixed has the only supported value of the settings that an application can depend on.
-var fixed = map[string]string{
-	"message.timestamp.type": "CreateTime", "min.compaction.lag.ms": "0", "max.compaction.lag.ms": unlimited,
-	"message.timestamp.after.max.ms": unlimited, "message.timestamp.before.max.ms": unlimited,
-	"message.timestamp.difference.max.ms": unlimited,
-}
-
 // changes are the overrides of a native request.
 type changes map[string]string
 
+// isHidden reports whether an override is not a part of the configuration that clients see.
+func isHidden(name string) bool {
+	return name == override.NameReplicas || name == override.NameCleanupText
+}
+
 // add translates one entry of a topic's configuration.
 func (c changes) add(name string, value *string) error {
-	_, repeated := c[name]
-	switch only, isFixed := fixed[name]; {
+	switch _, repeated := c[name]; {
 	case value == nil || repeated:
 		return kafka.Fail(kerr.InvalidConfig, "%.60q needs exactly one value", name)
-	case name == override.NameCleanup || name == override.NameMillis || name == override.NameBytes:
-		c[name] = *value
-	case isFixed && *value != only && *value != override.Inherit:
-		return kafka.Fail(kerr.InvalidConfig, "Malachi supports only %s=%s", name, only)
-	case !isFixed && !slices.Contains(ignored, name):
-		return kafka.Fail(kerr.InvalidConfig, "Malachi does not support the topic setting %.60q: remove it", name)
+	case isHidden(name):
+		return kafka.Fail(kerr.InvalidConfig, "%s is not a topic setting: remove it", name)
 	}
-	return nil
+	c[name] = *value
+	_, err := changes{name: *value}.applyTo(override.Set{})
+	return err
+}
+
+// setReplicas declares a replication factor, unless it is that of the topic's policy.
+func (c changes) setReplicas(state *root.State, t *metadata.Topic, factor int) {
+	if policy, _ := state.PolicyOf(t); factor == policy.ReplicationFactor {
+		c[override.NameReplicas] = override.Inherit
+	} else {
+		c[override.NameReplicas] = strconv.Itoa(factor)
+	}
+}
+
+// plan completes the changes for a topic, and returns its resulting overrides. It refuses a change
+// that asks for more than the policy gives.
+func (s service) plan(state *root.State, t *metadata.Topic, c changes) (override.Set, error) {
+	set, err := c.applyTo(t.Overrides)
+	if err != nil {
+		return set, err
+	}
+	if text, given := c[override.NameCleanup]; given {
+		if c[override.NameCleanupText] = text; text == set.Cleanup.String() {
+			c[override.NameCleanupText] = override.Inherit
+		}
+	}
+	if state.Level < override.LevelDeclared { // the other settings are then ignored
+		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
+			return set, kafka.Fail(kerr.InvalidConfig, "%s and %s: %v", override.NameCompactionLag,
+				override.NameTimestampType, &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level})
+		}
+		maps.DeleteFunc(c, func(name, _ string) bool {
+			return name != override.NameCleanup && name != override.NameMillis && name != override.NameBytes
+		})
+	}
+	if set, err = c.applyTo(t.Overrides); err != nil || s.cfg.IgnoreGuarantees {
+		return set, err
+	}
+	policy, _ := state.PolicyOf(t)
+	for _, short := range set.Declared.ListShortfalls(policy.Guarantees()) {
+		switch {
+		case set.Declared.Find(short.Name) == t.Overrides.Declared.Find(short.Name): // `topic describe` warns
+		case short.Name == override.NameReplicas:
+			return set, kafka.Fail(kerr.InvalidReplicationFactor, "%s", short.Text)
+		default:
+			return set, kafka.Fail(kerr.InvalidConfig, "%s", short.Text)
+		}
+	}
+	return set, nil
 }
 
 func (c changes) applyTo(set override.Set) (override.Set, error) {
@@ -81,6 +113,33 @@ func (s service) alterConfigs(
 	return nil
 }
 
+// replaceConfigs serves AlterConfigs, which removes the settings that it does not name.
+func (s service) replaceConfigs(
+	ctx context.Context, c *kafka.Call, req *kmsg.AlterConfigsRequest, res *kmsg.AlterConfigsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, 0)
+	defer cancel()
+	arrived := noteArrival(s, c, req.Resources, func(r kmsg.AlterConfigsRequestResource) string { return r.ResourceName })
+	type entry = kmsg.IncrementalAlterConfigsRequestResourceConfig
+	for _, asked := range req.Resources {
+		all := kmsg.IncrementalAlterConfigsRequestResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+		for _, e := range asked.Configs {
+			if e.Value != nil {
+				all.Configs = append(all.Configs, entry{Name: e.Name, Value: e.Value})
+			}
+		}
+		for _, name := range override.ListNames() {
+			if !isHidden(name) && !slices.ContainsFunc(all.Configs, func(e entry) bool { return e.Name == name }) {
+				all.Configs = append(all.Configs, entry{Name: name, Op: kmsg.IncrementalAlterConfigOpDelete})
+			}
+		}
+		out := kmsg.AlterConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, arrived, all, req.ValidateOnly))
+		res.Resources = append(res.Resources, out)
+	}
+	return nil
+}
+
 // alterTopic applies all of a resource's changes, or none.
 func (s service) alterTopic(
 	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.IncrementalAlterConfigsRequestResource, dryRun bool,
@@ -95,6 +154,10 @@ func (s service) alterTopic(
 	if err != nil {
 		return err
 	}
+	state, err := s.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return err
+	}
 	changes := changes{}
 	update := &v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), Overrides: changes}
 	for _, e := range asked.Configs {
@@ -102,7 +165,7 @@ func (s service) alterTopic(
 			e.Value = new(override.Inherit)
 		} else if e.Op != kmsg.IncrementalAlterConfigOpSet {
 			update.ExpectMetaVersion = t.MetaVersion
-			if e.Value, err = s.editCleanup(ctx, t, e); err != nil {
+			if e.Value, err = editCleanup(state, t, e); err != nil {
 				return err
 			}
 		}
@@ -110,7 +173,7 @@ func (s service) alterTopic(
 			return err
 		}
 	}
-	set, err := changes.applyTo(t.Overrides)
+	set, err := s.plan(state, t, changes)
 	if err != nil || set == t.Overrides { // MirrorMaker repeats its changes
 		return err
 	}
@@ -131,18 +194,14 @@ func (s service) alterTopic(
 }
 
 // editCleanup returns the cleanup policy after an append or a subtraction.
-func (s service) editCleanup(
-	ctx context.Context, t *metadata.Topic, e kmsg.IncrementalAlterConfigsRequestResourceConfig,
+func editCleanup(
+	state *root.State, t *metadata.Topic, e kmsg.IncrementalAlterConfigsRequestResourceConfig,
 ) (*string, error) {
 	appends := e.Op == kmsg.IncrementalAlterConfigOpAppend
 	if e.Name != override.NameCleanup || e.Value == nil || !appends && e.Op != kmsg.IncrementalAlterConfigOpSubtract {
 		return nil, kafka.Fail(kerr.InvalidConfig, "%.60q does not support this operation: set or delete it", e.Name)
 	}
 	operand, err := changes{e.Name: *e.Value}.applyTo(override.Set{})
-	if err != nil {
-		return nil, err
-	}
-	state, err := s.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"strconv"
 
@@ -9,7 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
@@ -17,8 +17,17 @@ import (
 	"github.com/malachilog/malachi/tiering/override"
 )
 
-// configsMemory is what the configuration of one resource takes in a response.
-const configsMemory = 1 << 10
+// protocolVersion is the Kafka release whose calls tools may expect. It is the last that has the
+// setting inter.broker.protocol.version, and the last without the new group protocol.
+const protocolVersion = "3.9-IV0"
+
+const noEffect = "Malachi stores this setting, but it has no effect."
+
+// maxResponseBytes is the size above which a request describes no more resources. That is about
+// 6,000 topics.
+const maxResponseBytes = 4 << 20
+
+var errResponseFull = kafka.Fail(kerr.RequestTimedOut, "the response is full: describe fewer resources at a time")
 
 type config = kmsg.DescribeConfigsResponseResourceConfig
 
@@ -27,19 +36,31 @@ func (s service) describeConfigs(
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	if !c.Ticket.ReserveResponse(len(req.Resources) * configsMemory) {
-		return admission.ErrBudget
-	}
 	for _, asked := range req.Resources {
 		out := kmsg.DescribeConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
-		all, err := s.readConfigs(ctx, c, asked)
+		var all []config
+		err := errResponseFull
+		if c.ResponseBytes < maxResponseBytes {
+			all, err = s.readConfigs(ctx, c, asked)
+		}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
 		out.Configs = slices.DeleteFunc(all, func(e config) bool {
 			return len(asked.ConfigNames) > 0 && !slices.Contains(asked.ConfigNames, e.Name)
 		})
+		if err := reserveConfigs(c, out.Configs); err != nil {
+			return err
+		}
 		res.Resources = append(res.Resources, out)
 	}
 	return nil
+}
+
+func reserveConfigs(c *kafka.Call, configs []config) error {
+	bytes := 0
+	for _, e := range configs {
+		bytes += len(e.Name) + len(*e.Value)
+	}
+	return c.ReserveEntries(len(configs), bytes)
 }
 
 // readConfigs shows values of a policy, so it needs a grant that DescribePolicy accepts.
@@ -51,10 +72,7 @@ func (s service) readConfigs(
 		if err := c.Ticket.Require(ctx, access.Need{Actions: actions, AnyName: true}); err != nil {
 			return nil, err
 		}
-		return []config{
-			newNumber("default.replication.factor", s.ControlPlane.CachedState().Policy.ReplicationFactor),
-			newNumber("message.max.bytes", storage.LimitRecord.Max), newNumber("num.partitions", 1),
-		}, nil
+		return s.listBrokerConfigs(), nil
 	}
 	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return nil, kafka.Fail(kerr.InvalidRequest, "only topics and brokers have a configuration")
@@ -76,24 +94,60 @@ func completeOverrides(state *root.State, t *metadata.Topic) override.Set {
 	return t.Overrides.Complete(policy.Tiers(), t.Partitions.Count)
 }
 
-func listTopicConfigs(state *root.State, t *metadata.Topic) []config {
-	own, all := t.Overrides.Texts(), completeOverrides(state, t).Texts()
-	describe := func(name string, kind kmsg.ConfigType) config {
-		e := newConstant(name, all[name], kind)
-		if e.ReadOnly = false; own[name] != "" {
-			e.IsDefault, e.Source = false, kmsg.ConfigSourceDynamicTopicConfig
-		}
-		return e
-	}
+// listBrokerConfigs returns the settings that tools read, with the values of the default policy.
+func (s service) listBrokerConfigs() []config {
+	state := s.ControlPlane.CachedState()
+	defaults := completeOverrides(state, &metadata.Topic{}).Texts()
 	return []config{
-		describe(override.NameCleanup, kmsg.ConfigTypeList),
-		describe(override.NameBytes, kmsg.ConfigTypeLong),
-		describe(override.NameMillis, kmsg.ConfigTypeLong),
-		newNumber("max.message.bytes", storage.LimitRecord.Max),
-		newConstant("message.timestamp.type", "CreateTime", kmsg.ConfigTypeString),
-		// Metadata lists one replica, and tools compare the two.
-		newNumber("min.insync.replicas", 1),
+		newConstant("auto.create.topics.enable", strconv.FormatBool(s.cfg.AutoCreate), kmsg.ConfigTypeBoolean),
+		newNumber("default.replication.factor", state.Policy.ReplicationFactor),
+		newConstant("delete.topic.enable", "true", kmsg.ConfigTypeBoolean),
+		newConstant("inter.broker.protocol.version", protocolVersion, kmsg.ConfigTypeString),
+		newConstant("log.cleanup.policy", defaults[override.NameCleanup], kmsg.ConfigTypeList),
+		newConstant("log.retention.ms", defaults[override.NameMillis], kmsg.ConfigTypeLong),
+		newNumber("message.max.bytes", storage.LimitRecord.Max),
+		newNumber(override.NameInSync, state.Policy.Quorum()),
+		newNumber("num.partitions", 1),
 	}
+}
+
+// listTopicConfigs returns what was declared for a topic, and otherwise what applies to it.
+func listTopicConfigs(state *root.State, t *metadata.Topic) []config {
+	policy, _ := state.PolicyOf(t)
+	effective, tombstones := completeOverrides(state, t).Texts(), override.Unlimited
+	if policy.TombstoneRetention.On {
+		tombstones = strconv.FormatInt(policy.TombstoneRetention.Value.Milliseconds(), 10)
+	}
+	all := []config{
+		newConstant(override.NameCleanup, effective[override.NameCleanup], kmsg.ConfigTypeList),
+		newConstant(override.NameBytes, effective[override.NameBytes], kmsg.ConfigTypeLong),
+		newConstant(override.NameMillis, effective[override.NameMillis], kmsg.ConfigTypeLong),
+		newNumber("max.message.bytes", storage.LimitRecord.Max),
+		newConstant(override.NameTimestampType, "CreateTime", kmsg.ConfigTypeString),
+		newNumber(override.NameInSync, min(policy.Quorum(), kafka.CountReplicas(state, t))),
+		newConstant(override.NameCompactionLag, "0", kmsg.ConfigTypeLong),
+		newConstant(override.NameTombstones, tombstones, kmsg.ConfigTypeLong),
+	}
+	own := t.Overrides.Texts()
+	// A restore or a native client can have changed the cleanup policy since.
+	if spelled, err := t.Overrides.With(changes{override.NameCleanup: own[override.NameCleanupText]}); err == nil &&
+		spelled == t.Overrides {
+		own[override.NameCleanup] = own[override.NameCleanupText]
+	}
+	for _, name := range slices.DeleteFunc(slices.Sorted(maps.Keys(own)), isHidden) {
+		i := slices.IndexFunc(all, func(e config) bool { return e.Name == name })
+		if i < 0 {
+			i, all = len(all), append(all, newConstant(name, "", kmsg.ConfigTypeString))
+		}
+		all[i].Value, all[i].IsDefault, all[i].Source = new(own[name]), false, kmsg.ConfigSourceDynamicTopicConfig
+		if override.IsInert(name) {
+			all[i].Documentation = new(noEffect)
+		}
+	}
+	for i := range all {
+		all[i].ReadOnly = false
+	}
+	return all
 }
 
 func newConstant(name, value string, kind kmsg.ConfigType) config {

@@ -11,7 +11,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
@@ -24,9 +23,6 @@ func (s service) createTopics(
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
-	if !c.Ticket.ReserveResponse(len(req.Topics) * configsMemory) {
-		return admission.ErrBudget
-	}
 	for _, asked := range req.Topics {
 		out := kmsg.NewCreateTopicsResponseTopic()
 		out.Topic, out.Configs = asked.Topic, []kmsg.CreateTopicsResponseTopicConfig{} // Java fails on null
@@ -34,8 +30,12 @@ func (s service) createTopics(
 		if out.ErrorCode, out.ErrorMessage = report(ctx, c, err); err == nil {
 			state := s.ControlPlane.CachedState()
 			out.TopicID, out.NumPartitions = t.UID, int32(t.Partitions.Count)
-			out.ReplicationFactor = int16(state.Policy.ReplicationFactor)
-			for _, e := range listTopicConfigs(state, t) {
+			out.ReplicationFactor = int16(kafka.CountReplicas(state, t))
+			configs := listTopicConfigs(state, t)
+			if err := reserveConfigs(c, configs); err != nil {
+				return err
+			}
+			for _, e := range configs {
 				out.Configs = append(out.Configs, kmsg.CreateTopicsResponseTopicConfig{
 					Name: e.Name, Value: e.Value, ReadOnly: e.ReadOnly, Source: int8(e.Source),
 				})
@@ -47,7 +47,7 @@ func (s service) createTopics(
 }
 
 // createTopic returns the new topic's UID, partition count and overrides. The policy decides on the
-// replicas, so an assignment gives only the number of partitions.
+// replicas, so an assignment gives only the numbers of partitions and replicas.
 func (s service) createTopic(
 	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic, dryRun bool,
 ) (_ *metadata.Topic, err error) {
@@ -67,7 +67,18 @@ func (s service) createTopic(
 			return nil, err
 		}
 	}
-	if t.Overrides, err = changes.applyTo(t.Overrides); err != nil {
+	state, err := s.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	factor := int(asked.ReplicationFactor)
+	for _, assigned := range asked.ReplicaAssignment {
+		factor = max(factor, len(assigned.Replicas))
+	}
+	if factor > 0 {
+		changes.setReplicas(state, t, factor)
+	}
+	if t.Overrides, err = s.plan(state, t, changes); err != nil {
 		return nil, err
 	}
 	if dryRun {
@@ -86,18 +97,43 @@ func (s service) deleteTopics(
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
-	arrived := noteArrival(s, c, req.TopicNames, func(name string) string { return name })
 	for _, name := range req.TopicNames {
-		out := kmsg.DeleteTopicsResponseTopic{Topic: &name}
-		t, err := s.readTopicToChange(ctx, c, arrived, name)
+		req.Topics = append(req.Topics, kmsg.DeleteTopicsRequestTopic{Topic: &name})
+	}
+	arrived := noteArrival(s, c, req.Topics, func(t kmsg.DeleteTopicsRequestTopic) string { return *cmp.Or(t.Topic, new("")) })
+	for _, asked := range req.Topics {
+		out := kmsg.DeleteTopicsResponseTopic{Topic: asked.Topic, TopicID: asked.TopicID}
+		t, err := s.findTopicToDelete(ctx, c, arrived, asked)
 		if err == nil {
+			out.Topic, out.TopicID = &t.Name, t.UID
 			_, err = kafka.CallNative(ctx, c, api.AdminServiceDeleteTopicProcedure, s.Native.DeleteTopic,
-				&v1.DeleteTopicRequest{Name: name, Uid: t.UID.String()})
+				&v1.DeleteTopicRequest{Name: t.Name, Uid: t.UID.String()})
 		}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
 		res.Topics = append(res.Topics, out)
 	}
 	return nil
+}
+
+func (s service) findTopicToDelete(
+	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.DeleteTopicsRequestTopic,
+) (*metadata.Topic, error) {
+	id := storage.TopicUID(asked.TopicID)
+	if asked.Topic != nil {
+		if !id.IsZero() {
+			return nil, kafka.Fail(kerr.InvalidRequest, "give either the name or the ID of a topic")
+		}
+		return s.readTopicToChange(ctx, c, arrived, *asked.Topic)
+	}
+	name, err := c.NameTopic(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	t, err := s.readTopic(ctx, c, name, access.Manage)
+	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != id {
+		return nil, kerr.UnknownTopicID
+	}
+	return t, err
 }
 
 func (s service) createPartitions(

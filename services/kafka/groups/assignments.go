@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 
+	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -33,4 +35,27 @@ func authorizeAssignments(ctx context.Context, c *kafka.Call, name string, in cl
 		}
 	}
 	return nil
+}
+
+// countAssignedBytes is kafka.API.CountOpaqueBytes for SyncGroup.
+func countAssignedBytes(req kmsg.Request, body []byte) (n int, _ error) {
+	in := &kafka.Walker{Reader: kbin.Reader{Src: body}, Flexible: req.IsFlexible()}
+	in.SkipString() // the group
+	in.Int32()      // the generation
+	in.SkipString() // the member
+	if req.GetVersion() >= 3 {
+		in.SkipString() // the instance
+	}
+	if req.GetVersion() >= 5 {
+		in.SkipString() // the protocol's type
+		in.SkipString() // and its name
+	}
+	for members := in.Length(); members > 0 && in.Ok(); members-- {
+		n += in.SkipString() + in.SkipBytes()
+		in.SkipTags()
+	}
+	if !in.Ok() {
+		return 0, kafka.ErrMalformed
+	}
+	return n, nil
 }

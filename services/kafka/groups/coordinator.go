@@ -1,6 +1,7 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -19,6 +20,7 @@ type slot struct {
 	// turn is full while a goroutine uses the group. It stays full when dropped is closed.
 	turn, dropped chan struct{}
 	group         *classic.Group // nil until it is loaded
+	owner         metadata.Owner // of the last join or sync, which alone make the record grow
 }
 
 func (s *Service) now() storage.Time { return storage.Time(time.Since(s.started)) }
@@ -42,6 +44,13 @@ func (s *Service) locate(name string) storage.BrokerID {
 // apply runs a step on a group that this broker coordinates, and stores what that changes. who may
 // be zero. Errors: the step's, classic.ErrClosed, classic.ErrFull, and retryable ones.
 func (s *Service) apply(ctx context.Context, name string, who classic.Caller, step func(*classic.Group) error) error {
+	return s.applyAs(ctx, name, who, 0, step)
+}
+
+// applyAs is apply for a step whose growth counts against an owner.
+func (s *Service) applyAs(
+	ctx context.Context, name string, who classic.Caller, owner metadata.Owner, step func(*classic.Group) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	held, err := s.takeTurn(ctx, name)
@@ -63,6 +72,7 @@ func (s *Service) apply(ctx context.Context, name string, who classic.Caller, st
 	if !s.isCurrent(held) {
 		return classic.ErrClosed
 	}
+	held.owner = cmp.Or(owner, held.owner)
 	refusal := step(held.group)
 	if err := s.flush(ctx, held); err != nil {
 		return err
@@ -116,7 +126,7 @@ func (s *Service) flush(ctx context.Context, held *slot) error {
 		}
 		err := s.deps.ControlPlane.PutKafkaGroup(
 			ctx,
-			metadata.PutKafkaGroup{Name: held.name, Expect: expect, Record: r},
+			metadata.PutKafkaGroup{Name: held.name, Expect: expect, Record: r, Owner: held.owner},
 		)
 		if err == nil && !r.Unassigned {
 			s.deps.Logger.InfoContext(ctx, "the members of a Kafka group changed",

@@ -11,6 +11,7 @@ package groups
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
@@ -45,6 +47,8 @@ type Memberships interface {
 type ControlPlane interface {
 	Memberships
 	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
+	CachedGroup(metadata.GroupID) *group.Group
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(context.Context, metadata.GroupChange) (*group.Group, error)
@@ -69,34 +73,52 @@ type Service struct {
 // New adds the group APIs to the server. It starts nothing.
 func New(self storage.BrokerID, deps Deps) *Service {
 	s := &Service{self: self, deps: deps, started: time.Now()}
-	kafka.Register(deps.Server, kafka.API{Max: 3}, s.findCoordinator)
+	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)
 	kafka.Register(deps.Server, kafka.API{Max: 9}, s.join)
-	kafka.Register(deps.Server, kafka.API{Max: 5, MaxBytes: classic.MaxBytes}, s.sync)
+	kafka.Register(deps.Server, kafka.API{Max: 5, MaxBytes: classic.MaxBytes, CountOpaqueBytes: countAssignedBytes},
+		s.sync)
 	kafka.Register(deps.Server, kafka.API{Max: 4}, s.heartbeat)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
-	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 8}, s.commit)
-	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 7}, s.fetchOffsets)
-	kafka.Register(deps.Server, kafka.API{Max: 4}, s.listGroups)
-	kafka.Register(deps.Server, kafka.API{Max: 5}, s.describeGroups)
-	kafka.Register(deps.Server, kafka.API{Max: 2}, s.deleteGroups)
+	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.commit)
+	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.fetchOffsets)
+	kafka.Register(deps.Server, kafka.API{}, s.deleteOffsets)
+	kafka.Register(deps.Server, kafka.API{Max: 5}, s.listGroups)
+	kafka.Register(deps.Server, kafka.API{Max: 6}, s.describeGroups)
+	kafka.Register(deps.Server, kafka.API{Max: 3}, s.deleteGroups)
 	return s
 }
 
 // authorize checks a group's name, and that the caller has the group grant or one of the others.
-func authorize(ctx context.Context, c *kafka.Call, name string, others ...access.Action) error {
-	if metadata.ValidTopicName(name) != nil {
-		const text = "a Kafka group.id must have 1 to 249 characters of A-Z a-z 0-9 . _ - and not begin with . or -"
-		c.Warn(ctx, text)
-		return kafka.Fail(kerr.InvalidGroupID, text)
+func (s *Service) authorize(ctx context.Context, c *kafka.Call, name string, others ...access.Action) error {
+	if err := s.checkName(ctx, c, name); err != nil {
+		return err
 	}
-	err := c.Ticket.Require(ctx, access.Need{Actions: append([]access.Action{access.Group}, others...), Name: name})
+	actions := append([]access.Action{access.Group}, others...)
+	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(name)})
 	if denial, ok := errors.AsType[*access.Denial](err); ok {
 		return kafka.Fail(kerr.GroupAuthorizationFailed, "%s", denial.Text)
 	}
 	return err
 }
 
-var errNoMemory = errors.New("no memory is free for the response")
+func (s *Service) checkName(ctx context.Context, c *kafka.Call, name string) error {
+	invalid := group.CheckKafkaName(name)
+	if s.deps.ControlPlane.CachedState().Level < group.LevelNames && group.NeedsLevelNames(name) {
+		state, err := s.deps.ControlPlane.ReadState(ctx)
+		if err != nil {
+			return err
+		}
+		if state.Level < group.LevelNames {
+			invalid = fmt.Errorf("a group.id that is not a valid topic name: %w",
+				&controlplane.LevelError{Needs: group.LevelNames, Cluster: state.Level})
+		}
+	}
+	if invalid == nil {
+		return nil
+	}
+	c.Warn(ctx, "refused the group.id of a Kafka client", "error", storage.Text(invalid))
+	return kafka.Fail(kerr.InvalidGroupID, "%s", storage.Text(invalid))
+}
 
 // refusals assigns Kafka's codes. The responses have no messages, so some causes are logged.
 var refusals = []struct {

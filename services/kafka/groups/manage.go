@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
@@ -24,6 +25,12 @@ import (
 
 // manageTimeout bounds a request about many groups. The client retries those that are left.
 const manageTimeout = 20 * time.Second
+
+// maxResponseBytes is the size above which a request about many groups leaves the rest to a retry.
+const maxResponseBytes = 6 << 20
+
+// groupType is the type of all groups, as Kafka names it.
+const groupType = "classic"
 
 // dead is the state of a group that does not exist.
 const dead classic.State = "Dead"
@@ -45,13 +52,16 @@ func (s *Service) listGroups(
 	if err != nil {
 		res.ErrorCode = report(ctx, c, "", kerr.CoordinatorLoadInProgress)
 	}
-	res.Groups = slices.DeleteFunc(groups, func(g kmsg.ListGroupsResponseGroup) bool {
-		return len(req.StatesFilter) > 0 &&
-			!slices.ContainsFunc(
-				req.StatesFilter,
-				func(state string) bool { return strings.EqualFold(state, g.GroupState) },
-			)
-	})
+	passes := func(filter []string, value string) bool {
+		return len(filter) == 0 || slices.ContainsFunc(filter, func(s string) bool { return strings.EqualFold(s, value) })
+	}
+	if passes(req.TypesFilter, groupType) {
+		states := slices.DeleteFunc([]classic.State{classic.Empty, classic.Joining, classic.Syncing, classic.Stable},
+			func(state classic.State) bool { return !passes(req.StatesFilter, string(state)) })
+		res.Groups = slices.DeleteFunc(groups, func(g kmsg.ListGroupsResponseGroup) bool {
+			return !slices.Contains(states, classic.State(g.GroupState))
+		})
+	}
 	return nil
 }
 
@@ -70,11 +80,8 @@ func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[st
 		switch broker := s.locate(name); {
 		case broker == 0:
 			err = classic.ErrClosed
-		case broker != s.self:
-		case c.Ticket.ReserveResponse(entryMemory + len(name)):
-			records[name] = r
-		default:
-			err = errNoMemory
+		case broker == s.self:
+			records[name], err = r, c.ReserveEntries(1, len(name))
 		}
 		return err == nil
 	}
@@ -96,10 +103,9 @@ func (s *Service) listCoordinated(ctx context.Context, c *kafka.Call) (out []kms
 				return nil, err
 			}
 		}
-		out = append(
-			out,
-			kmsg.ListGroupsResponseGroup{Group: name, ProtocolType: r.ProtocolType, GroupState: string(state)},
-		)
+		out = append(out, kmsg.ListGroupsResponseGroup{
+			Group: name, ProtocolType: r.ProtocolType, GroupState: string(state), GroupType: groupType,
+		})
 	}
 	return out, nil
 }
@@ -131,7 +137,7 @@ func (s *Service) newTopicLister(ctx context.Context, names []string) topicListe
 func (s *Service) findGroup(
 	ctx context.Context, c *kafka.Call, name string, listTopics topicLister, others ...access.Action,
 ) (state classic.State, r classic.Record, err error) {
-	if err := authorize(ctx, c, name, others...); err != nil {
+	if err := s.authorize(ctx, c, name, others...); err != nil {
 		return "", r, err
 	}
 	if state, r, err = s.inspect(ctx, name); err != nil || state != classic.Empty || r.Generation != 0 {
@@ -152,14 +158,19 @@ func (s *Service) describeGroups(
 	listTopics := s.newTopicLister(ctx, req.Groups)
 	for _, name := range req.Groups {
 		state, r, err := s.findGroup(ctx, c, name, listTopics, access.View)
+		if err == nil && state == dead && req.Version >= 6 {
+			err = kerr.GroupIDNotFound
+		} else if err == nil && c.ResponseBytes > maxResponseBytes {
+			state, r, err = "", classic.Record{}, kerr.CoordinatorLoadInProgress
+		}
 		out := kmsg.NewDescribeGroupsResponseGroup()
 		out.Group, out.ErrorCode = name, report(ctx, c, name, err)
 		if out.State, out.ProtocolType = string(state), r.ProtocolType; state == classic.Stable {
 			out.Protocol = r.Protocol
 		}
 		for _, m := range r.Members {
-			if !c.Ticket.ReserveResponse(entryMemory + 2*m.Size()) {
-				return errNoMemory
+			if err := c.ReserveEntries(1, m.Size()); err != nil {
+				return err
 			}
 			subscription, _ := m.FindMetadata(out.Protocol)
 			out.Members = append(out.Members, kmsg.DescribeGroupsResponseGroupMember{
@@ -211,11 +222,83 @@ func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string, l
 		}
 	}
 	for _, topic := range topics[name] {
-		_, err := kafka.CallNative(ctx, c, malachiv1connect.GroupServiceDeleteGroupProcedure, s.deps.Native.DeleteGroup,
-			&v1.DeleteGroupRequest{Topic: topic, Group: name})
-		if err != nil && !errors.Is(err, group.ErrNoGroup) && !errors.Is(err, storage.ErrTopicNotFound) {
+		if err := s.deleteInTopic(ctx, c, topic, name); err != nil {
 			return err
 		}
 	}
 	return s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete)
+}
+
+func (s *Service) deleteInTopic(ctx context.Context, c *kafka.Call, topic, name string) error {
+	_, err := kafka.CallNative(ctx, c, malachiv1connect.GroupServiceDeleteGroupProcedure, s.deps.Native.DeleteGroup,
+		&v1.DeleteGroupRequest{Topic: topic, Group: name})
+	if errors.Is(err, group.ErrNoGroup) || errors.Is(err, storage.ErrTopicNotFound) {
+		return nil
+	}
+	return err
+}
+
+// deleteOffsets serves OffsetDelete.
+func (s *Service) deleteOffsets(
+	ctx context.Context, c *kafka.Call, req *kmsg.OffsetDeleteRequest, res *kmsg.OffsetDeleteResponse,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
+	defer cancel()
+	state, r, err := s.findGroup(ctx, c, req.Group, s.newTopicLister(ctx, []string{req.Group}))
+	if err == nil && state == dead {
+		err = kerr.GroupIDNotFound
+	} else if err == nil && state != classic.Empty && r.ProtocolType != classic.ConsumerType {
+		err = classic.ErrNotEmpty
+	}
+	for i := 0; i < len(req.Topics) && err == nil; i++ {
+		asked := req.Topics[i]
+		failure := authorizeOffsets(ctx, c, asked.Topic, req.Group, access.Manage)
+		if failure == nil && len(r.ListConsumers(asked.Topic)) > 0 {
+			failure = kerr.GroupSubscribedToTopic
+		} else if failure == nil {
+			failure = s.forgetOffsets(ctx, c, req.Group, asked)
+		}
+		if isTransient(failure) { // clients retry only the whole request
+			err = failure
+		}
+		out, code := kmsg.OffsetDeleteResponseTopic{Topic: asked.Topic}, report(ctx, c, req.Group, failure)
+		for _, p := range asked.Partitions {
+			out.Partitions = append(out.Partitions,
+				kmsg.OffsetDeleteResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
+		}
+		res.Topics = append(res.Topics, out)
+	}
+	res.ErrorCode = report(ctx, c, req.Group, err)
+	return nil
+}
+
+// forgetOffsets deletes a group's offsets in some partitions, and with the last one the group in
+// that topic.
+func (s *Service) forgetOffsets(
+	ctx context.Context, c *kafka.Call, name string, asked kmsg.OffsetDeleteRequestTopic,
+) error {
+	w, named := topicWork{name: asked.Topic}, map[int32]bool{}
+	if err := s.readTopic(ctx, name, &w); err != nil {
+		return err
+	}
+	for _, p := range asked.Partitions {
+		named[p.Partition] = true
+	}
+	change, remaining := group.Change{Kind: group.Store}, false
+	for _, o := range w.stored.Offsets {
+		if named[o.Partition] {
+			change.Offsets = append(change.Offsets, group.Offset{Partition: o.Partition, Next: -1})
+		} else if o.Next >= 0 && int(o.Partition) < w.topic.Partitions.Count {
+			remaining = true
+		}
+	}
+	switch {
+	case len(change.Offsets) == 0:
+		return nil
+	case !remaining:
+		return s.deleteInTopic(ctx, c, w.name, name)
+	}
+	_, err := s.deps.ControlPlane.ChangeGroup(ctx,
+		metadata.GroupChange{TopicName: w.name, Topic: w.topic.UID, Group: name, Change: change})
+	return err
 }

@@ -5,7 +5,9 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"math"
 	"net"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -21,11 +23,27 @@ import (
 func (s *Service) findCoordinator(
 	ctx context.Context, c *kafka.Call, req *kmsg.FindCoordinatorRequest, res *kmsg.FindCoordinatorResponse,
 ) error {
-	if req.CoordinatorType != 0 {
-		return kafka.RefuseCoordinator(ctx, c, req, res)
+	if req.Version < 4 {
+		found := s.describeCoordinator(ctx, c, req.CoordinatorType, req.CoordinatorKey)
+		res.NodeID, res.Host, res.Port = found.NodeID, found.Host, found.Port
+		res.ErrorCode, res.ErrorMessage = found.ErrorCode, found.ErrorMessage
 	}
-	err := authorize(ctx, c, req.CoordinatorKey, access.View)
-	broker := s.locate(req.CoordinatorKey)
+	for _, key := range req.CoordinatorKeys {
+		res.Coordinators = append(res.Coordinators, s.describeCoordinator(ctx, c, req.CoordinatorType, key))
+	}
+	return nil
+}
+
+func (s *Service) describeCoordinator(
+	ctx context.Context, c *kafka.Call, kind int8, name string,
+) kmsg.FindCoordinatorResponseCoordinator {
+	out := kmsg.FindCoordinatorResponseCoordinator{Key: name, NodeID: -1, Port: -1}
+	if kind != 0 {
+		out.ErrorCode, out.ErrorMessage = c.Report(ctx, c.RefuseCoordinator(ctx, kind))
+		return out
+	}
+	err := s.authorize(ctx, c, name, access.View)
+	broker := s.locate(name)
 	node, ok := s.deps.Server.Nodes().Find(broker)
 	switch level := s.deps.ControlPlane.CachedState().Level; {
 	case err != nil && !isTransient(err):
@@ -36,19 +54,17 @@ func (s *Service) findCoordinator(
 	case err != nil || broker == 0 || !ok:
 		err = kerr.CoordinatorNotAvailable
 	default:
-		res.NodeID, res.Host, res.Port = node.NodeID, node.Host, node.Port
-		return nil
+		out.NodeID, out.Host, out.Port = node.NodeID, node.Host, node.Port
 	}
-	res.NodeID, res.Port = -1, -1
-	res.ErrorCode, res.ErrorMessage = c.Report(ctx, err)
-	return nil
+	out.ErrorCode, out.ErrorMessage = c.Report(ctx, err)
+	return out
 }
 
 // applyFor is apply for a client, which needs the group grant.
 func (s *Service) applyFor(
 	ctx context.Context, c *kafka.Call, name string, who classic.Caller, step func(*classic.Group) error,
 ) error {
-	if err := authorize(ctx, c, name); err != nil {
+	if err := s.authorize(ctx, c, name); err != nil {
 		return err
 	}
 	return s.apply(ctx, name, who, step)
@@ -59,7 +75,7 @@ func (s *Service) await(
 	ctx context.Context, c *kafka.Call, name string, who classic.Caller, size int,
 	start func(*classic.Group, classic.Waiter),
 ) classic.Reply {
-	if err := authorize(ctx, c, name); err != nil {
+	if err := s.authorize(ctx, c, name); err != nil {
 		return classic.Reply{Err: err}
 	}
 	connected, stop := c.WhileConnected(ctx) // not for apply, whose failure affects all members
@@ -69,7 +85,7 @@ func (s *Service) await(
 		return classic.Reply{Err: err}
 	}
 	replied := make(chan classic.Reply, 1)
-	if err := s.apply(ctx, name, who, func(g *classic.Group) error {
+	if err := s.applyAs(ctx, name, who, metadata.OwnerOf(c.Ticket.User()), func(g *classic.Group) error {
 		start(g, func(r classic.Reply) { replied <- r })
 		return nil
 	}); err != nil {
@@ -79,6 +95,7 @@ func (s *Service) await(
 	select {
 	case r := <-replied:
 		return r
+	case <-time.After(c.Ticket.LimitWait(math.MaxInt64)): // it joins again with its next credential
 	case <-c.Draining:
 	case <-connected.Done():
 	}
@@ -125,8 +142,8 @@ func (s *Service) join(
 	res.Generation, res.LeaderID, res.SkipAssignment = r.Generation, r.Leader, r.Assigned
 	res.ProtocolType, res.Protocol = &r.ProtocolType, &r.Protocol
 	for _, m := range r.Members {
-		if !c.Ticket.ReserveResponse(2 * m.Size()) {
-			return errNoMemory
+		if err := c.ReserveEntries(1, m.Size()); err != nil {
+			return err
 		}
 		subscription, _ := m.FindMetadata(r.Protocol)
 		res.Members = append(res.Members, kmsg.JoinGroupResponseMember{
@@ -158,8 +175,8 @@ func (s *Service) sync(
 	}
 	r := s.await(ctx, c, req.Group, in.Caller, size,
 		func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
-	if !c.Ticket.ReserveResponse(2 * len(r.Assignment)) {
-		return errNoMemory
+	if err := c.ReserveEntries(0, len(r.Assignment)); err != nil {
+		return err
 	}
 	res.ErrorCode, res.MemberAssignment = report(ctx, c, req.Group, r.Err), []byte(r.Assignment)
 	res.ProtocolType, res.Protocol = orNull(r.ProtocolType), orNull(r.Protocol)

@@ -1,9 +1,10 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"slices"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -22,17 +23,31 @@ import (
 const (
 	// maxConcurrentTopics limits the topics of one request that are read or changed at a time.
 	maxConcurrentTopics = 32
-	// entryMemory is what an offset or a group takes in a response, without its texts.
-	entryMemory = 256
+	// topicIDVersion is the first version of OffsetCommit and OffsetFetch that names topics by ID.
+	topicIDVersion = 10
 )
 
 // topicWork is one topic of a request.
 type topicWork struct {
 	name string
+	id   storage.TopicUID // if the request has one
 	err  error
 	// Set by readTopic. stored is never nil without an error.
 	topic  *metadata.Topic
 	stored *group.Group
+}
+
+// prepareTopic names and authorizes a topic of a request.
+func prepareTopic(
+	ctx context.Context, c *kafka.Call, version int16, w topicWork, name string, others ...access.Action,
+) topicWork {
+	if w.err == nil && version >= topicIDVersion {
+		w.name, w.err = c.NameTopic(ctx, w.id)
+	}
+	if w.stored = new(group.Group); w.err == nil {
+		w.err = authorizeOffsets(ctx, c, w.name, name, others...)
+	}
+	return w
 }
 
 // authorizeOffsets checks the consume grant for a topic and a group, or one of the others.
@@ -41,7 +56,7 @@ func authorizeOffsets(ctx context.Context, c *kafka.Call, topic, name string, ot
 		return storage.ErrTopicNotFound
 	}
 	actions := append([]access.Action{access.Consume}, others...)
-	return c.Ticket.Require(ctx, access.Need{Actions: actions, Name: topic, Group: name})
+	return c.Ticket.Require(ctx, access.Need{Actions: actions, Name: topic, Group: access.EscapeGroup(name)})
 }
 
 // runEach runs do concurrently for the topics that have not failed yet.
@@ -58,6 +73,8 @@ func runEach(ctx context.Context, topics []topicWork, do func(context.Context, i
 // readTopic is linearizable: a client that finds no offset skips or repeats records (INV-W4).
 func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err error) {
 	switch w.topic, w.stored, err = s.deps.ControlPlane.ReadGroup(ctx, w.name, name); {
+	case err == nil && !w.id.IsZero() && w.topic.UID != w.id:
+		w.stored, err = &group.Group{}, kerr.UnknownTopicID
 	case w.stored == nil:
 		w.stored = &group.Group{}
 	case !w.stored.IsKafka():
@@ -66,24 +83,41 @@ func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err
 	return err
 }
 
-// commit serves OffsetCommit. A rebalance can finish between the check of the generation and the
-// command, which at worst causes redelivery.
+// commit serves OffsetCommit. It reads the offsets, checks the generation, and then replaces only
+// those offsets. A commit of a later generation thus fails either the check or the command
+// (INV-W7).
 func (s *Service) commit(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetCommitRequest, res *kmsg.OffsetCommitResponse,
 ) error {
-	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
-	refusal := s.checkCommitter(ctx, c, req.Group, who)
-	topics := make([]topicWork, len(req.Topics))
+	refusal := s.authorize(ctx, c, req.Group)
+	if refusal == nil && s.locate(req.Group) != s.self {
+		refusal = classic.ErrClosed
+	}
+	topics, before := make([]topicWork, len(req.Topics)), make([]group.Offsets, len(req.Topics))
 	for i, t := range req.Topics {
-		if topics[i] = (topicWork{name: t.Topic, err: refusal}); refusal == nil {
-			topics[i].err = authorizeOffsets(ctx, c, t.Topic, req.Group, access.Manage)
-		}
+		topics[i] = prepareTopic(ctx, c, req.Version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, req.Group,
+			access.Manage)
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
-		return s.storeOffsets(ctx, c, req.Group, &topics[i], req.Topics[i].Partitions)
+		err := s.readTopic(ctx, req.Group, &topics[i])
+		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
+			before[i] = cmp.Or(s.deps.ControlPlane.CachedGroup(metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}),
+				&group.Group{}).Offsets
+		}
+		return err
+	})
+	if refusal == nil {
+		refusal = s.checkCommitter(ctx, req.Group,
+			classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation})
+	}
+	for i := range topics {
+		topics[i].err = cmp.Or(refusal, topics[i].err)
+	}
+	runEach(ctx, topics, func(ctx context.Context, i int) error {
+		return s.storeOffsets(ctx, c, req.Group, &topics[i], before[i], req.Topics[i].Partitions)
 	})
 	for i, w := range topics {
-		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name}, report(ctx, c, req.Group, w.err)
+		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, req.Group, w.err)
 		for _, p := range req.Topics[i].Partitions {
 			if w.err == nil {
 				code = report(ctx, c, req.Group, checkCommitted(w.topic, p))
@@ -96,12 +130,9 @@ func (s *Service) commit(
 	return nil
 }
 
-// checkCommitter returns nil if the caller may commit by a membership that is as new as the request
-// (INV-W7). A deposed coordinator learns from the read that its group in memory is not current.
-func (s *Service) checkCommitter(ctx context.Context, c *kafka.Call, name string, who classic.Caller) error {
-	if err := authorize(ctx, c, name); err != nil {
-		return err
-	}
+// checkCommitter returns nil if the caller may commit by a membership that is as new as the call. A
+// deposed coordinator learns from the read that its group in memory is not current.
+func (s *Service) checkCommitter(ctx context.Context, name string, who classic.Caller) error {
 	reading, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	if _, err := s.deps.ControlPlane.ReadKafkaGroup(reading, name); err != nil {
@@ -122,35 +153,33 @@ func checkCommitted(t *metadata.Topic, p kmsg.OffsetCommitRequestTopicPartition)
 	return nil
 }
 
-// storeOffsets stores the valid offsets of one topic atomically.
+// storeOffsets stores the valid offsets of one topic atomically, unless they have changed from
+// before.
 func (s *Service) storeOffsets(
-	ctx context.Context, c *kafka.Call, name string, w *topicWork, partitions []kmsg.OffsetCommitRequestTopicPartition,
+	ctx context.Context, c *kafka.Call, name string, w *topicWork, before group.Offsets,
+	partitions []kmsg.OffsetCommitRequestTopicPartition,
 ) error {
-	if err := s.readTopic(ctx, name, w); err != nil {
-		return err
-	}
-	var offsets group.Offsets
+	change, changed := group.Change{Kind: group.Store}, false
 	for _, p := range partitions {
 		if checkCommitted(w.topic, p) == nil {
-			offsets = append(
-				offsets,
-				group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)},
-			)
+			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}
+			changed = changed || o != w.stored.Offsets.Find(o.Partition)
+			change.Offsets = append(change.Offsets, o)
+			change.Replaced = append(change.Replaced, group.Offset{Partition: o.Partition, Next: before.Find(o.Partition).Next})
 		}
 	}
-	changed := slices.ContainsFunc(
-		offsets,
-		func(o group.Offset) bool { return o != w.stored.Offsets.Find(o.Partition) },
-	)
-	if len(offsets) == 0 || !changed && !s.needsRenewal(w) {
+	if len(change.Offsets) == 0 || !changed && !s.needsRenewal(w) {
 		return nil
 	}
-	if err := c.ChargeStored(ctx, measureGrowth(w.stored.Offsets, offsets)); err != nil {
+	if err := c.ChargeStored(ctx, measureGrowth(w.stored.Offsets, change.Offsets)); err != nil {
 		return err
 	}
 	_, err := s.deps.ControlPlane.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: w.name, Topic: w.topic.UID, Group: name, Change: group.Change{Kind: group.Store, Offsets: offsets},
+		TopicName: w.name, Topic: w.topic.UID, Group: name, Owner: metadata.OwnerOf(c.Ticket.User()), Change: change,
 	})
+	if errors.Is(err, storage.ErrConflict) { // the client's retry is checked again
+		return classic.ErrClosed
+	}
 	return err
 }
 
@@ -177,62 +206,97 @@ func (s *Service) needsRenewal(w *topicWork) bool {
 	return policy.GroupMaxIdle.On && age > min(policy.GroupMaxIdle.Value/2, time.Minute)
 }
 
-// fetchOffsets serves OffsetFetch, on any broker.
+// fetchOffsets serves OffsetFetch, on any broker. Its request has the form of version 8 by now.
 func (s *Service) fetchOffsets(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, res *kmsg.OffsetFetchResponse,
 ) error {
-	refusal := authorize(ctx, c, req.Group, access.View)
-	listsAll := req.Topics == nil && req.Version >= 2
-	if refusal == nil && listsAll {
-		req.Topics, refusal = s.listCommitted(ctx, req.Group)
+	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
+	defer cancel()
+	readAll := sync.OnceValues(func() (*metadata.Catalog, error) { return s.deps.ControlPlane.ReadAll(ctx) })
+	for _, asked := range req.Groups {
+		out, err := s.fetchGroupOffsets(ctx, c, req.Version, asked, readAll)
+		if err != nil {
+			return err
+		}
+		res.Groups = append(res.Groups, out)
 	}
-	res.ErrorCode = report(ctx, c, req.Group, refusal)
-	topics := make([]topicWork, len(req.Topics))
-	for i, t := range req.Topics {
-		if topics[i] = (topicWork{name: t.Topic, err: refusal, stored: &group.Group{}}); refusal == nil {
-			topics[i].err = authorizeOffsets(ctx, c, t.Topic, req.Group, access.Manage, access.View)
-		}
-	}
-	runEach(ctx, topics, func(ctx context.Context, i int) error { return s.readTopic(ctx, req.Group, &topics[i]) })
-	for i, w := range topics {
-		if errors.Is(w.err, storage.ErrTopicNotFound) {
-			w.err = nil
-		}
-		out, code := kmsg.OffsetFetchResponseTopic{Topic: w.name}, report(ctx, c, req.Group, w.err)
-		if code != 0 && code != kerr.TopicAuthorizationFailed.Code { // clients expect no other in a partition
-			res.ErrorCode = code
-		}
-		numbers := req.Topics[i].Partitions
-		for _, o := range w.stored.Offsets {
-			// Tools would fail to read the end of a partition that a conversion has removed.
-			if listsAll && int(o.Partition) < w.topic.Partitions.Count {
-				numbers = append(numbers, o.Partition)
+	if req.Version < 8 {
+		res.ErrorCode = res.Groups[0].ErrorCode
+		for _, t := range res.Groups[0].Topics {
+			out := kmsg.OffsetFetchResponseTopic{Topic: t.Topic}
+			for _, p := range t.Partitions {
+				out.Partitions = append(out.Partitions, kmsg.OffsetFetchResponseTopicPartition(p))
 			}
+			res.Topics = append(res.Topics, out)
 		}
-		for _, number := range numbers {
-			o := w.stored.Offsets.Find(number)
-			if !c.Ticket.ReserveResponse(entryMemory + len(o.Metadata)) {
-				return errNoMemory
-			}
-			out.Partitions = append(out.Partitions, kmsg.OffsetFetchResponseTopicPartition{
-				Partition: number, Offset: o.Next, LeaderEpoch: -1, Metadata: &o.Metadata, ErrorCode: code,
-			})
-		}
-		res.Topics = append(res.Topics, out)
 	}
 	return nil
 }
 
+func (s *Service) fetchGroupOffsets(
+	ctx context.Context, c *kafka.Call, version int16, asked kmsg.OffsetFetchRequestGroup,
+	readAll func() (*metadata.Catalog, error),
+) (res kmsg.OffsetFetchResponseGroup, _ error) {
+	name, listsAll := asked.Group, asked.Topics == nil
+	refusal := s.authorize(ctx, c, name, access.View)
+	if refusal == nil && c.ResponseBytes > maxResponseBytes {
+		refusal = kerr.CoordinatorLoadInProgress
+	}
+	if refusal == nil && listsAll {
+		version = min(version, topicIDVersion-1)
+		asked.Topics, refusal = listCommitted(ctx, name, readAll)
+	}
+	res.Group, res.ErrorCode = name, report(ctx, c, name, refusal)
+	topics := make([]topicWork, len(asked.Topics))
+	for i, t := range asked.Topics {
+		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
+			access.Manage, access.View)
+	}
+	runEach(ctx, topics, func(ctx context.Context, i int) error { return s.readTopic(ctx, name, &topics[i]) })
+	for i, w := range topics {
+		if errors.Is(w.err, storage.ErrTopicNotFound) {
+			w.err = nil
+		}
+		out, code := kmsg.OffsetFetchResponseGroupTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, name, w.err)
+		// Clients expect no other error in a partition.
+		if code != 0 && code != kerr.TopicAuthorizationFailed.Code && code != kerr.UnknownTopicID.Code {
+			res.ErrorCode = code
+		}
+		numbers := asked.Topics[i].Partitions
+		for _, o := range w.stored.Offsets {
+			// Tools would fail to read the end of a partition that a conversion has removed.
+			if listsAll && o.Next >= 0 && int(o.Partition) < w.topic.Partitions.Count {
+				numbers, out.TopicID = append(numbers, o.Partition), w.topic.UID
+			}
+		}
+		for _, number := range numbers {
+			o := w.stored.Offsets.Find(number)
+			if err := c.ReserveEntries(1, len(o.Metadata)); err != nil {
+				return res, err
+			}
+			out.Partitions = append(out.Partitions, kmsg.OffsetFetchResponseGroupTopicPartition{
+				Partition: number, Offset: o.Next, LeaderEpoch: -1, Metadata: &o.Metadata, ErrorCode: code,
+			})
+		}
+		if len(numbers) > 0 || !listsAll {
+			res.Topics = append(res.Topics, out)
+		}
+	}
+	return res, nil
+}
+
 // listCommitted returns the topics in which a group has offsets that the caller may see.
-func (s *Service) listCommitted(ctx context.Context, name string) (topics []kmsg.OffsetFetchRequestTopic, _ error) {
-	all, err := s.deps.ControlPlane.ReadAll(ctx)
-	if err != nil {
+func listCommitted(
+	ctx context.Context, name string, readAll func() (*metadata.Catalog, error),
+) (topics []kmsg.OffsetFetchRequestGroupTopic, _ error) {
+	all, err := readAll()
+	if err = cmp.Or(err, ctx.Err()); err != nil {
 		return nil, err
 	}
 	visible := admission.ListFilter(ctx)
 	for _, topic := range all.TopicsOfKafkaGroup(name) {
 		if visible(topic, name) {
-			topics = append(topics, kmsg.OffsetFetchRequestTopic{Topic: topic})
+			topics = append(topics, kmsg.OffsetFetchRequestGroupTopic{Topic: topic})
 		}
 	}
 	return topics, nil

@@ -14,34 +14,74 @@ import (
 // concurrent use.
 type Exporter struct{ decoder batch.Decoder }
 
+// Format says how batches are exported. The zero value exports them whole, with their own times.
+type Format struct {
+	// AppendTime gives each record its append time, as Kafka's LogAppendTime does.
+	AppendTime bool
+	// MaxBytes, unless it is 0, ends the output before the first record that does not fit. With
+	// AtLeastOne, the first record always fits.
+	MaxBytes   int
+	AtLeastOne bool
+}
+
 // MaxExportBytes bounds what Exporter.Append adds for a batch. Append also keeps a buffer of
 // PlainBytes for a compressed one.
-func MaxExportBytes(h *batch.Header) int {
+func (f Format) MaxExportBytes(h *batch.Header) int {
 	// A record gains a length, an offset and two null markers, and its time delta can grow. Kafka's
 	// lengths are signed, which can add a byte to a field of 63 bytes or more.
-	const perRecord = 4 + 5 + 2 + 7
+	perRecord := 4 + 5 + 2 + 7
+	if f.AppendTime && h.Kind == batch.KindSparse { // each can have its own time, and so its own batch
+		perRecord += headerBytes
+	}
 	return headerBytes + int(h.PlainBytes) + int(h.PlainBytes)/63 + perRecord*int(h.Stored())
 }
 
-// Append adds the records of a stored batch, from an offset of its range on, to dst as one
-// uncompressed Kafka batch without a producer. base is the Kafka offset of the range's offset 0. It
-// adds nothing if there is no such record, or on an error. Errors: those of batch.Decoder.
-func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64) ([]byte, error) {
+// HasRecords reports whether Exporter.Append finds a record, or an error, from an offset on.
+func HasRecords(h *batch.Header, stored []byte, from storage.Offset) bool {
+	if h.Kind != batch.KindSparse || from <= h.Base {
+		return (h.HasData() || h.IsShadow()) && h.Stored() > 0
+	}
+	var d batch.Decoder
+	_, _ = d.Open(stored) // Err reports a failure
+	for r := new(batch.Record); d.Next(r); {
+		if d.Offset() >= from {
+			return true
+		}
+	}
+	return d.Err() != nil
+}
+
+// Append adds the records of a stored batch, from an offset of its range on, to dst as uncompressed
+// Kafka batches without a producer. base is the Kafka offset of the range's offset 0. It adds
+// nothing if there is no such record, or on an error. Errors: those of batch.Decoder.
+func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64, f Format) ([]byte, error) {
 	d := &e.decoder
 	if h, err := d.Open(stored); err != nil || !h.HasData() && !h.IsShadow() {
 		return dst, err
 	}
-	w := writer{out: dst}
+	w, attributes := writer{out: dst}, uint16(0)
 	for r := new(batch.Record); d.Next(r); {
-		if d.Offset() >= from {
-			w.add(base+int64(d.Offset()), r)
+		if d.Offset() < from {
+			continue
+		}
+		if f.AppendTime { // clients give all records of a batch its time
+			if r.Time, attributes = d.AppendTime(), flagAppendTime; toMillis(r.Time) != w.firstTime {
+				w = writer{out: w.finish(attributes)}
+			}
+		}
+		before := w
+		w.add(base+int64(d.Offset()), r)
+		if f.MaxBytes > 0 && len(w.out) > f.MaxBytes && (len(before.out) > 0 || !f.AtLeastOne) {
+			return before.finish(attributes), nil
 		}
 	}
-	if d.Err() != nil || w.count == 0 {
+	if d.Err() != nil {
 		return dst, d.Err()
 	}
-	return w.finish(0), nil
+	return w.finish(attributes), nil
 }
+
+func toMillis(t storage.Time) int64 { return max(int64(t)/nanosPerMilli, 0) }
 
 // AppendMarker adds a commit marker at a Kafka offset to dst. Clients skip it, and so advance over
 // offsets that have no record. Not all of them do that for an empty batch.
@@ -61,7 +101,7 @@ type writer struct {
 }
 
 func (w *writer) add(offset int64, r *batch.Record) {
-	millis := max(int64(r.Time)/nanosPerMilli, 0)
+	millis := toMillis(r.Time)
 	if w.count == 0 {
 		w.start, w.first, w.firstTime = len(w.out), offset, millis
 		w.out = append(w.out, make([]byte, headerBytes)...)
@@ -94,6 +134,9 @@ func appendField(dst, b []byte, null bool) []byte {
 }
 
 func (w *writer) finish(attributes uint16) []byte {
+	if w.count == 0 {
+		return w.out
+	}
 	b, be := w.out[w.start:], binary.BigEndian
 	for i := range headerBytes {
 		b[i] = 0xff // the leader epoch, producer, epoch and sequence stay -1

@@ -30,6 +30,7 @@ const (
 // The attributes of a Kafka batch.
 const (
 	codecMask         = 7
+	flagAppendTime    = 1 << 3
 	flagTransactional = 1 << 4
 	flagControl       = 1 << 5
 )

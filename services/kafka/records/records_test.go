@@ -80,8 +80,8 @@ var samples = []kmsg.Record{
 func export(t *testing.T, stored []byte) []byte {
 	t.Helper()
 	h, checkErr := batch.Check(stored)
-	out, err := new(Exporter).Append(nil, stored, 0, 0)
-	if checkErr != nil || err != nil || len(out) > MaxExportBytes(&h) {
+	out, err := new(Exporter).Append(nil, stored, 0, 0, Format{})
+	if checkErr != nil || err != nil || len(out) > (Format{}).MaxExportBytes(&h) {
 		t.Fatalf("exported %d bytes of %+v: %v, %v", len(out), h, checkErr, err)
 	}
 	return out
@@ -152,9 +152,9 @@ func TestClientReadsExportedOffsetsAndSkipsTheMarker(t *testing.T) {
 	stored, _ := newImporter(new(int)).Import(encode(7, samples...), Target{})
 	batch.Stamp(stored, 10, 1, storage.Slice{})
 	var e Exporter
-	out, _ := e.Append(nil, stored, 12, 100)
-	out, _ = e.Append(out, stored, 14, 100)
-	out, _ = e.Append(out, batch.Lost(14, 5, 1, 200), 14, 100)
+	out, _ := e.Append(nil, stored, 12, 100, Format{})
+	out, _ = e.Append(out, stored, 14, 100, Format{})
+	out, _ = e.Append(out, batch.Lost(14, 5, 1, 200), 14, 100, Format{})
 	got, next := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{},
 		&kmsg.FetchResponseTopicPartition{RecordBatches: AppendMarker(out, 1<<40, 0)}, kgo.DefaultDecompressor(), nil)
 	if got.Err != nil || len(got.Records) != 2 || got.Records[1].Offset != 113 || next != 1<<40+1 {

@@ -98,6 +98,7 @@ var settings = []setting{
 	{"kafka", stringSetter(func(c *serverConfig) *string { return &c.Kafka })},
 	{"kafka_advertise", stringSetter(func(c *serverConfig) *string { return &c.KafkaAdvertise })},
 	{"kafka_auto_create", boolSetter(func(c *serverConfig) *bool { return &c.KafkaAutoCreate })},
+	{"kafka_ignore_guarantees", boolSetter(func(c *serverConfig) *bool { return &c.KafkaIgnoreGuarantees })},
 	{"bootstrap", boolSetter(func(c *serverConfig) *bool { return &c.Bootstrap })},
 	{"bootstrap_expect", intSetter(func(c *serverConfig) *int { return &c.BootstrapExpect })},
 	{"founders", listSetter(func(c *serverConfig) *[]string { return &c.Founders })},

@@ -30,6 +30,7 @@ type devFlags struct {
 	data, api, ops, readyFile, logLevel, bucket string
 	kafka                                       string
 	nodes, zones                                int
+	kafkaAutoCreate                             bool
 	hosts, adminKeys                            []string
 }
 
@@ -68,6 +69,9 @@ and a cluster also uses 5002 to 5004.`,
 			if f.kafka = defaultToLoopback(f.kafka); f.kafka == "none" {
 				f.kafka = ""
 			}
+			if f.kafkaAutoCreate && f.kafka == "" {
+				return exit.Usage("--kafka-auto-create needs the Kafka listener: choose its port with --kafka")
+			}
 			return runDev(cmd.Context(), f, std)
 		},
 	}
@@ -78,6 +82,7 @@ and a cluster also uses 5002 to 5004.`,
 	fl.StringVar(&f.ops, "ops", "", "operations address (default: the API port plus 1)")
 	fl.StringVar(&f.kafka, "kafka", "",
 		"Kafka address, or none (default: port 9092 if it is free and --api is not set)")
+	fl.BoolVar(&f.kafkaAutoCreate, "kafka-auto-create", false, "create a missing topic when a Kafka client asks for it")
 	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
 	fl.StringVar(&f.bucket, "bucket", "", "bucket `URL` for tiered storage, or none (default: \"bucket\" in --data)")
 	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil,
@@ -178,6 +183,9 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			Bucket:          f.bucketURL(),
 			AllowedHosts:    f.hosts,
 			AdminKeys:       adminKeys,
+
+			KafkaAutoCreate:       f.kafkaAutoCreate,
+			KafkaIgnoreGuarantees: true, // so that the declarations of a production cluster apply
 		},
 		level: level, readyFile: f.readyFile,
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
@@ -206,6 +214,9 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	}
 	if f.kafka != "" {
 		words = append(words, "--kafka", b.KafkaAddr())
+	}
+	if f.kafkaAutoCreate {
+		words = append(words, "--kafka-auto-create")
 	}
 	if f.bucket != "" {
 		words = append(words, "--bucket", f.bucket)

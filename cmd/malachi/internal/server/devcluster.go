@@ -153,6 +153,7 @@ func planNodes(f devFlags, ports *freeport.Set) ([]*devNode, error) {
 			}
 			n.kafka = addr
 			text += "kafka: " + strconv.Quote(addr) + "\n"
+			text += fmt.Sprintf("kafka_auto_create: %t\nkafka_ignore_guarantees: true\n", f.kafkaAutoCreate)
 		}
 		if n.zone != "" {
 			text += "attributes: [zone=" + n.zone + "]\n"

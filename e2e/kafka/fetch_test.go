@@ -1,0 +1,151 @@
+package kafka
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/e2e/testcluster"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 4)
+	asked, want := kmsg.FetchRequestTopic{Topic: "t"}, ledger{}
+	for p := range int32(4) {
+		var batch []*kgo.Record
+		for range 6 {
+			batch = append(batch, &kgo.Record{Topic: "t", Partition: p, Value: make([]byte, 1000)})
+		}
+		k := c.connect(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ManualFlushing())
+		for _, r := range batch {
+			k.Produce(t.Context(), r, nil)
+		}
+		check(t, k.Flush(t.Context()))
+		want.add(batch...)
+		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p})
+	}
+	// The limits of the response and of each partition, and the records that fit.
+	for _, limits := range [][3]int32{
+		{10_000, 10_000, 6}, {15_000, 10_000, 12}, {100_000, 10_000, 24}, {3000, 10_000, 2}, {100_000, 2500, 8},
+		{100_000, 10, 1}, {10, 10_000, 1},
+	} {
+		for i := range asked.Partitions {
+			asked.Partitions[i].PartitionMaxBytes = limits[1]
+		}
+		res := c.dial(0).call(&kmsg.FetchRequest{Version: 11, MaxBytes: limits[0], Topics: []kmsg.FetchRequestTopic{asked}})
+		var records int32
+		for _, p := range res.(*kmsg.FetchResponse).Topics[0].Partitions {
+			got, next := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{}, &p, kgo.DefaultDecompressor(), nil)
+			if records += int32(len(got.Records)); got.Err != nil || next != int64(len(got.Records)) {
+				t.Errorf("%v: %d records lead to offset %d: %v", limits, len(got.Records), next, got.Err)
+			}
+		}
+		if records != limits[2] {
+			t.Errorf("%v: got %d records", limits, records)
+		}
+	}
+	want.wantEqual(t, c.fetchAll("t", 4))
+}
+
+func TestOldFetchVersionsGetNoCommitMarker(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1))
+	c.send(spread("t", 0, 1, 1)...)
+	c.roll("t")
+	a.wantTrim("t", 0, 1, 1, nil) // it saves the producers, in a control batch
+	fetch := func(version int16) []*kgo.Record {
+		res := c.dial(0).call(&kmsg.FetchRequest{Version: version, MaxBytes: 1, Topics: []kmsg.FetchRequestTopic{
+			{Topic: "t", Partitions: []kmsg.FetchRequestTopicPartition{{FetchOffset: 1, PartitionMaxBytes: 1}}},
+		}}).(*kmsg.FetchResponse)
+		got, _ := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{KeepControlRecords: true},
+			&res.Topics[0].Partitions[0], kgo.DefaultDecompressor(), nil)
+		check(t, got.Err)
+		return got.Records
+	}
+	if old, current := fetch(10), fetch(11); len(old) > 0 || len(current) != 1 || !current[0].Attrs.IsControl() {
+		t.Fatalf("versions 10 and 11 get %v and %v", old, current)
+	}
+	next := c.send(spread("t", 1, 2, 1)...)[0]
+	if got := fetch(10); len(got) != 1 || got[0].Offset != next.Offset {
+		t.Errorf("version 10 then gets %v", got)
+	}
+}
+
+func TestNewPartitionRefusesASecondBatchBeforeTheFirst(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	c, record := start(t, testcluster.New(t, 1)), kmsg.Record{Value: []byte("v")}
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1))
+	wantError(t, c.dial(0).produce(request("t", 0, 1, record)), kerr.OutOfOrderSequenceNumber)
+	check(t, c.dial(0).produce(request("t", 0, 0, record)))
+	check(t, c.dial(0).produce(request("t", 0, 1, record)))
+	c.wantCount("t", 2)
+
+	check(t, a.remove("t"))
+	check(t, a.create("t", 1))
+	check(t, c.dial(0).produce(request("t", 0, 2, record))) // the producer has not noticed
+}
+
+func TestSearchByTimeFindsRecordsOfAFastClock(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 1)
+	all, ahead := spread("t", 0, 4, 1), time.Now().Add(3*time.Hour)
+	for i, minutes := range []time.Duration{0, 1, 3, 2} {
+		all[i].Timestamp = ahead.Add(minutes * time.Minute)
+		c.send(all[i])
+	}
+	const maxTimestamp, earliestLocal, lastUploaded = -3, -4, -5
+	for millis, want := range map[int64]int64{
+		all[0].Timestamp.UnixMilli(): all[0].Offset, all[1].Timestamp.UnixMilli(): all[1].Offset,
+		all[3].Timestamp.UnixMilli(): all[2].Offset, all[2].Timestamp.UnixMilli() + 1: -1,
+		maxTimestamp: all[2].Offset, earliestLocal: 0, lastUploaded: -1,
+	} {
+		if got := c.findOffset("t", 0, millis); got != want {
+			t.Errorf("time %d is at offset %d, want %d", millis, got, want)
+		}
+	}
+}
+
+func TestLogAppendTimeReplacesTheProducersClock(t *testing.T) {
+	t.Parallel()
+	base := testcluster.New(t, 1)
+	base.Brokers[0].Bucket = "dir:" + t.TempDir()
+	c := start(t, base)
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1, "message.timestamp.type=LogAppendTime", "cleanup.policy=compact"))
+	var appended []int64
+	for i := range int32(3) {
+		res := c.dial(0).call(request("t", 0, i, kmsg.Record{Key: fmt.Append(nil, i%2), Value: []byte("v")}))
+		appended = append(appended, res.(*kmsg.ProduceResponse).Topics[0].Partitions[0].LogAppendTime)
+		testwait.Until(t, "the time changes", func() bool { return time.Now().UnixMilli() > appended[i]+5 })
+	}
+	for range 2 {
+		var got []int64
+		for _, r := range c.fetchAll("t", 1) {
+			if got = append(got, r.Timestamp.UnixMilli()); r.Attrs.TimestampType() != 1 ||
+				c.findOffset("t", 0, r.Timestamp.UnixMilli()) != r.Offset {
+				t.Errorf("got %+v", r)
+			}
+		}
+		if !slices.Equal(got, appended) || got[0] <= 0 {
+			t.Fatalf("got the times %v, want %v", got, appended)
+		}
+		testcluster.Call(t, c.native.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: "t"})
+		c.awaitCompaction("t")
+		appended = appended[len(appended)-2:]
+	}
+}

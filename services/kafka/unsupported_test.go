@@ -1,0 +1,59 @@
+package kafka
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// exchange returns the response to a request, on a connection that must stay open.
+func exchange(t *testing.T, s *Server, req kmsg.Request, version int16) kmsg.Response {
+	t.Helper()
+	socket := &script{in: bytes.NewReader(format(req, version))}
+	if err := s.newConn(socket, "").serveRequest(t.Context()); err != nil {
+		t.Fatalf("%s, version %d: %v", kmsg.NameForKey(req.Key()), version, err)
+	}
+	res, body := req.ResponseKind(), socket.out[8:]
+	if res.IsFlexible() {
+		body = body[1:]
+	}
+	if err := res.ReadFrom(body); err != nil {
+		t.Fatal(err)
+	}
+	return res
+}
+
+func TestEveryOtherCallIsRefusedOnAnOpenConnection(t *testing.T) {
+	s, code := newServer(), ""
+	s.deps.Observe = func(_, outcome string, _ time.Duration) { code = outcome }
+	for key := range kmsg.Key(kmsg.MaxKey + 1) {
+		// The first needs a handshake, and the header of the second has no client ID.
+		if key.Request() == nil || key == kmsg.SASLAuthenticate || key == kmsg.ControlledShutdown {
+			continue
+		}
+		for version := range key.Request().MaxVersion() + 1 {
+			if api := s.apis[key]; api == nil || version < api.Min || version > api.Max {
+				if exchange(t, s, key.Request(), version); code != "UNSUPPORTED_VERSION" {
+					t.Errorf("%s, version %d: %s", key.Name(), version, code)
+				}
+			}
+		}
+	}
+	acls := exchange(t, s, &kmsg.CreateACLsRequest{Creations: make([]kmsg.CreateACLsRequestCreation, 2)}, 3)
+	if all := acls.(*kmsg.CreateACLsResponse).Results; len(all) != 2 || all[1].ErrorCode != 35 {
+		t.Errorf("CreateACLs: %+v", all)
+	}
+	producers := exchange(t, s, &kmsg.DescribeProducersRequest{
+		Topics: []kmsg.DescribeProducersRequestTopic{{Topic: "t", Partitions: []int32{7}}},
+	}, 0).(*kmsg.DescribeProducersResponse).Topics[0]
+	if p := producers.Partitions[0]; producers.Topic != "t" || p.Partition != 7 || p.ErrorCode != 35 {
+		t.Errorf("DescribeProducers: %+v", producers)
+	}
+	beat := exchange(t, s, &kmsg.ConsumerGroupHeartbeatRequest{}, 1).(*kmsg.ConsumerGroupHeartbeatResponse)
+	if !strings.Contains(*beat.ErrorMessage, "group.protocol=classic") {
+		t.Errorf("the new group protocol: %s", *beat.ErrorMessage)
+	}
+}
