@@ -40,7 +40,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	if err != nil {
-		terminal.Say(root.ErrOrStderr(), "malachi: %s", exit.Message(err))
+		terminal.Say(root.ErrOrStderr(), "malachi: %s", terminal.Lines(exit.Message(err)))
 	}
 	return exit.Code(err)
 }

@@ -76,7 +76,7 @@ shows when it is complete, and which copies it cannot reach.`,
 		default:
 			terminal.Say(std.Err, "the records are not erased yet: see `malachi topic describe %s`", args[0])
 		}
-		terminal.Say(std.Err, "%s", describeOutOfReach(st.GetOutOfReach()))
+		terminal.Say(std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
 		if out.Value == "none" {
 			return nil
 		}

@@ -68,7 +68,7 @@ func sayAboveProgress(w io.Writer, text string) {
 	if terminal.Is(w) {
 		fmt.Fprint(w, terminal.ClearLine)
 	}
-	terminal.Say(w, "%s", terminal.Visible([]byte(text)))
+	terminal.Say(w, "%s", text)
 }
 
 // showElapsed shows a text and the time since the call on a terminal, until stop is called.

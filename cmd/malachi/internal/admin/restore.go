@@ -109,7 +109,7 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	}
 	question := fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())
 	if plan.GetOpensProtectedData() {
-		terminal.Say(std.Err, "%s", opensProtectedData)
+		terminal.Say(std.Err, opensProtectedData)
 		question = fmt.Sprintf("Restore this from cluster %s WITHOUT access control?", plan.GetCluster())
 	}
 	if err != nil || f.plan {

@@ -20,7 +20,7 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 	if err := MustConfirm(std, yes); err != nil {
 		return err
 	}
-	fmt.Fprintf(std.Err, "%s [y/N] ", question)
+	fmt.Fprintf(std.Err, "%s [y/N] ", terminal.Escape(question))
 	answer := make(chan string, 1)
 	go func() {
 		line, _ := bufio.NewReader(io.LimitReader(std.In, 64)).ReadString('\n') // a read error means no

@@ -29,7 +29,7 @@ func ShowProgress(w io.Writer, text func() string) (stop func()) {
 		for {
 			select {
 			case <-tick.C:
-				fmt.Fprint(w, ClearLine, text())
+				fmt.Fprint(w, ClearLine, Escape(text()))
 			case <-ctx.Done():
 				fmt.Fprint(w, ClearLine)
 				return

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strings"
 
 	"github.com/mattn/go-isatty"
 )
@@ -24,7 +25,37 @@ func Is(stream any) bool {
 	return ok && isatty.IsTerminal(f.Fd())
 }
 
-// Say prints a line. It ignores write errors, because the exit code also reports the outcome.
+// Say prints a line. It escapes the control characters of its arguments, so only the format and
+// Lines can start another line. It ignores write errors, because the exit code also reports the
+// outcome.
 func Say(w io.Writer, format string, args ...any) {
-	_, _ = fmt.Fprintf(w, format+"\n", args...)
+	if false {
+		_ = fmt.Sprintf(format, args...) // makes vet check the calls
+	}
+	safe := make([]any, len(args))
+	for i, arg := range args {
+		safe[i] = argument{arg}
+	}
+	_, _ = fmt.Fprintf(w, format+"\n", safe...)
+}
+
+// Lines is an argument of Say that keeps its line breaks and tabs.
+type Lines string
+
+// argument formats a value without control characters.
+type argument struct{ value any }
+
+// Format implements fmt.Formatter.
+func (a argument) Format(f fmt.State, verb rune) {
+	text := fmt.Sprintf(fmt.FormatString(f, verb), a.value)
+	if _, ok := a.value.(Lines); ok {
+		_, _ = f.Write(Visible([]byte(text)))
+	} else {
+		_, _ = io.WriteString(f, Escape(text))
+	}
+}
+
+// Escape is Visible for one line: it also escapes tabs and newlines.
+func Escape(text string) string {
+	return strings.ReplaceAll(strings.ReplaceAll(string(Visible([]byte(text))), "\n", `\u000a`), "\t", `\u0009`)
 }

@@ -300,7 +300,7 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		return terminal.ShowJSON(std.Out, format, b)
 	}
 	if live {
-		terminal.Say(std.Out, "%s%s", clearScreen, time.Now().Format(time.TimeOnly))
+		terminal.Say(std.Out, clearScreen+"%s", time.Now().Format(time.TimeOnly))
 	}
 	return terminal.ShowTable(std.Out, func(row func(...any)) {
 		if v.Health != "" {
