@@ -14,6 +14,7 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/filter"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the
@@ -122,6 +123,15 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	if _, _, _, err := cfg.Until.decode(); err != nil {
 		errs = append(errs, fmt.Errorf("consume %s: Until: %w", topicName, err))
 	}
+	if until, ok := partition.ParseCursor(cfg.Until.token); ok {
+		if from, ok := partition.ParseCursor(cfg.From.token); !ok || from.Number != until.Number {
+			errs = append(
+				errs,
+				fmt.Errorf("consume %s: the end is %s, so the start must be an offset of partition %d: %w",
+					topicName, until, until.Number, storage.ErrInvalid),
+			)
+		}
+	}
 	compiled, err := cfg.Filter.compile()
 	if err != nil {
 		errs = append(errs, fmt.Errorf("topic %s: %w", topicName, err))
@@ -200,7 +210,7 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 				return
 			}
 			next = c.prefetchPage(ctx, &fetching, p.GetCursor()) // while this page is read
-			if !c.deliverPage(ctx, items, yield) {
+			if !c.deliverPage(ctx, items, p.GetCursor(), yield) {
 				return
 			}
 			c.advancePage(p.GetCursor())
@@ -328,7 +338,7 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		}
 		switch {
 		case err != nil:
-			return page{err: err}
+			return page{err: c.cfg.From.explainRefusal(err)}
 		case resp.GetCursor() == "":
 			return page{
 				err: &Error{
@@ -429,14 +439,22 @@ func (c *Consumer) saveBatchProgress() {
 	c.open = false
 }
 
-// deliverPage yields the items of a page and reports whether the loop continues.
-func (c *Consumer) deliverPage(ctx context.Context, p *pageReader, yield func(Record, error) bool) bool {
+// deliverPage yields the items of a page, which ends at next, and reports whether the loop
+// continues.
+func (c *Consumer) deliverPage(ctx context.Context, p *pageReader, next string, yield func(Record, error) bool) bool {
+	end, inPartition := partition.ParseCursor(next)
 	for p.readItem() {
 		if ctx.Err() != nil {
 			yield(Record{}, context.Cause(ctx))
 			return false
 		}
-		if p.end > 0 { // otherwise only the end of the page moves the cursor past the item
+		switch {
+		case p.end == 0: // only the end of the page moves the cursor past the item
+		case inPartition && p.err == nil && p.record.Offset >= end.Offset: // the batch crosses Until
+			return true
+		case inPartition && p.base != nil:
+			c.cursor = partition.Cursor{Number: end.Number, Offset: min(*p.base+int64(p.end), end.Offset)}.String()
+		default:
 			if p.header.Slice != c.slice {
 				c.saveBatchProgress()
 			}

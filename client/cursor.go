@@ -1,6 +1,7 @@
 package client
 
 import (
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"slices"
@@ -12,6 +13,7 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Start is where a consumer begins. The zero value is Earliest.
@@ -35,6 +37,26 @@ func At(t time.Time) Start {
 
 // Cursor starts at a position from Consumer.Cursor or from a broker. An empty token means Earliest.
 func Cursor(token string) Start { return Start{token: token} }
+
+// AtOffset starts at a Kafka offset, and reads only that partition, as a Kafka consumer does. It is
+// the same as Cursor with PARTITION@OFFSET. It can also end a read of that partition, or be the
+// target of ResetGroup for a Kafka group.
+func AtOffset(number int32, offset int64) Start {
+	return Cursor(partition.Cursor{Number: number, Offset: offset}.String())
+}
+
+func (s Start) isOffset() bool {
+	_, ok := partition.ParseCursor(s.token)
+	return ok
+}
+
+// explainRefusal says why a broker has refused an offset as a cursor.
+func (s Start) explainRefusal(err error) error {
+	if e, ok := errors.AsType[*Error](err); ok && e.Reason == malachiv1.Reason_INVALID_CURSOR && s.isOffset() {
+		e.Message += "; a broker older than 0.5.0 does not accept PARTITION@OFFSET"
+	}
+	return err
+}
 
 // Broker cursors point between pages. A position within a page is the page's cursor plus the next
 // offset of each range that has advanced. A record count would not work, because a second fetch may

@@ -138,6 +138,8 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 	switch {
 	case err != nil:
 		return nil, err
+	case cfg.From.isOffset():
+		return nil, fmt.Errorf("group %s: a member cannot start at an offset of one partition: %w", group, ErrInvalid)
 	case cfg.Session != 0 && (cfg.Session < time.Second || cfg.Session > 10*time.Minute):
 		return nil, fmt.Errorf("group %s: Session is %v, want 1s to 10m: %w", group, cfg.Session, storage.ErrInvalid)
 	case cfg.CommitEvery < 0 || cfg.Commit < CommitAuto || cfg.Commit > CommitManual:
@@ -174,7 +176,7 @@ type GroupReset struct {
 }
 
 // ResetGroup sets a consumer group's position, and creates the group if necessary. It returns the
-// new position and lag.
+// new position and lag. AtOffset changes only that partition, and creates a Kafka group.
 func (c *Client) ResetGroup(
 	ctx context.Context, topicName, group string, r GroupReset,
 ) (*malachiv1.ResetGroupResponse, error) {
@@ -190,7 +192,7 @@ func (c *Client) ResetGroup(
 		DryRun: r.DryRun,
 	})
 	if err != nil {
-		return nil, AsError("reset group", err)
+		return nil, r.To.explainRefusal(AsError("reset group", err))
 	}
 	return resp, nil
 }

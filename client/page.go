@@ -21,6 +21,7 @@ type pageReader struct {
 
 	header    batch.Header
 	partition *int32
+	base      *int64         // the Kafka offset of the range's offset 0
 	decoder   *batch.Decoder // one per batch, so that records stay valid; nil between batches
 	raw       batch.Record
 	from      storage.Offset // the batch's first offset that belongs to the page
@@ -57,7 +58,8 @@ func (p *pageReader) readItem() bool {
 		default:
 			if p.end = p.decoder.Offset() + 1; p.end > p.from && p.filter.Match(&p.raw) {
 				p.record = toRecord(&p.raw, time.Unix(0, int64(p.decoder.AppendTime())))
-				if p.record.Partition = p.partition; p.ids {
+				p.record.setPlace(p.partition, p.base, p.end-1)
+				if p.ids {
 					p.record.ID = p.decoder.ID(&p.raw)
 				}
 				return true
@@ -69,7 +71,7 @@ func (p *pageReader) readItem() bool {
 
 func (p *pageReader) openBatch() {
 	b := p.batches[0]
-	p.batches, p.partition = p.batches[1:], b.Partition
+	p.batches, p.partition, p.base = p.batches[1:], b.Partition, b.KafkaBaseOffset
 	var err error
 	if p.header, err = batch.ParseHeader(b.GetData()); err != nil {
 		p.header = batch.Header{}
@@ -78,7 +80,8 @@ func (p *pageReader) openBatch() {
 	}
 	p.end = p.header.Base
 	p.from = p.header.Base + storage.Offset(max(b.GetSkipRecords(), 0))
-	if !p.header.HasData() || !p.header.End().Holds(p.from) {
+	// Only the pages of a single partition have shadow tombstones.
+	if !p.header.HasData() && !p.header.IsShadow() || !p.header.End().Holds(p.from) {
 		return
 	}
 	p.decoder = new(batch.Decoder)
@@ -94,6 +97,15 @@ func (p *pageReader) closeBatch(damage error) {
 		p.record = Record{}
 		p.err = &BatchError{Topic: p.topic, Base: p.header.Base, Records: p.header.Records, Err: damage}
 		p.end = p.header.End().Next()
+	}
+}
+
+// setPlace sets the partition of a record, and its offset, which is ahead of base.
+func (r *Record) setPlace(partition *int32, base *int64, ahead storage.Offset) {
+	if r.Partition = partition; base != nil {
+		r.Offset = *base + int64(ahead)
+	} else if partition != nil {
+		r.Offset = -1
 	}
 }
 

@@ -41,6 +41,9 @@ type Record struct {
 	// Partition is the Kafka partition that a consumer read the record from, or nil if the topic is
 	// elastic. Records share the number, so do not modify it. Produce ignores it.
 	Partition *int32
+	// Offset is the record's Kafka offset, if Partition is not nil. It is -1 if the broker does not
+	// report it. Produce ignores it.
+	Offset int64
 	// ToPartition, if not nil, is the Kafka partition to write to, instead of the one that the
 	// topic's partitioner chooses. A tombstone then deletes its key only there. Records that name
 	// the same partition keep their order, but have none relative to those that name no partition.

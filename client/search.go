@@ -166,8 +166,9 @@ func yieldUntilError(
 func fromFetched(m *malachiv1.FetchedRecord) Record {
 	r := Record{
 		Key: m.GetKey().GetData(), Value: m.GetValue().GetData(), ID: m.GetId(), Tombstone: m.GetTombstone(),
-		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(), Partition: m.Partition,
+		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(),
 	}
+	r.setPlace(m.Partition, m.Offset, 0)
 	if r.Key == nil && m.GetKey() != nil {
 		r.Key = []byte{}
 	}

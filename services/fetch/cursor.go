@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // A cursor may come from a broker whose metadata is newer than this one's. The
@@ -44,6 +45,10 @@ func (s *Service) resolveStart(
 }
 
 func parseCursor(t *metadata.Topic, token string) (frontier.Frontier, error) {
+	if _, ok := partition.ParseCursor(token); ok {
+		return frontier.Frontier{}, fmt.Errorf("PARTITION@OFFSET can only start a Fetch, end one in the same "+
+			"partition, or reset a group: %w", frontier.ErrMalformed)
+	}
 	f, err := frontier.Parse(token, t.UID)
 	if err != nil {
 		return f, err

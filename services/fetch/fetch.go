@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/keyindex"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
@@ -174,6 +175,9 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 	r, err := s.parseRequest(ctx, req)
 	if err != nil {
 		return nil, err
+	}
+	if from, ok := partition.ParseCursor(req.GetCursor()); ok {
+		return s.fetchPartition(ctx, req, from, r)
 	}
 	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {
@@ -477,6 +481,12 @@ func (s *Service) atTail(ctx context.Context, t *metadata.Topic, f *frontier.Fro
 
 // GetCursor makes a cursor without reading.
 func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.GetCursorResponse, error) {
+	if c, ok := partition.ParseCursor(req.GetCursor()); ok && len(req.GetDelivered()) == 0 {
+		if _, err := s.ResolvePartition(ctx, req.GetTopic(), c); err != nil {
+			return nil, err
+		}
+		return s.newCursorResponse(c.String()), nil
+	}
 	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if errors.Is(err, storage.ErrUnavailable) && req.GetAllowStale() && req.GetCursor() == "" {
 		if cached, ok := s.deps.Topics.CachedTopic(req.GetTopic()); ok && !s.meansLatest(req.GetStart()) {
@@ -494,11 +504,15 @@ func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.GetCursorResponse{Cursor: token}
+	return s.newCursorResponse(token), nil
+}
+
+func (s *Service) newCursorResponse(cursor string) *v1.GetCursorResponse {
+	out := &v1.GetCursorResponse{Cursor: cursor}
 	if s.deps.Servers != nil {
 		out.Servers = s.deps.Servers()
 	}
-	return out, nil
+	return out
 }
 
 // Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says

@@ -132,7 +132,7 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 	cost := scanCost(b.scanner, h)
 	b.scanned += cost
 	next := h.Records
-	if b.scanner.MayMatch(h) {
+	if b.scanner.MayMatch(h) || h.IsShadow() { // its header has the position of its partition, not of its key
 		if more := int(h.PlainBytes) - b.decodeReserved; h.Codec != batch.CodecNone && more > 0 {
 			if !b.ticket.ReserveResponse(more) {
 				return fmt.Errorf("no memory to decode the next batch: %w", storage.ErrOverloaded)

@@ -230,7 +230,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		oldest = math.MinInt64 // paging must advance, even at the cost of the order between ranges
 	}
 	for m := t.found.Last(); m != nil && m.AppendTime >= oldest && len(p.records) < p.count; m = t.found.Last() {
-		if err := p.addRecord(m, walk.topic.PartitionOf(t.r)); err != nil {
+		if err := p.addRecord(m, placeOf(walk.topic, t.r)); err != nil {
 			return err
 		} else if p.ended {
 			break
@@ -244,7 +244,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 
 // addRecord adds a copy of a record, so that the page does not retain whole batches. It sets ended
 // instead if the record does not fit.
-func (p *lastPage) addRecord(m *filter.Match, partition *int32) error {
+func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 	r := &m.Record
 	size := len(r.Value)
 	r.Value = truncateText(r.Value, p.maxValueBytes)
@@ -264,7 +264,7 @@ func (p *lastPage) addRecord(m *filter.Match, partition *int32) error {
 		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
 	}
 	out := rpc.RecordTo(r, m.AppendTime, p.encoding)
-	out.Id, out.Partition = m.ID, partition
+	place.labelRecord(out, m)
 	if len(r.Value) < size {
 		if out.ValueBytes = new(int32(size)); p.encoding == v1.Encoding_JSON {
 			out.Value = rpc.Payload(r.Value, v1.Encoding_TEXT) // "123" cut from "12345" is not the value 123

@@ -18,9 +18,9 @@ func (s *Service) ReadRange(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, from frontier.Position, o Options, sink Sink,
 ) (next storage.Offset, _ Result, err error) {
 	f := frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{from}, Since: math.MaxUint32}
+	o.Part.ShadowEpoch = t.Partitions.Epoch // those of an earlier conversion can follow their key's next value
 	b := &pageBuilder{opts: o, ticket: ticket, sink: sink, buffers: ticket}
 	b.reset(ctx)
-	b.shadowEpoch = t.Partitions.Epoch // those of an earlier conversion can follow their key's next value
 	err = s.readPosition(ctx, t, &f, &f.Positions[0], b)
 	s.finishPage(t, &frontier.Frontier{}, b)
 	return f.Positions[0].Offset, b.result, err

@@ -25,7 +25,7 @@ func (s *Service) fetchPage(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, r request,
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
-	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.partition = t.PartitionOf(in) }
+	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.place = placeOf(t, in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
 	if err != nil {
 		return nil, err
@@ -55,7 +55,32 @@ type protoPage struct {
 	values          int  // of json payloads, at most
 	ended           bool // there is no room or time for more
 	lastSlice       storage.Slice
-	partition       *int32 // of the current range
+	place           kafkaPlace // of the current range
+}
+
+// kafkaPlace is the partition of a range and its base offset there. Both are nil in an elastic
+// topic.
+type kafkaPlace struct {
+	partition *int32
+	base      *int64
+}
+
+func placeOf(t *metadata.Topic, r *metadata.Range) (k kafkaPlace) {
+	if k.partition = t.PartitionOf(r); k.partition != nil {
+		k.base = new(r.Partition.Base)
+	}
+	return k
+}
+
+// labelRecord adds the ID, the partition and the Kafka offset of a match to its record.
+func (k kafkaPlace) labelRecord(r *v1.FetchedRecord, m *filter.Match) {
+	if r.Id = m.ID; k.partition != nil {
+		r.Partition, r.Offset = k.partition, new(*k.base+int64(m.Offset))
+	}
+}
+
+func (k kafkaPlace) newBatch(data []byte, skip uint32) *v1.RawBatch {
+	return &v1.RawBatch{Data: data, SkipRecords: int32(skip), Partition: k.partition, KafkaBaseOffset: k.base}
 }
 
 // Reset implements Sink.
@@ -87,7 +112,7 @@ func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32)
 			return Taken{}, err
 		}
 	}
-	p.out.Batches = append(p.out.Batches, &v1.RawBatch{Data: data, SkipRecords: int32(skip), Partition: p.partition})
+	p.out.Batches = append(p.out.Batches, p.place.newBatch(data, skip))
 	p.records, p.bytes = p.records+int(records), p.bytes+len(data)
 	return Taken{Records: records, Offsets: h.Records - skip, Bytes: len(data), Scanned: scanned}, nil
 }
@@ -169,10 +194,10 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 		if ok, err = p.reserve(cap(data)); !ok {
 			return false, err
 		}
-		p.out.Batches, size = append(p.out.Batches, &v1.RawBatch{Data: data, Partition: p.partition}), len(data)
+		p.out.Batches, size = append(p.out.Batches, p.place.newBatch(data, 0)), len(data)
 	} else {
 		rec := rpc.RecordTo(r, m.AppendTime, p.req.encoding)
-		rec.Id, rec.Partition = m.ID, p.partition
+		p.place.labelRecord(rec, m)
 		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
 			rpc.MakePortable(rec, r)
 			p.encoded += proto.Size(rec)

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// Part customizes a fetch for a consumer group member, which reads part of a topic.
+// Part customizes a fetch that reads part of a topic, as a consumer group member does.
 type Part struct {
 	// Wake is signaled when the assignment may have changed. If Changed then returns true, the long
 	// poll ends.
@@ -25,6 +25,8 @@ type Part struct {
 	// Uncounted marks an internal read, which needs no grant and is left out of limits, metrics and
 	// traces.
 	Uncounted bool
+	// ShadowEpoch selects the shadow tombstones that the sink gets. It is 0 for none.
+	ShadowEpoch uint32
 }
 
 // Page returns a page of a part of a topic, from f on.

@@ -240,8 +240,6 @@ type pageBuilder struct {
 	sink   Sink
 	// buffers holds the batches that are read. A scan releases them before each further read.
 	buffers *admission.Ticket
-	// shadowEpoch selects the shadow tombstones that the sink gets. It is 0 for none.
-	shadowEpoch uint32
 
 	// These are used only with a filter.
 	scanner        *filter.Scanner
@@ -561,7 +559,7 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storag
 	if h.Kind == batch.KindLost {
 		return b.skipLostSpan(h.End(), p)
 	}
-	if !h.HasData() && (!h.IsShadow() || h.Epoch != b.shadowEpoch) {
+	if !h.HasData() && (!h.IsShadow() || h.Epoch != b.opts.Part.ShadowEpoch) {
 		p.Offset, b.moved = h.End().Next(), true
 		return nil
 	}

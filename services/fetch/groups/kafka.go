@@ -9,13 +9,17 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // membersError is group.ErrMembers without its advice to use force.
@@ -140,4 +144,43 @@ func (s *Service) planKafkaReset(
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
 	}
 	return change, lag, err
+}
+
+// resetPartition is ResetGroup for one offset of a Kafka group.
+func (s *Service) resetPartition(
+	ctx context.Context, req *v1.ResetGroupRequest, to partition.Cursor,
+) (*v1.ResetGroupResponse, error) {
+	t, err := s.deps.Fetch.ResolvePartition(ctx, req.GetTopic(), to)
+	if err != nil {
+		return nil, err
+	}
+	// Its consumers would continue elsewhere. The offset may be of a deleted topic with this name.
+	if start := t.Partition(to.Number).Start(); to.Offset < start {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%s is before the start of its partition, which is %d@%d",
+			to, to.Number, start)
+	}
+	_, g, err := s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup())
+	switch {
+	case err != nil:
+	case g == nil: // the names of Kafka groups are cluster-wide
+		err = admission.From(ctx).
+			Require(ctx, access.Need{Actions: []access.Action{access.Group}, Name: req.GetGroup()})
+	case !g.IsKafka():
+		err = rpc.Fail(v1.Reason_CONFLICT, nil, "group %.250q is a native group, which has no Kafka offsets: "+
+			"reset it to a time or a cursor", req.GetGroup())
+	}
+	if err == nil && !req.GetDryRun() {
+		err = s.checkStopped(ctx, t.Name, req.GetGroup())
+	}
+	if err != nil {
+		return nil, err
+	}
+	change := group.Change{Kind: group.Store, Offsets: group.Offsets{{Partition: to.Number, Next: to.Offset}}}
+	if g, err = group.Apply(g, &change, metadata.Lineage{Topic: t}); err != nil {
+		return nil, err
+	}
+	record := s.deps.Records.CachedKafkaGroup(req.GetGroup())
+	lag := s.measureGroup(ctx, t, presentKafka(t, g, record, record.ListConsumers(t.Name))).total
+	out := &v1.ResetGroupResponse{Cursor: to.String(), Lag: encodeLag(lag), Expired: lag.Expired}
+	return out, s.applyReset(ctx, t, req, change)
 }

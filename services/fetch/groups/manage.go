@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -15,6 +16,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 func encodeTime(t storage.Time) *timestamppb.Timestamp {
@@ -44,9 +47,11 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 		return nil, err
 	}
 	committed := g.Offsets
+	var consumers []classic.Consumer // in the order of g.Members
 	if g.IsKafka() {
 		record := s.deps.Records.CachedKafkaGroup(req.GetGroup())
-		g = presentKafka(t, g, record, record.ListConsumers(t.Name))
+		consumers = record.ListConsumers(t.Name)
+		g = presentKafka(t, g, record, consumers)
 	}
 	out := &v1.DescribeGroupResponse{
 		Topic:      t.Name,
@@ -98,6 +103,9 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 			StalledMs: stalls[m.ID].Milliseconds(),
 		})
 	}
+	for i, c := range consumers {
+		out.Members[i].Host = strings.TrimPrefix(c.Host, "/") // Kafka's form is that of Java's InetAddress
+	}
 	return out, nil
 }
 
@@ -106,6 +114,9 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if req.GetStart() == nil && req.GetCursor() == "" {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"no position to reset the group to: send `start` or `cursor`")
+	}
+	if to, ok := partition.ParseCursor(req.GetCursor()); ok {
+		return s.resetPartition(ctx, req, to)
 	}
 	// ResolveStart accepts a cursor on cached metadata. This read refreshes the cache.
 	if metadata.ValidTopicName(req.GetTopic()) == nil {
@@ -135,17 +146,22 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	}
 	out.Lag = encodeLag(lag.total)
 	out.Expired = lag.total.Expired
+	return out, s.applyReset(ctx, t, req, change)
+}
+
+// applyReset makes a change, unless the request is a dry run.
+func (s *Service) applyReset(ctx context.Context, t *metadata.Topic, req *v1.ResetGroupRequest, c group.Change) error {
 	if req.GetDryRun() {
-		return out, nil
+		return nil
 	}
-	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: change,
+	_, err := s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
+		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: c,
 		Owner: metadata.OwnerOf(admission.From(ctx).User()),
 	})
 	if err != nil {
-		return nil, fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)
+		return fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)
 	}
-	return out, nil
+	return nil
 }
 
 // planReset returns the change that moves a group to f, and the lag afterwards.
@@ -168,6 +184,8 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if g.IsKafka() && !req.GetForce() {
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
+	} else if err == nil && g == nil {
+		err = s.explainUncommitted(ctx, t, req.GetGroup())
 	}
 	if err != nil {
 		return nil, err

@@ -4,8 +4,10 @@ import (
 	"context"
 	"slices"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
@@ -26,6 +28,16 @@ func (s *Service) findUncommitted(ctx context.Context, t *metadata.Topic, name s
 	return g, err
 }
 
+// explainUncommitted fails if a group that cannot be deleted is listed nevertheless.
+func (s *Service) explainUncommitted(ctx context.Context, t *metadata.Topic, name string) error {
+	g, err := s.findUncommitted(ctx, t, name)
+	if g == nil {
+		return err
+	}
+	return rpc.Fail(v1.Reason_GROUP_NOT_FOUND, nil, "group %.250q has committed no offset in topic %s, so there is "+
+		"nothing to delete. It is listed until you stop its Kafka consumers", name, t.Name)
+}
+
 func hasPartitions(c classic.Consumer) bool { return len(c.Partitions) > 0 }
 
 // checkUnassigned fails if findUncommitted finds a group, or may do so after a rebalance. force
@@ -38,10 +50,10 @@ func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name s
 	switch consumers := record.ListConsumers(t.Name); {
 	case slices.ContainsFunc(consumers, hasPartitions):
 		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
-			"stop them and use kafka-consumer-groups.sh, because `malachi group reset` would create a native group")
+			"stop them and reset it to PARTITION@OFFSET, because any other position would create a native group")
 	case len(consumers) > 0 && record.Unassigned && !force:
-		return membersError("Kafka consumers are joining group " + name + ": stop them and use " +
-			"kafka-consumer-groups.sh, or force the reset to create a native group, which they cannot use")
+		return membersError("Kafka consumers are joining group " + name + ": stop them and reset it to " +
+			"PARTITION@OFFSET, or force the reset to create a native group, which they cannot use")
 	}
 	return err
 }

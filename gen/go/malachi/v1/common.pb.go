@@ -598,7 +598,10 @@ type Record struct {
 	// The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
 	// tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
 	// ignore this field in binary requests.
-	ToPartition   *int32 `protobuf:"varint,8,opt,name=to_partition,json=toPartition,proto3,oneof" json:"to_partition,omitempty"`
+	ToPartition *int32 `protobuf:"varint,8,opt,name=to_partition,json=toPartition,proto3,oneof" json:"to_partition,omitempty"`
+	// The Kafka offset that the record was read from, set by `malachi consume -o json`. Produce
+	// ignores it.
+	Offset        *int64 `protobuf:"varint,9,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -685,6 +688,13 @@ func (x *Record) GetPartition() int32 {
 func (x *Record) GetToPartition() int32 {
 	if x != nil && x.ToPartition != nil {
 		return *x.ToPartition
+	}
+	return 0
+}
+
+func (x *Record) GetOffset() int64 {
+	if x != nil && x.Offset != nil {
+		return *x.Offset
 	}
 	return 0
 }
@@ -897,7 +907,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x06Header\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12\x12\n" +
-	"\x04null\x18\x03 \x01(\bR\x04null\"\xd6\x02\n" +
+	"\x04null\x18\x03 \x01(\bR\x04null\"\xfe\x02\n" +
 	"\x06Record\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -906,10 +916,12 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n" +
 	"\ttombstone\x18\x06 \x01(\bR\ttombstone\x12!\n" +
 	"\tpartition\x18\a \x01(\x05H\x00R\tpartition\x88\x01\x01\x12&\n" +
-	"\fto_partition\x18\b \x01(\x05H\x01R\vtoPartition\x88\x01\x01B\f\n" +
+	"\fto_partition\x18\b \x01(\x05H\x01R\vtoPartition\x88\x01\x01\x12\x1b\n" +
+	"\x06offset\x18\t \x01(\x03H\x02R\x06offset\x88\x01\x01B\f\n" +
 	"\n" +
 	"_partitionB\x0f\n" +
-	"\r_to_partition\"\x9e\x02\n" +
+	"\r_to_partitionB\t\n" +
+	"\a_offset\"\x9e\x02\n" +
 	"\vErrorDetail\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n" +
 	"\bmetadata\x18\x02 \x03(\v2%.malachi.v1.ErrorDetail.MetadataEntryR\bmetadata\x12:\n" +

@@ -230,7 +230,9 @@ type FetchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Cursor from an earlier response; empty uses `start`.
+	// Cursor from an earlier response; empty uses `start`. PARTITION@OFFSET, such as `2@20000`, reads
+	// only that Kafka partition, as a Kafka consumer does, and returns a cursor of the same form.
+	// That fails with CONFLICT in an elastic topic, and with INVALID_CURSOR at an older broker.
 	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Start position, used if `cursor` is empty.
 	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
@@ -248,7 +250,8 @@ type FetchRequest struct {
 	FailOnGap bool `protobuf:"varint,8,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
 	// If the page is empty, report `at_tail`.
 	WantAtTail bool `protobuf:"varint,9,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
-	// Optional cursor at which to stop reading. Batches are not split at this position.
+	// Optional cursor at which to stop reading. Batches are not split at this position. If `cursor`
+	// names a partition, this can be an offset in it, which only a RAW batch can cross.
 	End string `protobuf:"bytes,10,opt,name=end,proto3" json:"end,omitempty"`
 	// Return only matching records. RAW returns the whole batches that contain a match.
 	Filter *Filter `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
@@ -565,7 +568,9 @@ type FetchedRecord struct {
 	// Whether the record marks its key as deleted. Its value is then empty.
 	Tombstone bool `protobuf:"varint,8,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
 	// The Kafka partition that holds the record; unset if the topic is elastic.
-	Partition     *int32 `protobuf:"varint,9,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	Partition *int32 `protobuf:"varint,9,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	// The record's Kafka offset in that partition; unset if the topic is elastic.
+	Offset        *int64 `protobuf:"varint,10,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -663,6 +668,13 @@ func (x *FetchedRecord) GetPartition() int32 {
 	return 0
 }
 
+func (x *FetchedRecord) GetOffset() int64 {
+	if x != nil && x.Offset != nil {
+		return *x.Offset
+	}
+	return 0
+}
+
 type RawBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In Malachi's batch format.
@@ -670,9 +682,11 @@ type RawBatch struct {
 	// Skip the records at this many leading offsets, because an earlier page delivered them.
 	SkipRecords int32 `protobuf:"varint,2,opt,name=skip_records,json=skipRecords,proto3" json:"skip_records,omitempty"`
 	// The Kafka partition that holds the batch; unset if the topic is elastic.
-	Partition     *int32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Partition *int32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	// Add this to an offset of the batch to get the Kafka offset; unset if the topic is elastic.
+	KafkaBaseOffset *int64 `protobuf:"varint,4,opt,name=kafka_base_offset,json=kafkaBaseOffset,proto3,oneof" json:"kafka_base_offset,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RawBatch) Reset() {
@@ -722,6 +736,13 @@ func (x *RawBatch) GetSkipRecords() int32 {
 func (x *RawBatch) GetPartition() int32 {
 	if x != nil && x.Partition != nil {
 		return *x.Partition
+	}
+	return 0
+}
+
+func (x *RawBatch) GetKafkaBaseOffset() int64 {
+	if x != nil && x.KafkaBaseOffset != nil {
+		return *x.KafkaBaseOffset
 	}
 	return 0
 }
@@ -1344,7 +1365,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x05R\arecords\"\x91\x03\n" +
+	"\arecords\x18\x03 \x01(\x05R\arecords\"\xb9\x03\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -1356,16 +1377,21 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\vvalue_bytes\x18\a \x01(\x05H\x00R\n" +
 	"valueBytes\x88\x01\x01\x12\x1c\n" +
 	"\ttombstone\x18\b \x01(\bR\ttombstone\x12!\n" +
-	"\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01B\x0e\n" +
+	"\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n" +
+	"\x06offset\x18\n" +
+	" \x01(\x03H\x02R\x06offset\x88\x01\x01B\x0e\n" +
 	"\f_value_bytesB\f\n" +
 	"\n" +
-	"_partition\"r\n" +
+	"_partitionB\t\n" +
+	"\a_offset\"\xb9\x01\n" +
 	"\bRawBatch\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
 	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\x12!\n" +
-	"\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01B\f\n" +
+	"\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n" +
+	"\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\f\n" +
 	"\n" +
-	"_partition\"\xf5\x02\n" +
+	"_partitionB\x14\n" +
+	"\x12_kafka_base_offset\"\xf5\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +

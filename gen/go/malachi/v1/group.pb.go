@@ -1684,7 +1684,9 @@ type GroupMemberInfo struct {
 	Ranges int32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// How long the member has committed nothing while records were waiting in its ranges. This is a
 	// lower bound: the responding broker counts from its own start at the earliest.
-	StalledMs     int64 `protobuf:"varint,5,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
+	StalledMs int64 `protobuf:"varint,5,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
+	// In a Kafka group: the IP address from which the member joined.
+	Host          string `protobuf:"bytes,6,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1752,6 +1754,13 @@ func (x *GroupMemberInfo) GetStalledMs() int64 {
 		return x.StalledMs
 	}
 	return 0
+}
+
+func (x *GroupMemberInfo) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 type GroupPositionInfo struct {
@@ -1984,7 +1993,9 @@ type ResetGroupRequest_Start struct {
 }
 
 type ResetGroupRequest_Cursor struct {
-	// Reset to a cursor of this topic.
+	// Reset to a cursor of this topic. PARTITION@OFFSET, such as `2@20000`, sets one offset of a
+	// Kafka group, and leaves the others. If there is no group, it creates a Kafka group, which
+	// needs the `group` grant. Older brokers refuse that form with INVALID_CURSOR.
 	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3,oneof"`
 }
 
@@ -1994,7 +2005,7 @@ func (*ResetGroupRequest_Cursor) isResetGroupRequest_To() {}
 
 type ResetGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new position, as a cursor of the topic.
+	// The new position, as a cursor of the topic, or as the PARTITION@OFFSET of the request.
 	Cursor string `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Records after the new position; unset if a range is unreachable.
 	Lag *uint64 `protobuf:"varint,2,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
@@ -2308,7 +2319,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\aexpired\x18\v \x01(\x04R\aexpired\x12\x14\n" +
 	"\x05kafka\x18\f \x01(\bR\x05kafkaB\x06\n" +
 	"\x04_lagB\t\n" +
-	"\a_lag_ms\"\x93\x01\n" +
+	"\a_lag_ms\"\xa7\x01\n" +
 	"\x0fGroupMemberInfo\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2316,7 +2327,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"session_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n" +
 	"\n" +
-	"stalled_ms\x18\x05 \x01(\x03R\tstalledMs\"\xda\x02\n" +
+	"stalled_ms\x18\x05 \x01(\x03R\tstalledMs\x12\x12\n" +
+	"\x04host\x18\x06 \x01(\tR\x04host\"\xda\x02\n" +
 	"\x11GroupPositionInfo\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
