@@ -130,8 +130,16 @@ func kafkaFlagAdvice(cmd *cobra.Command, name string) string {
 		return "use malachi group reset --to " + strings.TrimPrefix(name, "to-")
 	case name == "acks":
 		return "set it with malachi policy update NAME --acks"
+	case name == "config" && cmd.Flags().Lookup("override") != nil:
+		return "use --override, or a policy: see malachi policy --help"
 	case name == "config" && strings.Contains(cmd.CommandPath(), "topic"):
 		return "topic settings are in policies: see malachi policy --help"
+	case cmd.Name() == "consume" && (name == "partition" || name == "offset"):
+		return "use --from PARTITION@OFFSET, such as 2@0"
+	case cmd.Name() == "consume" && name == "to":
+		return "use --until"
+	case name == "to-offset", name == "shift-by":
+		return "use malachi group reset --to PARTITION@OFFSET, or --skip PARTITION"
 	case name == "partitions", name == "partition":
 		return "topics have ranges instead: see malachi range --help, or malachi topic update TOPIC --ranges N"
 	case name == "from-beginning":
@@ -155,6 +163,13 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	name := unknown.GetSpecifiedName()
 	if advice := kafkaFlagAdvice(cmd, name); advice != "" {
 		return exit.Usage("%s has no flag --%s; %s", cmd.CommandPath(), name, advice)
+	}
+	if len(name) == 1 && strings.HasSuffix(cmd.Use, " GROUP") {
+		return exit.Usage(
+			"%s has no flag -%s; if that is a group's name, put -- before the topic",
+			cmd.CommandPath(),
+			name,
+		)
 	}
 	if len(name) == 1 { // edit distance is meaningless for one letter
 		return exit.Usage("%s has no flag -%s; see %s --help", cmd.CommandPath(), name, cmd.CommandPath())

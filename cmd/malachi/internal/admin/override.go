@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -36,11 +38,7 @@ A change can delete records, and needs confirmation or --yes.`,
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		req := &v1.UpdateTopicRequest{Name: args[0], Overrides: map[string]string{}}
-		for _, pair := range args[1:] {
-			name, value, _ := strings.Cut(pair, "=")
-			req.Overrides[name] = value
-		}
+		req := &v1.UpdateTopicRequest{Name: args[0], Overrides: parseOverrides(args[1:])}
 		if _, err := (override.Set{}).With(req.Overrides); err != nil {
 			return err
 		}
@@ -59,6 +57,27 @@ A change can delete records, and needs confirmation or --yes.`,
 		})
 	}
 	return cmd
+}
+
+// parseOverrides splits NAME=VALUE pairs. It validates neither part.
+func parseOverrides(pairs []string) map[string]string {
+	all := map[string]string{}
+	for _, pair := range pairs {
+		name, value, _ := strings.Cut(pair, "=")
+		all[name] = value
+	}
+	return all
+}
+
+// checkOverrides reports a broker that has ignored the overrides of a new topic.
+func checkOverrides(t *v1.Topic, wanted map[string]string) error {
+	for _, value := range wanted {
+		if value != override.Inherit && len(t.GetOverrides()) == 0 {
+			return fmt.Errorf("the topic has no overrides, because the broker is too old: upgrade the cluster, and "+
+				"run `malachi topic override %s`: %w", t.GetName(), storage.ErrConflict)
+		}
+	}
+	return nil
 }
 
 // addOverrideRows lists the overrides of a topic, if it has any.

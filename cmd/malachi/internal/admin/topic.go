@@ -68,15 +68,18 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		ranges      int32
 		partitions  int32
 		labels      []string
+		overrides   []string
 		protect     bool
 		policy      string
 		ifNotExists bool
 	)
 	cmd := &cobra.Command{
 		Use: "create TOPIC", SuggestFor: []string{"create", "new", "add"},
-		Short:   "Create a topic",
-		Example: "  malachi topic create orders --ranges 4 --label team=shop",
-		Args:    flags.OneArg("topic"),
+		Short: "Create a topic",
+		Example: "  malachi topic create orders --ranges 4 --label team=shop\n" +
+			"  malachi topic create users --kafka-partitions 6 --partitioner murmur2 \\\n" +
+			"    --override cleanup.policy=compact",
+		Args: flags.OneArg("topic"),
 	}
 	cmd.Flags().Var(flags.Count(&ranges, 1), "ranges", "initial number of ranges: a power of two, 1 to 256")
 	cmd.Flags().Var(flags.Count(&partitions, 0), "kafka-partitions",
@@ -85,6 +88,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	cmd.Flags().StringArrayVar(&labels, "label", nil, "a label, `key=value`; may be repeated")
 	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion")
 	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
+	cmd.Flags().StringArrayVar(&overrides, "override", nil,
+		"override the policy with `NAME=VALUE`, such as cleanup.policy=compact; may be repeated")
 	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false, "succeed without a change if the topic exists")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -108,6 +113,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			Policy:             policy,
 			Nonce:              rand.Text(),
 			IfNotExists:        ifNotExists,
+			Overrides:          parseOverrides(overrides),
 		}
 		resp, err := session.Call(cmd, "create topic", api.CreateTopic, req)
 		if err != nil {
@@ -118,6 +124,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		} else if resp.GetTopic().GetKafkaPartitions() < partitions {
 			return errNoPartitions
 		} else if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
+			return err
+		} else if err := checkOverrides(resp.GetTopic(), req.GetOverrides()); err != nil {
 			return err
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())

@@ -36,6 +36,8 @@ var consumeHelp = `Print the records of topics, and wait for new ones until Ctrl
 --last N prints the N most recently appended records of each topic in that
 order, and exits. With --follow it continues, and keeps only per-key order.
 
+--from PARTITION@OFFSET, such as 2@20000, reads only that Kafka partition.
+
 -o text prints one value per line. -o json prints one malachi.v1.Record per
 line, which "produce --input json" and the API accept; with several topics it
 includes "topic". On a terminal, control characters are escaped, and the empty
@@ -70,6 +72,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 			"  malachi consume orders --last 100\n" +
 			"  malachi consume orders --from -15m -o json\n" +
 			"  malachi consume orders --from 2026-01-31T12:00:00Z -n 10\n" +
+			"  malachi consume orders --from 2@20000 -n 10 --format '%p@%o %k %v'\n" +
 			"  malachi consume orders payments --grep 'EUR$' --format '%t %T %k %v'\n" +
 			"  malachi consume orders --cursor-file orders.cursor --exit-at-end >> out.txt\n" +
 			"  malachi consume orders --group billing",
@@ -77,8 +80,9 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	}
 	fl := cmd.Flags()
 	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor, "+
-		"or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
-	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
+		"PARTITION@OFFSET, or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
+	fl.StringVar(&f.until, "until", "",
+		"stop before this append `TIME`, or before PARTITION@OFFSET; a future one means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
 	fl.Var(flags.Count(&f.last, 0), "last", "start `N` records before the end; filters then select among them")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
@@ -101,11 +105,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		now := time.Now()
-		start, err := parseStart(f.from, now)
-		if err != nil {
-			return err
-		}
-		until, err := parseUntil(f.until, now)
+		start, until, err := parseSpan(f.from, f.until, now)
 		if err != nil {
 			return err
 		}
@@ -188,15 +188,6 @@ func (f *consumeFlags) completeFilter(filter *client.Filter) (func(*client.Recor
 	filter.Contains = []byte(literal)
 	match, err := filter.Matcher()
 	return func(r *client.Record) bool { return match(r) && expression.Match(r.Value) }, err
-}
-
-// parseUntil reads --until.
-func parseUntil(s string, now time.Time) (client.Start, error) {
-	t, err := flags.OptionalTime("--until", s, now)
-	if err != nil || s == "" {
-		return client.Start{}, err
-	}
-	return client.At(t), nil
 }
 
 func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, as reader) error {

@@ -66,8 +66,9 @@ only some records were copied.`,
 	fl.StringVar(&f.to.Profile, "to-profile", "", "`NAME` of the destination cluster's profile")
 	fl.StringVar(&f.to.KeyFile, "to-key-file", "",
 		"`FILE` with the API key for the destination; another cluster never gets the source's key")
-	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor or an append time")
-	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`")
+	fl.StringVar(&f.from, "from", "earliest",
+		"start `POSITION`: earliest, latest, a cursor, PARTITION@OFFSET or an append time")
+	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`, or before PARTITION@OFFSET")
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C")
 	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
@@ -78,11 +79,7 @@ only some records were copied.`,
 			return exit.Usage("--follow and --until are mutually exclusive")
 		}
 		now := time.Now()
-		start, err := parseStart(f.from, now)
-		if err != nil {
-			return err
-		}
-		until, err := parseUntil(f.until, now)
+		start, until, err := parseSpan(f.from, f.until, now)
 		if err != nil {
 			return err
 		}

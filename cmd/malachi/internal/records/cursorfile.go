@@ -22,7 +22,7 @@ import (
 // saveEvery is the interval between cursor saves, which bounds redelivery after a crash.
 const saveEvery = time.Second
 
-// shortestCursor is a lower bound on the length of a cursor.
+// shortestCursor is a lower bound on the length of a whole topic's cursor.
 const shortestCursor = 20
 
 // cursorFile stores one "TOPIC CURSOR" line per topic.
@@ -74,7 +74,8 @@ func readCursors(path string) (map[string]string, error) {
 		if len(words) == 0 {
 			continue
 		}
-		if len(words) != 2 || len(words[1]) < shortestCursor { // do not overwrite an unrelated file
+		// Do not overwrite an unrelated file.
+		if len(words) != 2 || len(words[1]) < shortestCursor && !isOffset(words[1]) {
 			return nil, exit.Usage("--cursor-file %s holds %.40q: want a topic, a space and a cursor, "+
 				"as this option writes them", path, line)
 		}

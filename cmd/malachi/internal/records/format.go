@@ -94,14 +94,23 @@ var recordFields = map[byte]recordField{
 		}
 		return strconv.AppendInt(nil, int64(*r.Partition), 10)
 	},
+	'o': func(_ string, r *client.Record) []byte {
+		if !hasOffset(r) {
+			return nil
+		}
+		return strconv.AppendInt(nil, r.Offset, 10)
+	},
 	'T': func(topic string, _ *client.Record) []byte { return []byte(topic) },
 	'%': func(string, *client.Record) []byte { return []byte{'%'} },
 }
 
-// templateHelp describes the template syntax in two lines.
-var templateHelp = [2]string{
+func hasOffset(r *client.Record) bool { return r.Partition != nil && r.Offset >= 0 }
+
+// templateHelp describes the template syntax in lines.
+var templateHelp = [...]string{
 	`%v value, %k key, %t time, %a arrival, %h headers, %i ID, %d true if deleted,`,
-	`%T topic, %p partition, %% for %; \t, \0 and the like; a final \c: no newline.`,
+	`%T topic, %p Kafka partition, %o Kafka offset, %% for %;`,
+	`\t, \0 and the like; a final \c: no newline.`,
 }
 
 // textFormat compiles a template. Each record ends with a newline, unless the template ends with
@@ -163,6 +172,9 @@ func jsonFormat(show func([]byte) []byte, withTopic bool) recordFormat {
 // recordJSON encodes r as a single-line malachi.v1.Record.
 func recordJSON(topic string, r *client.Record) ([]byte, error) {
 	m := &v1.Record{Time: timestamppb.New(r.Time), Topic: topic, Tombstone: r.Tombstone, Partition: r.Partition}
+	if hasOffset(r) {
+		m.Offset = &r.Offset
+	}
 	if !r.Tombstone {
 		m.Value = payload(r.Value)
 	}

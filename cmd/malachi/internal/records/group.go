@@ -31,6 +31,8 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 		return exit.Usage("--member, --session and --work-timeout are for a consumer group: name it with --group")
 	case f.group == "":
 		return nil
+	case isOffset(f.from), isOffset(f.until):
+		return exit.Usage("PARTITION@OFFSET and --group are mutually exclusive: a group reads all partitions")
 	case f.session != 0 && (f.session < time.Second || f.session > 10*time.Minute):
 		return exit.Usage("--session %v: want 1s to 10m", f.session)
 	case f.merge.Value != "" && f.workTimeout != 0:
@@ -92,8 +94,8 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 			err := r.readMember(ctx, m, abort)
 			if err == nil && members > 1 {
 				terminal.Say(r.std.Err,
-					"malachi: the ranges of other members may have unread records: see malachi group describe %s %s",
-					topic, f.group)
+					"malachi: the ranges of other members may have unread records: see %s",
+					formatGroupCommand("describe", topic, f.group))
 			}
 			return err
 		})
@@ -138,7 +140,7 @@ func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
 		Topic: r.topic, Group: f.group,
 	}); err == nil {
 		terminal.Say(r.std.Err, "malachi: --from is ignored because the group exists. "+
-			"To move it, run malachi group reset %s %s --to %s", r.topic, f.group, f.from)
+			"To move it, run %s", formatGroupCommand("reset", r.topic, f.group, "--to", f.from))
 	}
 }
 

@@ -2,8 +2,10 @@ package records
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -16,6 +18,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // groupAPI has the methods of GroupService.
@@ -74,7 +78,7 @@ func newGroupDescribe(std terminal.Streams) *cobra.Command {
 		SuggestFor: []string{"describe", "lag", "show"},
 		Short:      "Show a group's members, positions and lag",
 		Long: `Show the committed offset, lag and owner of each range, and the next owner
-during a rebalance. A Kafka group is shown by partition.
+during a rebalance. A Kafka group is shown by partition, with members' hosts.
 
 The summary gives the total lag, including ranges that the group has not
 reached, and the age of the oldest uncommitted record. It warns of stalled
@@ -93,9 +97,10 @@ members, and of records that expired before the group committed them.`,
 		}
 		err = terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			if resp.GetKafka() {
-				row("PARTITION", "OFFSET", "LAG", "MEMBER")
+				row("PARTITION", "OFFSET", "LAG", "MEMBER", "HOST")
 				for _, p := range resp.GetPositions() {
-					row(p.GetKafkaPartition(), p.GetKafkaOffset(), p.Lag, memberText(resp, p.GetMember()))
+					row(p.GetKafkaPartition(), p.GetKafkaOffset(), p.Lag, memberText(resp, p.GetMember()),
+						findMember(resp, p.GetMember()).GetHost())
 				}
 				return
 			}
@@ -117,13 +122,28 @@ members, and of records that expired before the group committed them.`,
 	return cmd
 }
 
+// findMember returns the member with an ID, or nil.
+func findMember(g *v1.DescribeGroupResponse, id string) *v1.GroupMemberInfo {
+	for _, m := range g.GetMembers() {
+		if m.GetMember() == id {
+			return m
+		}
+	}
+	return nil
+}
+
 // memberText returns a member's name, or its ID if it has none.
 func memberText(g *v1.DescribeGroupResponse, id string) string {
-	i := slices.IndexFunc(g.GetMembers(), func(m *v1.GroupMemberInfo) bool { return m.GetMember() == id })
-	if i < 0 || g.GetMembers()[i].GetName() == "" {
-		return id
+	return cmp.Or(findMember(g, id).GetName(), id)
+}
+
+// formatGroupCommand returns a group command for a shell. A Kafka group can have any name.
+func formatGroupCommand(verb, topic, group string, options ...string) string {
+	if strings.HasPrefix(group, "-") {
+		return terminal.Quote(
+			slices.Concat([]string{"malachi", "group", verb}, options, []string{"--", topic, group})...)
 	}
-	return g.GetMembers()[i].GetName()
+	return terminal.Quote(append([]string{"malachi", "group", verb, topic, group}, options...)...)
 }
 
 func lagText(g *v1.DescribeGroupResponse) string {
@@ -157,12 +177,36 @@ func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	}
 	for _, m := range g.GetMembers() {
 		if stall := time.Duration(m.GetStalledMs()) * time.Millisecond; stall >= stallWarning {
-			out = append(out, fmt.Sprintf("member %s is stalled: it has committed nothing for %s while records wait; "+
-				"if it is stuck, restart it or set a work timeout", memberText(g, m.GetMember()),
-				stall.Round(time.Second)))
+			out = append(
+				out,
+				fmt.Sprintf("member %s is stalled: it has committed nothing for %s while records wait; %s",
+					memberText(g, m.GetMember()), stall.Round(time.Second), adviseStalled(g, m)),
+			)
 		}
 	}
 	return out
+}
+
+// adviseStalled says what to do about a stalled member. In a Kafka group, the commands are for its
+// partition with the most lag.
+func adviseStalled(g *v1.DescribeGroupResponse, m *v1.GroupMemberInfo) string {
+	if !g.GetKafka() {
+		return "if it is stuck, restart it or set a work timeout"
+	}
+	var worst *v1.GroupPositionInfo
+	for _, p := range g.GetPositions() {
+		if p.GetMember() == m.GetMember() && (worst == nil || p.GetLag() > worst.GetLag()) {
+			worst = p
+		}
+	}
+	at := partition.Cursor{Number: worst.GetKafkaPartition(), Offset: max(worst.GetKafkaOffset(), 0)}
+	skip := []string{"--skip", strconv.Itoa(int(at.Number))}
+	if worst.GetKafkaOffset() < 0 {
+		skip = []string{"--to", fmt.Sprintf("%d@OFFSET", at.Number)}
+	}
+	return fmt.Sprintf("check its log. `malachi consume %s --from %s -n 1 -o json` shows a waiting record. "+
+		"If that always fails, stop the consumers, and run `%s`",
+		g.GetTopic(), at, formatGroupCommand("reset", g.GetTopic(), g.GetGroup(), skip...))
 }
 
 // completeGroup completes the topic, then its groups.
@@ -178,49 +222,75 @@ func completeGroup(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 	}
 	var names []cobra.Completion
 	for _, g := range resp.GetGroups() {
-		names = append(names, g.GetName())
+		if name := g.GetName(); terminal.Escape(name) == name { // the shell would print it unchanged
+			names = append(names, name)
+		}
 	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
 func newGroupReset(std terminal.Streams) *cobra.Command {
 	var (
-		to            string
-		force, dryRun bool
+		to    string
+		skip  int32
+		reset client.GroupReset
 	)
 	cmd := &cobra.Command{Use: "reset TOPIC GROUP", Short: "Reset a consumer group's position",
 		Long: `Reset a consumer group's position. Creates the group if it does not exist.
 
 Stop the members first, or pass --force. Running consumers then rejoin
-automatically and continue from the new position.`,
+automatically and continue from the new position. Kafka consumers must always
+be stopped.
+
+--to PARTITION@OFFSET and --skip are for Kafka groups, and change only one
+partition. --skip moves it past its first uncommitted record, and needs the
+grant to read that record.`,
 		Example: "  malachi group reset orders billing --to earliest --dry-run\n" +
-			"  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1),
+			"  malachi group reset orders billing --to -2h\n" +
+			"  malachi group reset orders billing --to 2@20000\n" +
+			"  malachi group reset orders billing --skip 2", Args: flags.TopicAnd("group", 1),
 		ValidArgsFunction: completeGroup}
-	cmd.Flags().StringVar(&to,
-		"to", "", "new `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31 or -15m")
-	cmd.Flags().BoolVar(&force, "force", false, "reset the group even if it has members")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the result without changing the group")
+	fl := cmd.Flags()
+	fl.StringVar(&to, "to", "",
+		"new `POSITION`: earliest, latest, a cursor, PARTITION@OFFSET, or an append time such as 2026-01-31 or -15m")
+	fl.Var(flags.Count(&skip, 0), "skip", "skip one record of this Kafka `PARTITION`")
+	fl.BoolVar(&reset.Force, "force", false, "reset the group even if it has members")
+	fl.BoolVar(&reset.DryRun, "dry-run", false, "show the result without changing the group")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if to == "" {
+	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		ctx, now, skips := cmd.Context(), time.Now(), fl.Changed("skip")
+		switch {
+		case skips && fl.Changed("to"):
+			return exit.Usage("--to and --skip are mutually exclusive")
+		case skips:
+		case to == "":
 			return exit.Usage("malachi group reset: --to is required, such as --to earliest")
+		default:
+			if reset.To, err = parsePosition("--to", to, now); err != nil {
+				return err
+			}
+			flags.ReportAppendTime(std.Err, "--to", to, now)
 		}
-		now := time.Now()
-		at, err := parsePosition("--to", to, now)
-		if err != nil {
-			return err
-		}
-		flags.ReportAppendTime(std.Err, "--to", to, now)
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return err
 		}
 		defer s.Quit()
-		resp, err := s.ResetGroup(cmd.Context(), args[0], args[1], client.GroupReset{
-			To: at, Force: force, DryRun: dryRun,
-		})
+		var skipped client.Record
+		if skips { // the reset names an offset, so its retries skip nothing more
+			if skipped, err = readUncommitted(ctx, s, std, args[0], args[1], skip); err != nil {
+				return explainReadError(ctx, s, "skip record", err)
+			}
+			reset.To = client.AtOffset(skip, skipped.Offset+1)
+		}
+		resp, err := s.ResetGroup(ctx, args[0], args[1], reset)
 		if err != nil {
-			return exit.Failed(cmd.Context(), s.Server, "reset group", err)
+			return exit.Failed(ctx, s.Server, "reset group", err)
+		}
+		if skips && reset.DryRun {
+			terminal.Say(std.Err, "would skip the record at %d@%d", skip, skipped.Offset)
+		} else if skips {
+			terminal.Say(std.Err, "skipped the record at %d@%d", skip, skipped.Offset)
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			row("GROUP", "LAG", "CURSOR")
@@ -228,6 +298,46 @@ automatically and continue from the new position.`,
 		})
 	}
 	return cmd
+}
+
+// readUncommitted returns the record at which a Kafka group resumes in a partition. Offsets are not
+// consecutive, so it can be far ahead of the commit.
+func readUncommitted(
+	ctx context.Context, s *session.Session, std terminal.Streams, topic, group string, number int32,
+) (none client.Record, _ error) {
+	g, err := session.Invoke(ctx, s, session.CallTimeout, "describe group", s.Groups().DescribeGroup,
+		&v1.DescribeGroupRequest{Topic: topic, Group: group})
+	if err != nil {
+		return none, err
+	}
+	i := slices.IndexFunc(g.GetPositions(), func(p *v1.GroupPositionInfo) bool {
+		return p.GetKafkaPartition() == number && p.GetKafkaOffset() >= 0
+	})
+	switch {
+	case !g.GetKafka():
+		return none, fmt.Errorf("--skip needs a Kafka group, but %s is a native one: use a dead-letter topic, or "+
+			"--to with a cursor: %w", group, storage.ErrConflict)
+	case i < 0: // its consumers start where auto.offset.reset says
+		return none, fmt.Errorf(
+			"group %s has no committed offset in partition %d: see `%s`, or use --to %[2]d@OFFSET: %[4]w",
+			group,
+			number,
+			formatGroupCommand("describe", topic, group),
+			storage.ErrConflict,
+		)
+	}
+	consumer, err := s.Consume(topic, client.ConsumeConfig{
+		From: client.AtOffset(number, g.GetPositions()[i].GetKafkaOffset()), ExitAtEnd: true, MaxRecords: 1,
+		OnGap: func(g client.Gap) { terminal.Say(std.Err, "malachi: gap: %s", terminal.GapText(g)) },
+	})
+	if err != nil {
+		return none, err
+	}
+	for r, err := range consumer.Records(ctx) {
+		return r, err
+	}
+	return none, fmt.Errorf("group %s has committed all records of partition %d, so there is none to skip: %w",
+		group, number, storage.ErrConflict)
 }
 
 func newGroupDelete(std terminal.Streams) *cobra.Command {

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // cursorText matches every cursor.
@@ -20,8 +21,30 @@ func parseStart(s string, now time.Time) (client.Start, error) {
 	return parsePosition("--from", s, now)
 }
 
-// parsePosition parses earliest, latest, a time or a cursor.
+// parseSpan reads --from and --until. With an offset as the end, earliest is the start of its
+// partition.
+func parseSpan(from, until string, now time.Time) (start, end client.Start, err error) {
+	if start, err = parseStart(from, now); err != nil {
+		return start, end, err
+	}
+	if c, ok := partition.ParseCursor(until); ok {
+		if start == client.Earliest() {
+			start = client.AtOffset(c.Number, 0)
+		}
+		return start, client.AtOffset(c.Number, c.Offset), nil
+	}
+	t, err := flags.OptionalTime("--until", until, now)
+	if err == nil && until != "" {
+		end = client.At(t)
+	}
+	return start, end, err
+}
+
+// parsePosition parses earliest, latest, a time, PARTITION@OFFSET or a cursor.
 func parsePosition(flag, s string, now time.Time) (client.Start, error) {
+	if c, ok := partition.ParseCursor(s); ok {
+		return client.AtOffset(c.Number, c.Offset), nil
+	}
 	switch s {
 	case "earliest":
 		return client.Earliest(), nil
@@ -39,9 +62,15 @@ func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 		return client.Start{}, exit.Usage("%s %q: did you mean %s?", flag, s, word)
 	}
 	if errors.Is(err, values.ErrTime) {
-		err = fmt.Errorf("%w; or earliest, latest or a cursor", err)
+		err = fmt.Errorf("%w; or earliest, latest, PARTITION@OFFSET or a cursor", err)
 	}
 	return client.Start{}, exit.Usage("%s %q: %w", flag, s, err)
+}
+
+// isOffset reports whether s is PARTITION@OFFSET.
+func isOffset(s string) bool {
+	_, ok := partition.ParseCursor(s)
+	return ok
 }
 
 // parseTime parses a time, in the local zone by default.

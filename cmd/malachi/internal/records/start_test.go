@@ -33,7 +33,7 @@ func TestParseStart(t *testing.T) {
 		}
 	}
 	for in, want := range map[string]string{
-		"": "or earliest, latest or a cursor", "earlist": "did you mean earliest?", "-15": "with its unit",
+		"": "PARTITION@OFFSET or a cursor", "earlist": "did you mean earliest?", "-15": "with its unit",
 		"@2099": "2099-01-01", "2026-01-31T25:00:00Z": "such as",
 	} {
 		if _, err := parseStart(in, now); exit.Code(err) != exit.WrongUsage || !strings.Contains(err.Error(), want) {
