@@ -11,6 +11,8 @@ import { loadSession, signOut } from "./api/session";
 import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
 import { visible } from "./lib/format";
+import { useHashPath } from "./lib/location";
+import { groupOfPath } from "./lib/paths";
 import { toggleTheme } from "./lib/theme";
 import { Overview } from "./overview/Overview";
 import { HealthLink } from "./overview/Verdict";
@@ -99,13 +101,14 @@ function Shell({ error }: { error: Error | null }): ReactNode {
 
 function Routes(): ReactNode {
   const caller = useCaller();
+  const [path] = useHashPath();
   return (
     <Switch>
       <Route path="/">{caller.can("view") ? <Overview /> : <Redirect to="/topics" replace />}</Route>
       <Route path="/topics" component={Topics} />
       <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
       <Route path="/groups" component={Groups} />
-      <Route path="/groups/:topic/:group">{({ topic, group }) => <Group topic={topic} group={group} />}</Route>
+      <Route path="/groups/:topic/:group">{({ topic }) => <Group topic={topic} group={groupOfPath(path)} />}</Route>
       <Route path="/policies" component={Policies} />
       <Route path="/policies/:name">{({ name }) => <Policy name={name} />}</Route>
       <Route path="/access" component={Access} />

@@ -1,5 +1,11 @@
 // The open single broker of `malachi dev`, which is what most people see first.
-import { AdminService, Client, Consumer, Producer } from "@malachilog/client";
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
+import { AdminService, Client, Consumer, GroupService, Producer } from "@malachilog/client";
+import {
+  DescribeGroupRequestSchema,
+  DescribeGroupResponseSchema,
+  ListGroupsResponseSchema,
+} from "@malachilog/client/v1/group_pb";
 import { expect, test } from "@playwright/test";
 import { execFileSync, spawn, spawnSync } from "node:child_process";
 import { randomInt } from "node:crypto";
@@ -7,6 +13,7 @@ import { once } from "node:events";
 import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { visibleName } from "../src/lib/format";
 import { program } from "./cluster";
 
 const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:9092`;
@@ -107,8 +114,8 @@ devTest("a Kafka client's records and the lag of its group are shown", async ({ 
 
 devTest("Produce again keeps the partition and the nulls of a record", async ({ page, url }) => {
   const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
-  const create = { name: "parts", kafkaPartitions: 6, ifNotExists: true };
-  await expect(() => client.service(AdminService).createTopic(create)).toPass();
+  const parts = { name: "parts", kafkaPartitions: 6, ifNotExists: true };
+  await expect(() => client.service(AdminService).createTopic(parts)).toPass();
   const headers = [{ key: "trace", value: new Uint8Array(), null: true }];
   await new Producer(client, "parts").send({ value: "", tombstone: true, headers, toPartition: 5 });
   await page.goto(`${url}/#/topics/parts`);
@@ -121,4 +128,110 @@ devTest("Produce again keeps the partition and the nulls of a record", async ({ 
   const stored = [];
   for await (const record of new Consumer(client, "parts", { exitAtEnd: true })) stored.push(record);
   expect(stored).toMatchObject(Array(2).fill({ key: undefined, tombstone: true, headers, partition: 5 }));
+});
+
+devTest("a compacted Kafka topic is created, browsed by offset, and loses a key", async ({ page, url }) => {
+  const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
+  const [dialog, records] = [page.getByRole("dialog"), page.getByRole("list", { name: "Records" }).getByRole("button")];
+  const button = (name: string) => page.getByRole("button", { name, exact: true }).last();
+  await page.goto(`${url}/#/topics`);
+  await button("Create topic").click();
+  await dialog.getByLabel("Name").fill("users");
+  await dialog.getByLabel("Kafka partitions").fill("3");
+  await dialog.getByLabel("Compact").check();
+  await button("Create").click();
+  await expect(page.getByRole("heading", { level: 1 })).toHaveText("users");
+  expect((await client.service(AdminService).describeTopic({ name: "users" })).topic).toMatchObject({
+    kafkaPartitions: 3,
+    partitioner: "murmur2",
+    overrides: { "cleanup.policy": "compact" },
+  });
+
+  const producer = new Producer(client, "users");
+  for (const [i, key] of ["ann", "bob", "eve", "joe"].entries()) {
+    await producer.send({ key, value: `v${i}`, toPartition: key === "joe" ? 1 : 2 });
+  }
+  await page.getByLabel("Jump to").fill("2@1");
+  await page.keyboard.press("Enter");
+  await expect(records).toHaveText([/bobv12@12 B$/, /evev22@22 B$/]);
+  await records.first().click();
+  await expect(page.locator('dt:text-is("Kafka offset") + dd')).toHaveText("1");
+  await button("Close").click();
+
+  await button("Produce").click();
+  await dialog.getByLabel("Tombstone").check();
+  await dialog.getByLabel("Key", { exact: true }).fill("0x 62 6f 62");
+  await expect(button("Produce")).toBeDisabled();
+  await dialog.getByLabel("to confirm").fill("users");
+  await button("Produce").click();
+  await button("Done").click();
+  await expect(records.last()).toHaveText(/bobtombstone2@3$/);
+
+  await page.getByLabel("Key or prefix").fill("eve");
+  await expect(records).toHaveText([/evev2/]);
+  await button("Erase key").click();
+  await expect(dialog.getByLabel("Key", { exact: true })).toHaveValue("eve");
+  await expect(button("Erase key")).toBeDisabled();
+  await dialog.getByLabel("to confirm").fill("users");
+  await button("Erase key").click();
+  await expect(dialog).toContainText("has started");
+  await button("Done").click();
+  await expect(records.last()).toHaveText(/evetombstone/);
+
+  await page.getByLabel("Jump to").fill("1@99");
+  await page.keyboard.press("Enter");
+  await expect(page.getByRole("alert")).toContainText("past the end of its partition");
+});
+
+devTest("a Kafka group skips one record, and is reset in one partition", async ({ page, url }) => {
+  const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
+  const [admin, groups] = [client.service(AdminService), client.service(GroupService)];
+  const [dialog, billing] = [page.getByRole("dialog"), { topic: "orders", group: "billing" }];
+  await expect(() => admin.createTopic({ name: "orders", kafkaPartitions: 2, ifNotExists: true })).toPass();
+  const producer = new Producer(client, "orders");
+  await producer.send({ value: "other", toPartition: 0 });
+  await producer.send({ value: "done", toPartition: 1 });
+  await admin.rollTopic({ topic: "orders" }); // leaves an offset unused
+  for (const value of ["poison", "next"]) await producer.send({ value, toPartition: 1 });
+  for (const value of ["0@0", "1@1"]) await groups.resetGroup({ ...billing, to: { case: "cursor", value } });
+  const offsets = async () => (await groups.describeGroup(billing)).positions.map((p) => p.kafkaOffset);
+
+  await page.goto(`${url}/#/groups/orders/billing`);
+  await page.getByRole("link", { name: "poison" }).click();
+  const poison = BigInt(await page.locator('dt:text-is("Kafka offset") + dd').innerText());
+  await page.goBack();
+  const waiting = page.locator('dt:text-is("Partition 1") + dd');
+  await waiting.getByRole("button", { name: "Skip" }).click();
+  await dialog.getByLabel("to confirm").fill("billing");
+  await dialog.getByRole("button", { name: "Skip record" }).click();
+  await expect(waiting.getByRole("link")).toHaveText("next");
+  expect(await offsets()).toEqual([0n, poison + 1n]);
+
+  await page.getByRole("button", { name: "Reset", exact: true }).click();
+  await dialog.getByRole("button", { name: "An offset" }).click();
+  await dialog.getByLabel("Partition and offset").fill("0@1");
+  await dialog.getByLabel("to confirm").fill("billing");
+  await dialog.getByRole("button", { name: "Reset group" }).click();
+  await expect(dialog).toBeHidden();
+  expect(await offsets()).toEqual([1n, poison + 1n]);
+});
+
+devTest("a group's link leads to that group, whatever its name is", async ({ page, url }) => {
+  const names = ["team/app", "a%2Fb", "100%", "..", "a?b#c", " a\n\u202e"];
+  const reply = (body: Uint8Array) => ({ contentType: "application/proto", body: Buffer.from(body) });
+  const list = create(ListGroupsResponseSchema, { groups: names.map((name) => ({ name, topic: "t", kafka: true })) });
+  await page.route("**/ListGroups*", (route) => route.fulfill(reply(toBinary(ListGroupsResponseSchema, list))));
+  await page.route("**/DescribeGroup*", (route) => {
+    const { topic, group } = fromBinary(DescribeGroupRequestSchema, route.request().postDataBuffer() ?? Buffer.of());
+    const members = [{ member: "m", host: `10.0.0.${names.indexOf(group)}` }];
+    const described = create(DescribeGroupResponseSchema, { topic, group, kafka: true, members });
+    return route.fulfill(reply(toBinary(DescribeGroupResponseSchema, described)));
+  });
+  for (const [i, name] of names.entries()) {
+    await page.goto(`${url}/#/groups`);
+    await page.getByRole("link", { name: visibleName(name), exact: true }).click();
+    await page.reload();
+    await expect(page.getByRole("heading", { level: 1 })).toHaveText(visibleName(name));
+    await expect(page.getByRole("table", { name: "members" })).toContainText(`10.0.0.${i}`);
+  }
 });

@@ -3,6 +3,7 @@ import { type ApiKey, ClusterRole, type User } from "@malachilog/client/v1/acces
 import { type ReactNode, useState } from "react";
 import { access, slow } from "../api/client";
 import { download } from "../lib/download";
+import { parsePatterns, printPatterns } from "../lib/patterns";
 import { parseCount, parseDuration, parseSize, printSize } from "../lib/units";
 import { ActionForm, type Fields } from "../ui/Dialog";
 import { Code, Field, Notice, TextField } from "../ui/elements";
@@ -32,12 +33,7 @@ const hints = {
 export function EditUser(props: { user?: User }): ReactNode {
   const [user] = useState(props.user); // as the form was opened, so a concurrent change is a conflict
   const save = async (field: Fields): Promise<ReactNode> => {
-    const patterns = actions.map((action): [string, string[]] => [
-      action,
-      field(action)
-        .split(/[\s,]+/)
-        .filter(Boolean),
-    ]);
+    const patterns = actions.map((action): [string, string[]] => [action, parsePatterns(field(action))]);
     const changed = {
       name: user?.name ?? field("name").trim(),
       keys: user?.keys,
@@ -66,7 +62,7 @@ export function EditUser(props: { user?: User }): ReactNode {
             label={action.replace(/^./, (c) => c.toUpperCase())}
             name={action}
             hint={hints[action]}
-            defaultValue={user?.grants?.[action].join(", ")}
+            defaultValue={printPatterns(user?.grants?.[action] ?? [])}
           />
         ))}
         <Field label="Cluster role">

@@ -1,5 +1,6 @@
 import { ClusterRole, type Grants } from "@malachilog/client/v1/access_pb";
 import type { ReactNode } from "react";
+import { visibleName } from "../lib/format";
 import { Badge } from "../ui/elements";
 
 export const actions = ["write", "read", "consume", "group", "manage", "policy"] as const;
@@ -16,7 +17,7 @@ export function GrantList({ grants }: { grants: Grants | undefined }): ReactNode
   ) : (
     <span className="row">
       {all.map((g) => (
-        <Badge key={g}>{g}</Badge>
+        <Badge key={g}>{visibleName(g)}</Badge>
       ))}
     </span>
   );

@@ -51,6 +51,10 @@ export class Caller {
     return this.can("view") || this.can("manage", topic);
   }
 
+  canChangeGroup(topic: string, group: string): boolean {
+    return this.can("manage", topic) || this.can("consume", topic, group);
+  }
+
   /** Without a name, it reports whether the action is allowed on any. */
   can(action: Role | NamedAction, name?: string, group?: string): boolean {
     const { grants, mode } = this.me;
@@ -58,7 +62,7 @@ export class Caller {
     if (!grants) return false;
     if (action === "view" || action === "operate" || action === "admin") return grants.cluster >= roles[action];
     return [...grants[action], ...(action === "read" ? grants.consume : [])].some((pattern) => {
-      const [topics, groups] = pattern.split("/");
+      const [topics, groups] = pattern.split(/\/(.*)/s); // a group's name can have slashes
       return matches(topics, name) && matches(groups, group);
     });
   }

@@ -3,7 +3,7 @@ import { type ReactNode, useState } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
 import { groups, slow } from "../api/client";
-import { formatAge, formatCount, formatSlice, formatTime, plural, visible } from "../lib/format";
+import { formatAge, formatCount, formatSlice, formatTime, plural, visibleName } from "../lib/format";
 import { navigate } from "../lib/location";
 import { Runbook } from "../overview/Runbook";
 import { ActionForm, DialogButton } from "../ui/Dialog";
@@ -25,15 +25,16 @@ export function Group({ topic, group }: { topic: string; group: string }): React
   const caller = useCaller();
   const query = useGroup(topic, group, 3000);
   const described = dataOf(query);
-  const actions = described && (caller.can("manage", topic) || caller.can("consume", topic, group)) && (
+  const name = visibleName(group);
+  const actions = described && caller.canChangeGroup(topic, group) && (
     <>
-      <DialogButton label="Reset" title={`Reset ${group}`}>
+      <DialogButton label="Reset" title={`Reset ${name}`}>
         <ResetGroup described={described} />
       </DialogButton>
-      <DialogButton label="Delete" title={`Delete ${group}`} kind="danger">
+      <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
         <ActionForm
           submit="Delete group"
-          confirm={group}
+          confirm={name}
           action={async () => {
             await groups.deleteGroup({ topic, group }, slow);
             navigate("/groups");
@@ -45,7 +46,7 @@ export function Group({ topic, group }: { topic: string; group: string }): React
     </>
   );
   return (
-    <Page title={group} parent={["Consumer groups", "/groups"]} actions={actions}>
+    <Page title={name} parent={["Consumer groups", "/groups"]} actions={actions}>
       <Loaded query={query}>
         {(g) => <Description key={`${topic}/${group}`} group={g} time={query.dataUpdatedAt} />}
       </Loaded>
@@ -70,16 +71,23 @@ function NextRecords({ group: g }: { group: DescribeGroupResponse }): ReactNode 
   const stuck = new Set(g.members.filter(isStuck).map((m) => m.member));
   const waiting = g.positions.filter((p) => p.lag && (g.members.length === 0 || stuck.has(p.member)));
   const [limit, setLimit] = useState(maxNextRecords);
-  if (waiting.length === 0 || g.kafka || !caller.can("read", g.topic)) return null;
+  if (waiting.length === 0 || !caller.can("read", g.topic)) return null;
   return (
     <Card
       title="First uncommitted records"
-      actions={waiting.length > limit && <button onClick={() => setLimit(limit + maxNextRecords)}>More ranges</button>}
+      actions={
+        waiting.length > limit && (
+          <button onClick={() => setLimit(limit + maxNextRecords)}>More {g.kafka ? "partitions" : "ranges"}</button>
+        )
+      }
     >
       <Facts
         rows={waiting
           .slice(0, limit)
-          .map((p) => [`Range ${rangeNumber(p.range)}`, <NextRecord group={g} position={p} />])}
+          .map((p) => [
+            `${g.kafka ? "Partition" : "Range"} ${placeOf(p)}`,
+            <NextRecord key={`${p.range} ${p.offset}`} group={g} position={p} />,
+          ])}
       />
     </Card>
   );
@@ -95,7 +103,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
   const trend = useLagTrend(g.lag, time);
   const laterLag = laterLagOf(g);
   const stuck = g.members.filter(isStuck).length;
-  const nameOf = (id: string): string => visible(g.members.find((m) => m.member === id)?.name || id);
+  const nameOf = (id: string): string => visibleName(g.members.find((m) => m.member === id)?.name || id);
   const rangesOf = (m: GroupMemberInfo): string[] => [
     ...new Set(g.positions.filter((p) => p.member === m.member).map(placeOf)),
   ];
@@ -103,7 +111,9 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
     <>
       {stuck > 0 && (
         <Notice tone="warn">
-          {plural(stuck, "member")} committed nothing while records were waiting. <Runbook alert="GroupBehind" />
+          {plural(stuck, "member")} committed nothing while records were waiting.{" "}
+          {g.kafka && "Check the log on its host. If a record always fails, stop the consumers, and skip it. "}
+          <Runbook alert="GroupBehind" />
         </Notice>
       )}
       {g.expired > 0 && (
@@ -136,6 +146,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
               sort: (m) => nameOf(m.member),
               cell: (m) => <strong className="name">{nameOf(m.member)}</strong>,
             },
+            ...(g.kafka ? [{ header: "Host", cell: (m: GroupMemberInfo) => visibleName(m.host) }] : []),
             {
               header: "State",
               sort: (m) => m.stalledMs,

@@ -3,8 +3,9 @@ import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { groups, listAll } from "../api/client";
-import { formatAge, formatCount, formatTime, plural } from "../lib/format";
+import { formatAge, formatCount, formatTime, plural, visibleName } from "../lib/format";
 import { useParam } from "../lib/location";
+import { groupPath } from "../lib/paths";
 import { Badge, Card, Empty, Known, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { type Column, SearchBox, Table } from "../ui/Table";
@@ -28,7 +29,7 @@ const columns: Column<GroupSummary>[] = [
     sort: (g) => g.name,
     cell: (g) => (
       <div className="name">
-        <Link href={`/groups/${g.topic}/${g.name}`}>{g.name}</Link> {g.kafka && <Badge>Kafka</Badge>}
+        <Link href={groupPath(g.topic, g.name)}>{visibleName(g.name)}</Link> {g.kafka && <Badge>Kafka</Badge>}
         {g.kafka && " "}
         {g.members > 0 && (g.lagMs ?? 0) >= stuckAfterMs && <StuckBadge group={g} />}
       </div>

@@ -1,12 +1,21 @@
-import type { ConsumerRecord } from "@malachilog/client";
 import type { DescribeGroupResponse, GroupPositionInfo } from "@malachilog/client/v1/group_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
-import { fetcher } from "../api/client";
-import { formatTime } from "../lib/format";
+import { useCaller } from "../api/caller";
+import { fetcher, groups, slow } from "../api/client";
+import { formatTime, visibleName } from "../lib/format";
 import { preview } from "../records/payload";
-import { decodeRecord, readBetween, recordsPath, referenceOf } from "../records/read";
+import {
+  decodeRecord,
+  positionOf,
+  readAt,
+  readBetween,
+  recordsPath,
+  referenceOf,
+  type StoredRecord,
+} from "../records/read";
+import { ActionForm, DialogButton } from "../ui/Dialog";
 import { Known } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 
@@ -22,9 +31,12 @@ function* distances(lag: bigint): Generator<bigint> {
 /** Reads from the group's cursor up to one that is ahead of it only at this position. */
 async function readNext(
   { topic, cursor }: DescribeGroupResponse,
-  { slice, offset, expired, lag = 0n }: GroupPositionInfo,
+  { slice, offset, expired, lag = 0n, kafkaPartition, kafkaOffset = 0n }: GroupPositionInfo,
   signal: AbortSignal,
-): Promise<{ record?: ConsumerRecord }> {
+): Promise<{ record?: StoredRecord | undefined }> {
+  if (kafkaPartition !== undefined) {
+    return { record: await readAt(topic, `${kafkaPartition}@${kafkaOffset < 0n ? 0n : kafkaOffset}`, signal) };
+  }
   for (const ahead of distances(lag)) {
     const delivered = [{ slice, offset: offset + expired + ahead }];
     const end = (await fetcher.getCursor({ topic, cursor, delivered }, { signal })).cursor;
@@ -43,6 +55,7 @@ export function NextRecord({
   group: DescribeGroupResponse;
   position: GroupPositionInfo;
 }): ReactNode {
+  const caller = useCaller();
   const query = useQuery({
     queryKey: ["next record", position.range, String(position.offset + position.expired)],
     queryFn: ({ signal }) => readNext(group, position, signal),
@@ -50,16 +63,54 @@ export function NextRecord({
     staleTime: Infinity,
     gcTime: 0,
   });
-  const link = (r: ConsumerRecord): ReactNode => (
-    <>
-      <Link className="mono" href={recordsPath(group.topic, { record: referenceOf(r) })}>
-        {preview(r.value, 100).trim() || (r.tombstone ? "(tombstone)" : "(blank value)")}
-      </Link>
-      <div className="muted">
-        {formatTime(r.appendTime)}
-        {r.key && `, key ${preview(r.key, 100)}`}
-      </div>
-    </>
-  );
+  // Without a commit, auto.offset.reset decides where the consumers start.
+  const canSkip = (position.kafkaOffset ?? -1n) >= 0n && caller.canChangeGroup(group.topic, group.group);
+  const link = (r: StoredRecord): ReactNode => {
+    const at = group.kafka ? positionOf(r) : undefined;
+    return (
+      <>
+        <Link
+          className="mono"
+          href={recordsPath(group.topic, at ? { from: at, record: at } : { record: referenceOf(r) })}
+        >
+          {summarize(r)}
+        </Link>
+        <div className="muted">
+          {at && `${at}, `}
+          {formatTime(r.appendTime)}
+          {r.key && `, key ${preview(r.key, 100)}`}
+        </div>
+        {at && canSkip && (
+          <DialogButton label="Skip" title={`Skip the record at ${at}`} kind="link">
+            <SkipRecord described={group} record={r} />
+          </DialogButton>
+        )}
+      </>
+    );
+  };
   return <Loaded query={query}>{({ record }) => <Known value={record} format={link} />}</Loaded>;
+}
+
+function summarize(r: StoredRecord): string {
+  return preview(r.value, 100).trim() || (r.tombstone ? "(tombstone)" : "(blank value)");
+}
+
+/** Moves one partition of a Kafka group to the offset after a record. */
+function SkipRecord({ described, record }: { described: DescribeGroupResponse; record: StoredRecord }): ReactNode {
+  const { topic, group, members } = described;
+  const next = `${record.partition ?? 0}@${(record.offset ?? 0n) + 1n}`;
+  return (
+    <ActionForm
+      submit="Skip record"
+      confirm={visibleName(group)}
+      disabled={members.length > 0}
+      action={async () => {
+        await groups.resetGroup({ topic, group, to: { case: "cursor", value: next } }, slow);
+      }}
+    >
+      <p className="mono name">{summarize(record)}</p>
+      <p>The group will not process this record, and resumes at {next}. Its other partitions do not change.</p>
+      {members.length > 0 && <p>Stop the Kafka consumers first. They cannot be evicted.</p>}
+    </ActionForm>
+  );
 }

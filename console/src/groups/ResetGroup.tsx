@@ -4,24 +4,35 @@ import type { DescribeGroupResponse } from "@malachilog/client/v1/group_pb";
 import { skipToken, useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { groups, slow } from "../api/client";
-import { formatCount, plural } from "../lib/format";
+import { formatCount, plural, visibleName } from "../lib/format";
+import { parsePosition } from "../records/position";
 import { ActionForm } from "../ui/Dialog";
 import { Checkbox, Choice, Facts, Known, TextField } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 
-const targets = ["Earliest", "Latest", "A time"] as const;
+const targets = ["Earliest", "Latest", "A time", "An offset"] as const;
+
+/** Returns undefined while the input is incomplete. */
+function parseTarget(target: (typeof targets)[number], time: string, offset: string) {
+  const start = (at: StartPosition["at"]) => ({ case: "start", value: { at } }) as const;
+  if (target === "An offset") {
+    const value = parsePosition(offset);
+    return value ? ({ case: "cursor", value } as const) : undefined;
+  }
+  if (target !== "A time") return start({ case: target === "Earliest" ? "earliest" : "latest", value: true });
+  return Date.parse(time) ? start({ case: "time", value: timestampFromDate(new Date(time)) }) : undefined;
+}
 
 export function ResetGroup({ described }: { described: DescribeGroupResponse }): ReactNode {
   const { topic, group, members, kafka } = described;
   const [target, setTarget] = useState<(typeof targets)[number]>("Earliest");
   const [time, setTime] = useState("");
-  let at: StartPosition["at"] | undefined;
-  if (target !== "A time") at = { case: target === "Earliest" ? "earliest" : "latest", value: true };
-  else if (Date.parse(time)) at = { case: "time", value: timestampFromDate(new Date(time)) };
-  const request = { topic, group, to: { case: "start" as const, value: { at } }, dryRun: true, force: true };
+  const [offset, setOffset] = useState("");
+  const to = parseTarget(target, time, offset);
+  const request = { topic, group, to, dryRun: true, force: true };
   const preview = useQuery({
-    queryKey: ["reset", topic, group, target, time],
-    queryFn: at
+    queryKey: ["reset", topic, group, target, time, offset],
+    queryFn: to
       ? async ({ signal }) => {
           // Both lags are from the same moment. One that kept growing would misstate the effect.
           const [before, after] = await Promise.all([
@@ -38,7 +49,7 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
   return (
     <ActionForm
       submit="Reset group"
-      confirm={group}
+      confirm={visibleName(group)}
       disabled={!preview.isSuccess}
       action={async (field) => {
         // The cursor of the preview is applied, so the result is what was shown.
@@ -48,11 +59,24 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
         );
       }}
     >
-      <Choice label="New position" options={targets} value={target} onChange={setTarget} />
+      <Choice
+        label="New position"
+        options={kafka ? targets : targets.slice(0, -1)}
+        value={target}
+        onChange={setTarget}
+      />
       {target === "A time" && (
-        <TextField label="Time" type="datetime-local" step={1} onChange={(e) => setTime(e.target.value)} />
+        <TextField label="Time" type="datetime-local" step={1} value={time} onChange={(e) => setTime(e.target.value)} />
       )}
-      {at && (
+      {target === "An offset" && (
+        <TextField
+          label="Partition and offset"
+          hint="Such as 2@20000. The other partitions do not change."
+          value={offset}
+          onChange={(e) => setOffset(e.target.value)}
+        />
+      )}
+      {to && (
         <section aria-label="Preview">
           <Loaded query={preview}>
             {({ lagBefore, lag }) => (

@@ -66,3 +66,8 @@ export function visible(text: string, { keepLines = false } = {}): string {
     return code < 0x20 ? String.fromCharCode(0x2400 + code) : `\\u${code.toString(16).padStart(4, "0")}`;
   });
 }
+
+/** Like `visible`, but it also marks the spaces that HTML would drop, so that the name can be read and copied. */
+export function visibleName(name: string): string {
+  return visible(name).replace(/^\s|\s$|\s(?=\s)/g, "\u2420");
+}

@@ -1,7 +1,7 @@
 import type { DescribeGroupResponse } from "@malachilog/client/v1/group_pb";
 import type { GetStorageMapResponse } from "@malachilog/client/v1/storagemap_pb";
 import { type KeyboardEvent, memo, type PointerEvent, type ReactNode, useMemo, useState } from "react";
-import { formatBytes, formatTime, plural } from "../lib/format";
+import { formatBytes, formatTime, plural, visibleName } from "../lib/format";
 import { useWidth } from "../lib/useWidth";
 import { type Box, type Cell, countSegments, Layout, shareTiers, tiers } from "./layout";
 
@@ -199,7 +199,7 @@ function Positions(props: { layout: Layout; group: DescribeGroupResponse; index:
         const cy = y + (height * (index + 1)) / (props.of + 1);
         return (
           <g key={i}>
-            <title>{`${group.group}: offset ${position.offset}`}</title>
+            <title>{`${visibleName(group.group)}: offset ${position.kafkaOffset ?? position.offset}`}</title>
             <line x1={x} x2={x} y1={y + 1} y2={y + height - 1} />
             {height > 14 && <circle cx={x} cy={cy} r={7} />}
             {height > 14 && (

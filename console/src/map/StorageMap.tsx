@@ -3,8 +3,9 @@ import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { admin, groups } from "../api/client";
-import { formatCount, plural } from "../lib/format";
+import { formatCount, plural, visibleName } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
+import { groupPath } from "../lib/paths";
 import { Card, Choice, Empty, Known } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { tiers } from "./layout";
@@ -84,7 +85,7 @@ export function StorageMap({ topic }: { topic: string }): ReactNode {
           {shownGroups.map((g, i) => (
             <li key={g.group}>
               <span className={`pin group-${i}`}>{i + 1}</span>{" "}
-              <Link href={`/groups/${topic}/${g.group}`}>{g.group}</Link>
+              <Link href={groupPath(topic, g.group)}>{visibleName(g.group)}</Link>
               <span className="muted">
                 lag <Known value={g.lag} format={formatCount} />
               </span>

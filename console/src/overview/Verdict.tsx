@@ -7,6 +7,7 @@ import { Link } from "wouter";
 import { admin } from "../api/client";
 import { describeError, findPostponedRenewal } from "../api/queries";
 import { visible } from "../lib/format";
+import { groupPath } from "../lib/paths";
 import type { Tone } from "../ui/elements";
 import { Loading } from "../ui/Loaded";
 import { InlineMarkdown, Runbook } from "./Runbook";
@@ -76,7 +77,7 @@ function Cause({ cause: { text, alert, detail, topic, group } }: { cause: Health
     <li>
       <InlineMarkdown text={visible(text)} />{" "}
       {topic && (
-        <Link href={group ? `/groups/${topic}/${group}` : `/topics/${topic}/details`}>
+        <Link href={group ? groupPath(topic, group) : `/topics/${topic}/details`}>
           Show {group ? "group" : "ranges"}
         </Link>
       )}

@@ -1,9 +1,11 @@
 import { type ConsumerRecord, Producer, type ProducerRecord } from "@malachilog/client";
+import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm } from "../ui/Dialog";
-import { Field, Notice, TextField } from "../ui/elements";
+import { Checkbox, Field, Notice, TextField } from "../ui/elements";
+import { exactKeyHint, parseExactKey } from "./filter";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
@@ -65,22 +67,46 @@ export function ProduceAgain({ topic, record }: { topic: string; record: Consume
   );
 }
 
-export function Produce({ topic }: { topic: string }): ReactNode {
+export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
+  const [tombstone, setTombstone] = useState(false);
   return (
     <ActionForm
       submit="Produce"
+      confirm={tombstone ? name : undefined}
       action={(field) => {
         const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
-        return produce(topic, { key: field("key") || undefined, value: field("value"), headers });
+        const key = tombstone ? parseExactKey(field("key")) : field("key") || undefined;
+        const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
+        return produce(name, { key, value: field("value"), headers, tombstone, toPartition });
       }}
     >
-      <TextField label="Key" name="key" hint="Optional. Records with the same key keep their order." />
-      <Field label="Value" hint="Stored exactly as typed, in UTF-8">
-        {(control) => <textarea name="value" rows={7} spellCheck={false} {...control} />}
+      <TextField
+        label="Key"
+        name="key"
+        required={tombstone}
+        hint={tombstone ? exactKeyHint : "Optional. Records with the same key keep their order."}
+      />
+      <Field label="Value" hint={tombstone ? "A tombstone has no value." : "Stored exactly as typed, in UTF-8"}>
+        {(control) => <textarea name="value" rows={7} spellCheck={false} disabled={tombstone} {...control} />}
       </Field>
       <Field label="Headers" hint="One NAME=VALUE per line">
         {(control) => <textarea name="headers" rows={2} spellCheck={false} {...control} />}
       </Field>
+      {kafkaPartitions > 0 && (
+        <TextField
+          label="Kafka partition"
+          name="partition"
+          type="number"
+          min={0}
+          max={kafkaPartitions - 1}
+          hint={tombstone ? "By default, each one that holds the key" : "By default, the topic's partitioner chooses."}
+        />
+      )}
+      <Checkbox
+        label="Tombstone, which marks a deletion"
+        checked={tombstone}
+        onChange={(e) => setTombstone(e.target.checked)}
+      />
     </ActionForm>
   );
 }

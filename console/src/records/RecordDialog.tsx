@@ -1,4 +1,3 @@
-import type { ConsumerRecord } from "@malachilog/client";
 import { useQuery } from "@tanstack/react-query";
 import { ChevronDown, ChevronUp, Download } from "lucide-react";
 import { type ReactNode, useMemo, useState } from "react";
@@ -15,7 +14,7 @@ import { toJsonLine } from "./export";
 import { printKey } from "./filter";
 import { decodeReadable, decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
 import { ProduceAgain } from "./Produce";
-import { findRecord, recordsPath, referenceOf } from "./read";
+import { findRecord, positionOf, recordsPath, referenceOf, type StoredRecord } from "./read";
 import { formatZone } from "./time";
 
 /** More than this would make the layout slow. */
@@ -23,17 +22,17 @@ const shownBytes = 32 << 10;
 
 type View = "JSON" | "Text" | "Hex";
 
-export function openRecord(record: ConsumerRecord): void {
+export function openRecord(record: StoredRecord): void {
   setParams({ record: referenceOf(record) });
 }
 
 /** Shows the record that the URL names. It reads the record unless it is one of the rows. */
-export function RecordDialog(props: { topic: string; reference: string; rows: readonly ConsumerRecord[] }): ReactNode {
+export function RecordDialog(props: { topic: string; reference: string; rows: readonly StoredRecord[] }): ReactNode {
   const { topic, reference, rows } = props;
   const caller = useCaller();
   const [producing, setProducing] = useState(false);
-  const index = rows.findIndex((row) => referenceOf(row) === reference);
-  const query = useQuery<ConsumerRecord | null>({
+  const index = rows.findIndex((row) => referenceOf(row) === reference || positionOf(row) === reference);
+  const query = useQuery<StoredRecord | null>({
     queryKey: ["record", topic, reference],
     queryFn: ({ signal }) => findRecord(topic, reference, signal),
     initialData: () => rows[index],
@@ -41,7 +40,7 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
     refetchInterval: false,
     gcTime: 0,
   });
-  const step = (label: string, icon: ReactNode, to: ConsumerRecord | undefined): ReactNode =>
+  const step = (label: string, icon: ReactNode, to: StoredRecord | undefined): ReactNode =>
     index >= 0 && (
       <button className="icon" aria-label={label} title={label} disabled={!to} onClick={() => to && openRecord(to)}>
         {icon}
@@ -74,7 +73,7 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
   );
 }
 
-function Contents({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
+function Contents({ topic, record }: { topic: string; record: StoredRecord }): ReactNode {
   const mono = (bytes: Uint8Array): ReactNode => <span className="mono">{preview(bytes, 1024)}</span>;
   const zoned = (time: Date): string => `${formatTime(time, 23)} ${formatZone(time)}`;
   return (
@@ -87,6 +86,7 @@ function Contents({ topic, record }: { topic: string; record: ConsumerRecord }):
             record.key && <Link href={recordsPath(topic, { key: printKey(record.key) })}>Records with this key</Link>,
           ],
           ["Kafka partition", record.partition?.toString()],
+          ["Kafka offset", record.offset?.toString()],
           ["Appended", zoned(record.appendTime)],
           ["Producer time", zoned(record.time)],
           ["ID", <span className="mono">{record.id}</span>],

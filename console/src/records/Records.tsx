@@ -1,5 +1,5 @@
 import { useVirtualizer } from "@tanstack/react-virtual";
-import { memo, type ReactNode, useEffect, useMemo, useRef, useState } from "react";
+import { type CSSProperties, memo, type ReactNode, useEffect, useMemo, useRef, useState } from "react";
 import { download } from "../lib/download";
 import { formatBytes, formatTime, plural } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
@@ -10,7 +10,9 @@ import { toJsonLine } from "./export";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
 import { compileSearch } from "./filter";
 import { preview } from "./payload";
+import { parsePosition } from "./position";
 import { producedEvent } from "./Produce";
+import { positionOf } from "./read";
 import { openRecord, RecordDialog } from "./RecordDialog";
 import { formatZone, parseTime } from "./time";
 import { Toolbar } from "./Toolbar";
@@ -24,6 +26,7 @@ function useUrlQuery(topic: string): Query {
       topic,
       forwards: from !== "",
       time: parseTime(from || until),
+      position: parsePosition(from),
       search: compileSearch({ key, text, header }),
     }),
     [topic, from, until, key, text, header],
@@ -55,18 +58,19 @@ function useFeed(query: Query, live: boolean): { state: FeedState; feed: Feed | 
 
 export function Records({ topic }: { topic: string }): ReactNode {
   const query = useUrlQuery(topic);
-  const { forwards, search } = query;
+  const { forwards, position, search } = query;
   const [live, selected] = [useParam("live") !== "" && !forwards, useParam("record")];
   const { state, feed, reload } = useFeed(query, live);
   const { rows, loading } = state;
-  const isTopicEmpty = state.complete && rows.length + state.droppedOlder === 0 && !search && !query.time;
+  const isTopicEmpty = state.complete && rows.length + state.droppedOlder === 0 && !search && !query.time && !position;
   useEffect(() => {
     if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
   }, [isTopicEmpty]);
   const save = (): void => download(`${topic}.jsonl`, (forwards ? rows : rows.toReversed()).map(toJsonLine));
   // Older records would not adjoin the list once a tail has dropped some.
   const canLoad = !state.complete && !live && (forwards || state.droppedOlder === 0);
-  const order = !forwards ? "newest first" : search?.filter.key ? "oldest first" : "oldest first in each range";
+  let order = !forwards ? "newest first" : search?.filter.key ? "oldest first" : "oldest first in each range";
+  if (position) order = `by offset in partition ${parseInt(position)}`;
   return (
     <Card>
       <Toolbar query={query} live={live} onReload={reload} onDownload={rows.length > 0 ? save : undefined} />
@@ -118,7 +122,8 @@ function NoRows({ query, state, live }: { query: Query; state: FeedState; live: 
       <Empty title="The search is incomplete">Records that it has not read may match.</Empty>
     );
   }
-  const period = query.time ? ` ${query.forwards ? "after" : "up to"} this time` : "";
+  let period = query.time ? ` ${query.forwards ? "after" : "up to"} this time` : "";
+  if (query.position) period = ` from ${query.position} on`;
   return query.search ? (
     <Empty title={`No record matches${period}`}>Searches are case-sensitive.</Empty>
   ) : (
@@ -156,10 +161,15 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
   useEffect(() => {
     if (props.live) scroller.current?.scrollTo({ top: 0 });
   }, [props.live]);
+  const positionWidth = useMemo(
+    () => props.rows.reduce((most, row) => Math.max(most, positionOf(row)?.length ?? 0), 0),
+    [props.rows],
+  );
   return (
     // Scrolling down pauses the tail, which would otherwise move the rows away.
     <div
       className={props.rows.some((row) => row.key) ? "records" : "records keyless"}
+      style={positionWidth ? ({ "--position-column": `${Math.max(48, positionWidth * 7.5)}px` } as CSSProperties) : {}}
       ref={scroller}
       onScroll={(event) => event.currentTarget.scrollTop > rowHeight && props.onScrollAway()}
     >
@@ -170,6 +180,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
         </span>
         <span>Key</span>
         <span>Value</span>
+        {positionWidth > 0 && <span className="detail">Offset</span>}
         <span>Size</span>
       </div>
       <ol aria-label="Records" style={{ height: list.getTotalSize() }}>
@@ -182,7 +193,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
               aria-setsize={props.rows.length}
               aria-posinset={index + 1}
             >
-              <RecordRow row={row} />
+              <RecordRow row={row} withPosition={positionWidth > 0} />
             </li>
           );
         })}
@@ -191,7 +202,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
   );
 }
 
-const RecordRow = memo(function RecordRow({ row }: { row: Row }): ReactNode {
+const RecordRow = memo(function RecordRow({ row, withPosition }: { row: Row; withPosition: boolean }): ReactNode {
   const time = formatTime(row.appendTime, 23);
   return (
     <button className="record" onClick={() => openRecord(row)}>
@@ -202,6 +213,7 @@ const RecordRow = memo(function RecordRow({ row }: { row: Row }): ReactNode {
       </span>
       <span className={row.key ? "key" : "unknown"}>{row.key ? preview(row.key, 100) : "none"}</span>
       <span>{row.tombstone ? <Badge tone="warn">tombstone</Badge> : preview(row.value)}</span>
+      {withPosition && <span className="muted detail">{positionOf(row)}</span>}
       <span className="muted">{!row.tombstone && formatBytes(row.value.length)}</span>
     </button>
   );

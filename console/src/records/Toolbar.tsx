@@ -5,6 +5,7 @@ import { setParams } from "../lib/location";
 import { Choice, Notice } from "../ui/elements";
 import { SearchBox } from "../ui/Table";
 import type { Query } from "./feed";
+import { parsePosition } from "./position";
 import { formatZone, parseTime } from "./time";
 
 function seek(forwards: boolean, time: Date | undefined): void {
@@ -21,13 +22,16 @@ export function Toolbar(props: {
   const { live, query } = props;
   const [typed, setTyped] = useState<string>();
   const [invalid, setInvalid] = useState(false);
+  const directions = query.time ? ["Before", "After"] : ["Newest", "Oldest"];
+  const zone = formatZone(query.time ?? new Date());
   const jump = (): void => {
     if (typed === undefined) return;
-    const time = parseTime(typed);
-    const isValid = time !== undefined || typed.trim() === "";
+    const [time, position] = [parseTime(typed), parsePosition(typed)];
+    const isValid = time !== undefined || position !== undefined || typed.trim() === "";
     setInvalid(!isValid);
     if (!isValid) return;
-    seek(query.forwards, time);
+    if (position) setParams({ from: position, until: "", live: "" });
+    else seek(query.forwards, time);
     setTyped(undefined);
   };
   return (
@@ -41,9 +45,9 @@ export function Toolbar(props: {
           aria-label="Jump to"
           aria-invalid={invalid}
           placeholder="Jump to: 1h ago"
-          title={`Such as 1h ago, or 2026-01-31 14:05 in ${formatZone(query.time ?? new Date())}`}
+          title={`Such as 1h ago, a Kafka offset like 2@20000, or 2026-01-31 14:05 in ${zone}`}
           spellCheck={false}
-          value={typed ?? (query.time ? formatTime(query.time) : "")}
+          value={typed ?? (query.time ? formatTime(query.time) : (query.position ?? ""))}
           onChange={(event) => setTyped(event.target.value)}
           onKeyDown={(event) => event.key === "Enter" && jump()}
           onBlur={jump}
@@ -51,8 +55,8 @@ export function Toolbar(props: {
         <div className="row">
           <Choice
             label="Direction"
-            options={query.time ? ["Before", "After"] : ["Newest", "Oldest"]}
-            value={query.time ? (query.forwards ? "After" : "Before") : query.forwards ? "Oldest" : "Newest"}
+            options={directions}
+            value={query.position ? undefined : directions[query.forwards ? 1 : 0]}
             onChange={(choice) => seek(choice === "After" || choice === "Oldest", query.time)}
           />
           <button
@@ -76,7 +80,10 @@ export function Toolbar(props: {
         </div>
       </div>
       {invalid && (
-        <Notice tone="bad">That is not a time: write it like 1h ago, 2026-01-31 14:05 or 2026-01-31T14:05Z.</Notice>
+        <Notice tone="bad">
+          That is not a time: write it like 1h ago, 2026-01-31 14:05 or 2026-01-31T14:05Z. Write a Kafka offset like
+          2@20000.
+        </Notice>
       )}
     </>
   );

@@ -1,6 +1,6 @@
 import { base64Encode } from "@bufbuild/protobuf/wire";
-import type { ConsumerRecord } from "@malachilog/client";
 import { decodeText } from "./payload";
+import type { StoredRecord } from "./read";
 
 function toPayload(bytes: Uint8Array): { text: string } | { data: string } {
   const text = decodeText(bytes);
@@ -8,7 +8,7 @@ function toPayload(bytes: Uint8Array): { text: string } | { data: string } {
 }
 
 /** Formats a record as `malachi consume -o json` does, so `malachi produce --input json` can read it. */
-export function toJsonLine({ key, value, headers, time, tombstone, partition }: ConsumerRecord): string {
+export function toJsonLine({ key, value, headers, time, tombstone, partition, offset }: StoredRecord): string {
   const line = {
     key: key && toPayload(key),
     value: tombstone ? undefined : toPayload(value),
@@ -17,6 +17,7 @@ export function toJsonLine({ key, value, headers, time, tombstone, partition }: 
     time: time.toISOString(),
     ...(tombstone && { tombstone }),
     partition,
+    offset: offset?.toString(),
   };
   return `${JSON.stringify(line)}\n`;
 }

@@ -4,7 +4,7 @@ import { Encoding } from "@malachilog/client/v1/common_pb";
 import type { FetchResponse, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
 import type { Search } from "./filter";
-import { decodeRecord, getCursor, readBetween, sleep } from "./read";
+import { decodeRecord, getCursor, readBetween, sleep, type StoredRecord } from "./read";
 
 /** What the page keeps in memory. */
 export const maxRows = 5000;
@@ -25,10 +25,12 @@ export interface Query {
   forwards: boolean;
   /** The append time at which to start, instead of an end of the topic. */
   time: Date | undefined;
+  /** The PARTITION@OFFSET at which to start instead. It needs `forwards`, and selects that partition. */
+  position: string | undefined;
   search: Search | undefined;
 }
 
-export interface Row extends ConsumerRecord {
+export interface Row extends StoredRecord {
   /** Unique in a feed. IDs are not: some producers' retries can store a record twice. */
   serial: number;
   bytes: number;
@@ -150,14 +152,14 @@ export class Feed {
   }
 
   async *#readNewer(signal: AbortSignal): AsyncGenerator<Row[], void> {
-    const { topic, time, search } = this.#query;
-    this.#end ??= await getCursor(topic, time?.getTime() ?? "earliest", signal);
+    const { topic, time, position, search } = this.#query;
+    this.#end ??= position ?? (await getCursor(topic, time?.getTime() ?? "earliest", signal));
     const end = await getCursor(topic, "latest", signal);
     const request = { topic, cursor: this.#end, end, maxRecords: this.#pageRecords, filter: search?.filter };
     for await (const page of readBetween(request, signal)) {
       this.#end = page.cursor;
       this.state = { ...this.state, complete: page.atTail === true };
-      yield this.#select(page, sortByTime(page.records.map(decodeRecord)));
+      yield position ? this.#select(page) : this.#select(page, sortByTime(page.records.map(decodeRecord)));
     }
   }
 
@@ -221,7 +223,7 @@ export class Feed {
 }
 
 /** A record's arrays are views of its page, so a few matches would keep whole pages in memory. */
-function toRow(record: ConsumerRecord, serial: number, copy: boolean): Row {
+function toRow(record: StoredRecord, serial: number, copy: boolean): Row {
   const { key, value, headers } = record;
   const bytes = headers.reduce(
     (sum, h) => sum + h.key.length + h.value.length + 100,
@@ -233,7 +235,7 @@ function toRow(record: ConsumerRecord, serial: number, copy: boolean): Row {
 }
 
 /** A fetched page has no order between keys. The sort is stable, so it keeps the order of each key. */
-function sortByTime(records: ConsumerRecord[]): ConsumerRecord[] {
+function sortByTime(records: StoredRecord[]): StoredRecord[] {
   return records.sort((a, b) => a.appendTime.getTime() - b.appendTime.getTime());
 }
 

@@ -30,10 +30,16 @@ export function printKey(key: Uint8Array): string {
   return text && text === visible(text) && !text.endsWith("*") && !hexKey.test(text) ? text : `0x ${toHex(key)}`.trim();
 }
 
+export const exactKeyHint = "The whole key, as text or in hex, such as 0x ff 00";
+
+/** The inverse of printKey. */
+export function parseExactKey(text: string): Uint8Array {
+  return hexKey.test(text) ? Uint8Array.from(text.split(" ").slice(1), (byte) => parseInt(byte, 16)) : encode(text);
+}
+
 function parseKey(text: string): { key?: Uint8Array; prefix?: Uint8Array } {
-  if (hexKey.test(text)) return { key: Uint8Array.from(text.split(" ").slice(1), (byte) => parseInt(byte, 16)) };
   if (text.endsWith("*")) return { prefix: encode(text.slice(0, -1)) };
-  return text ? { key: encode(text) } : {};
+  return text ? { key: parseExactKey(text) } : {};
 }
 
 /** Returns undefined if there is no condition. */

@@ -8,6 +8,7 @@ import { GroupList } from "../groups/Groups";
 import { formatBytes, formatCount, formatRate, formatSlice, formatTime, visible } from "../lib/format";
 import { StorageMap } from "../map/StorageMap";
 import { Warnings } from "../policies/ReviewChange";
+import { EraseKey } from "../records/EraseKey";
 import { Produce } from "../records/Produce";
 import { Records } from "../records/Records";
 import { DialogButton } from "../ui/Dialog";
@@ -41,13 +42,18 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
         </DialogButton>
       )}
       {caller.can("manage", name) && !topic.deletionProtection && (
-        <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
-          <DeleteTopic topic={topic} />
-        </DialogButton>
+        <>
+          <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
+            <EraseKey topic={topic} />
+          </DialogButton>
+          <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
+            <DeleteTopic topic={topic} />
+          </DialogButton>
+        </>
       )}
       {caller.can("write", name) && (
         <DialogButton label="Produce" title={`Produce a record to ${name}`} kind="primary">
-          <Produce topic={name} />
+          <Produce topic={topic} />
         </DialogButton>
       )}
     </>

@@ -55,14 +55,20 @@ function LabelsField({ initial = "" }: { initial?: string }): ReactNode {
 export function CreateTopic(): ReactNode {
   const caller = useCaller();
   const patterns = caller.can("manage", "*") ? undefined : caller.me.grants?.manage.join(", ");
+  const [partitions, setPartitions] = useState("");
   return (
     <ActionForm
       submit="Create"
       action={async (field) => {
         const name = field("name").trim();
-        await admin.createTopic(
+        const [kafkaPartitions, partitioner] = [Number(partitions), field("partitioner")];
+        const compact = field("compact") !== "";
+        const { topic } = await admin.createTopic(
           {
             name,
+            kafkaPartitions,
+            partitioner,
+            overrides: compact ? { "cleanup.policy": "compact" } : {},
             initialRanges: Number(field("ranges")),
             policy: field("policy"),
             labels: Object.fromEntries(parsePairs(field("labels"))),
@@ -70,6 +76,13 @@ export function CreateTopic(): ReactNode {
           },
           slow,
         );
+        if (
+          topic?.kafkaPartitions !== kafkaPartitions ||
+          topic.partitioner !== partitioner ||
+          (compact && !topic.overrides["cleanup.policy"])
+        ) {
+          throw new Error(`${name} was created without some settings, because the broker is too old. Delete it.`);
+        }
         navigate(`/topics/${name}`);
       }}
     >
@@ -79,8 +92,30 @@ export function CreateTopic(): ReactNode {
         required
         hint={patterns ? `Must match ${patterns}` : "Letters, digits, . _ and -"}
       />
-      <RangesField initial={1} max={256} hint="Busy ranges split automatically, so 1 is a good start." />
+      <TextField
+        label="Kafka partitions"
+        type="number"
+        min={1}
+        max={2048}
+        value={partitions}
+        onChange={(e) => setPartitions(e.target.value)}
+        hint="Kafka consumers need partitions. Leave this empty for an elastic topic."
+      />
+      {partitions === "" ? (
+        <RangesField initial={1} max={256} hint="Busy ranges split automatically, so 1 is a good start." />
+      ) : (
+        <Field label="Partitioner" hint="Choose that of your Kafka producers, so that each key has one partition.">
+          {(control) => (
+            <select name="partitioner" {...control}>
+              <option value="murmur2">murmur2, as in Java and franz-go</option>
+              <option value="crc32">crc32, as in librdkafka</option>
+              <option value="xxhash">xxhash, as in an elastic topic</option>
+            </select>
+          )}
+        </Field>
+      )}
       <PolicyField current="default" />
+      <Checkbox label="Compact: keep each key's last record forever (needs a bucket)" name="compact" />
       <LabelsField />
       <Checkbox label="Protect from deletion" name="protect" />
     </ActionForm>

@@ -1,0 +1,14 @@
+/** A Kafka group can have any name. */
+export function groupPath(topic: string, group: string): string {
+  return `/groups/${topic}/${encodeURIComponent(group)}`;
+}
+
+/** The inverse of groupPath. The router decodes only some characters, so its parameter would be ambiguous. */
+export function groupOfPath(path: string): string {
+  const encoded = path.split("/")[3] ?? "";
+  try {
+    return decodeURIComponent(encoded);
+  } catch {
+    return encoded; // typed by hand, such as 100%
+  }
+}
