@@ -14,9 +14,9 @@ import (
 const LevelFreeGroups storage.Level = 18
 
 // EscapeGroup returns the pattern that matches exactly one group. It writes the characters that a
-// pattern reserves, spaces and unprintable characters as %XX.
+// pattern reserves, spaces, quotes and unprintable characters as %XX.
 func EscapeGroup(name string) string {
-	isReserved := func(r rune) bool { return strings.ContainsRune("%*, ", r) || !unicode.IsPrint(r) }
+	isReserved := func(r rune) bool { return strings.ContainsRune(`%*, "`, r) || !unicode.IsPrint(r) }
 	if !strings.ContainsFunc(name, isReserved) {
 		return name
 	}
