@@ -49,16 +49,13 @@ func (b *Broker) wireDataPath() {
 		Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry,
 	}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
-		RequestSeal:     func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
-		Restart:         b.requestRestart,
-		Committed:       b.telemetry.Committed,
-		SegmentMaxBytes: b.segmentMaxBytes,
-		Topic:           b.cp.Await,
-		ReadFolded:      b.tier.Buckets.Page,
-		IsFirstOfPartition: func(id storage.RangeID) bool {
-			t, ok := b.cp.CachedTopicByUID(id.Topic)
-			return ok && t.IsFirstOfPartition(id)
-		},
+		RequestSeal:        func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
+		Restart:            b.requestRestart,
+		Committed:          b.telemetry.Committed,
+		SegmentMaxBytes:    b.segmentMaxBytes,
+		Topic:              b.cp.Await,
+		ReadFolded:         b.tier.Buckets.Page,
+		IsFirstOfPartition: b.cp.IsFirstOfPartition,
 		ReadClosed: func(
 			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 		) ([]reader.Batch, storage.End, error) {

@@ -29,6 +29,25 @@ func (c TopicCache) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, boo
 	return t, t != nil
 }
 
+// CachedNameOf returns the name of a topic, even if it was deleted, or "".
+func (c TopicCache) CachedNameOf(uid storage.TopicUID) string {
+	if t, ok := c.CachedTopicByUID(uid); ok {
+		return t.Name
+	}
+	for _, r := range c.core.routes.Load().vnodes {
+		if tombstone := r.view.Load().Tombstone(uid); tombstone != nil {
+			return tombstone.Name
+		}
+	}
+	return ""
+}
+
+// IsFirstOfPartition is metadata.View.IsFirstOfPartition, or false if the cache lacks the topic.
+func (c TopicCache) IsFirstOfPartition(id storage.RangeID) bool {
+	t, view, _ := c.core.routes.Load().CachedByUID(id.Topic)
+	return t != nil && view.IsFirstOfPartition(id)
+}
+
 // CachedActiveTopic finds an active topic by uid. Errors: see metadata.View.ActiveTopic.
 func (c TopicCache) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
 	return c.core.routes.Load().ActiveTopic(uid)

@@ -109,6 +109,14 @@ func (p *primary) holdAppend(now time.Time, a pendingAppend) error {
 	return nil
 }
 
+// adoptTable sets the table with which the segment begins, which is nil if it could not be loaded.
+func (p *primary) adoptTable(table *producers.Table) {
+	isFirst := p.s.deps.IsFirstOfPartition
+	if p.dedup.table = table; table != nil && p.base == 0 && isFirst != nil && isFirst(p.id.Range) {
+		table.MarkComplete()
+	}
+}
+
 // loadTableAndResume loads the producer table, with retries, and then appends the held batches in
 // order.
 func (p *primary) loadTableAndResume(ctx context.Context) {
@@ -128,7 +136,8 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 		table, err = p.s.history.LoadInitialTable(ctx, p.id, p.slice, p.opened)
 	}
 	p.mu.Lock()
-	p.dedup.table, p.dedup.sinceTable = table, p.s.cfg.TableEvery
+	p.adoptTable(table)
+	p.dedup.sinceTable = p.s.cfg.TableEvery
 	p.mu.Unlock()
 	for cut := false; ; {
 		p.mu.Lock()

@@ -108,10 +108,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		}
 	}
 	if s.deps.Topic == nil || h.ID.Seq == 0 && len(h.Lineage) == 0 {
-		p.dedup.table = producers.NewTable() // the range has no history
-		if s.deps.IsFirstOfPartition != nil && s.deps.IsFirstOfPartition(h.ID.Range) {
-			p.dedup.table.MarkComplete()
-		}
+		p.adoptTable(producers.NewTable()) // the range has no history
 	}
 	return p
 }

@@ -114,8 +114,7 @@ type Deps struct {
 	// Topic waits until the cached topic satisfies until; see controlplane.TopicCache.Await. If it
 	// is nil, as in tests, segments have no predecessors.
 	Topic func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
-	// IsFirstOfPartition is that method of the cached topic, or false if there is none. It is optional
-	// and must not block.
+	// IsFirstOfPartition is optional and must not block; see controlplane.TopicCache.
 	IsFirstOfPartition func(storage.RangeID) bool
 	// ReadClosed reads a sealed segment; see router.Router.Read. It is required if Topic is set.
 	ReadClosed func(

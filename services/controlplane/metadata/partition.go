@@ -42,10 +42,18 @@ func (t *Topic) PartitionOf(r *Range) *int32 {
 
 // IsFirstOfPartition reports whether a range begins a Kafka partition to which no producer can have
 // written before: not in a deleted topic of this name, before a conversion, or before a restore.
-func (t *Topic) IsFirstOfPartition(id storage.RangeID) bool {
-	r := t.Range(id)
-	return r != nil && r.Partition.Pinned && r.Partition.Base == 0 &&
-		!slices.ContainsFunc(t.ranges, func(other *Range) bool { return other.Restored || other.ID.Timeline != 0 })
+func (v *View) IsFirstOfPartition(id storage.RangeID) bool {
+	t := v.st.topic(id.Topic)
+	if t == nil || t.Range(id) == nil {
+		return false
+	}
+	reused := false // an elastic topic leaves no floor, but the nonces of any topic outlast it
+	v.st.nonces.AscendGreaterOrEqual(nonceEntry{name: t.Name}, func(e nonceEntry) bool {
+		reused = e.name == t.Name && e.uid != t.UID
+		return e.name == t.Name && !reused
+	})
+	return !reused && t.Range(id).Partition.Pinned && t.Range(id).Partition.Base == 0 &&
+		!slices.ContainsFunc(t.ranges, func(r *Range) bool { return r.Restored || r.ID.Timeline != 0 })
 }
 
 // IsRepartitioned reports whether the topic has several partitions, and retains records from before

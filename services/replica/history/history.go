@@ -145,10 +145,7 @@ func (h *History) LoadInitialTable(
 	if err != nil {
 		return nil, err
 	}
-	if table = producers.Join(slice, table); t.Segment(id).Base == 0 && t.IsFirstOfPartition(id.Range) {
-		table.MarkComplete()
-	}
-	return table, nil
+	return producers.Join(slice, table), nil
 }
 
 // Window returns how long after the last seal a range remembers its producers.
