@@ -275,6 +275,7 @@ func TestAdminCallsNeedGrants(t *testing.T) {
 	testcluster.Call(t, c.native.Admin().UpdateTopic,
 		&v1.UpdateTopicRequest{Name: "own", Policy: new("lax"), Overrides: map[string]string{"retention.ms": "5"}})
 	c.ClientConfig.Credential = client.StaticCredential(key)
+	check(t, a.alter("own", opSet, "segment.ms=1")) // it does not change what the topic keeps
 	_, err := c.Client().Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "own", Policy: new("default")})
 	if err == nil || !strings.Contains(err.Error(), "`policy default`") {
 		t.Errorf("binding returns %v", err)

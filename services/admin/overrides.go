@@ -12,6 +12,9 @@ import (
 func (s *Service) updateOverrides(
 	ctx context.Context, t *metadata.Topic, policy string, changes map[string]string,
 ) (override.Set, error) {
+	if set, err := t.Overrides.With(changes); err != nil || policy == t.Policy && set.KeepsLike(t.Overrides) {
+		return set, err // another user may have authorized what the topic keeps
+	}
 	set, err := s.changeOverrides(ctx, policy, t.Overrides, changes)
 	if err != nil {
 		return set, err

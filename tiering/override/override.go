@@ -102,6 +102,13 @@ type Set struct {
 // IsZero reports whether nothing is overridden.
 func (s Set) IsZero() bool { return s == Set{} }
 
+// KeepsLike reports whether s and other differ only in settings that remove no records.
+func (s Set) KeepsLike(other Set) bool {
+	sameLag := s.Declared.CompactionLag() == other.Declared.CompactionLag()
+	s.Declared = other.Declared
+	return sameLag && s == other
+}
+
 // With returns s with the named overrides set, or removed by Inherit. Errors: storage.ErrInvalid.
 func (s Set) With(changes map[string]string) (_ Set, err error) {
 	before := s.Bytes

@@ -174,7 +174,7 @@ func (s service) alterTopic(
 		}
 	}
 	set, err := s.plan(state, t, changes)
-	if err != nil || set == t.Overrides { // MirrorMaker repeats its changes
+	if err != nil || set == t.Overrides || dryRun && set.KeepsLike(t.Overrides) { // MirrorMaker repeats its changes
 		return err
 	}
 	if dryRun {

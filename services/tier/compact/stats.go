@@ -62,7 +62,8 @@ func measureLag(in planInput) time.Duration {
 	for _, seg := range dirty {
 		_, bytes, _ := seg.Remaining()
 		if dirtyBytes += bytes; dirtyBytes >= max(cleanBytes, minDirtyBytes) {
-			return max(0, time.Duration(in.now-seg.SealTime)-max(in.minAge, in.policy.Delay))
+			due := max(in.minAge, in.policy.Delay, in.topic.Overrides.Declared.CompactionLag())
+			return max(0, time.Duration(in.now-seg.SealTime)-due)
 		}
 	}
 	return 0

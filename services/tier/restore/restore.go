@@ -46,6 +46,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // ControlPlane records what is restored.
@@ -210,7 +211,7 @@ func (s *Service) planTopic(
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
-	if level, needs := s.topics.CachedState().Level, levelOfEntries(m); level < needs && !out.Deleted {
+	if level, needs := s.topics.CachedState().Level, levelOfTopic(m); level < needs && !out.Deleted {
 		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
 	}
@@ -254,9 +255,11 @@ func (s *Service) planTopic(
 	return out, nil
 }
 
-// levelOfEntries returns the feature level that a topic's segment entries need.
-func levelOfEntries(m *manifest.Topic) storage.Level {
+// levelOfTopic returns the feature level that a topic's segment entries and declared settings need.
+func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Overrides.Declared != "":
+		return override.LevelDeclared
 	case m.Partitions.UsesPartitioner():
 		return partition.LevelPartitioner
 	case m.HasReplacedBytes():
