@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"testing"
@@ -57,7 +58,7 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 	want.wantEqual(t, c.fetchAll("t", 4))
 }
 
-func TestOldFetchVersionsGetNoCommitMarker(t *testing.T) {
+func TestOnlyKafkaGoGetsNoCommitMarker(t *testing.T) {
 	t.Parallel()
 	c := start(t, testcluster.New(t, 1))
 	a, _ := c.connectAdmin()
@@ -65,8 +66,10 @@ func TestOldFetchVersionsGetNoCommitMarker(t *testing.T) {
 	c.send(spread("t", 0, 1, 1)...)
 	c.roll("t")
 	a.wantTrim("t", 0, 1, 1, nil) // it saves the producers, in a control batch
-	fetch := func(version int16) []*kgo.Record {
-		res := c.dial(0).call(&kmsg.FetchRequest{Version: version, MaxBytes: 1, Topics: []kmsg.FetchRequestTopic{
+	fetch := func(greeting, version int16) []*kgo.Record {
+		w := c.dial(0)
+		w.call(&kmsg.ApiVersionsRequest{Version: greeting})
+		res := w.call(&kmsg.FetchRequest{Version: version, MaxBytes: 1, Topics: []kmsg.FetchRequestTopic{
 			{Topic: "t", Partitions: []kmsg.FetchRequestTopicPartition{{FetchOffset: 1, PartitionMaxBytes: 1}}},
 		}}).(*kmsg.FetchResponse)
 		got, _ := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{KeepControlRecords: true},
@@ -74,19 +77,21 @@ func TestOldFetchVersionsGetNoCommitMarker(t *testing.T) {
 		check(t, got.Err)
 		return got.Records
 	}
-	if old, current := fetch(10), fetch(11); len(old) > 0 || len(current) != 1 || !current[0].Attrs.IsControl() {
-		t.Fatalf("versions 10 and 11 get %v and %v", old, current)
+	for versions, markers := range map[[2]int16]int{{0, 10}: 0, {0, 11}: 1, {2, 10}: 1} {
+		if got := fetch(versions[0], versions[1]); len(got) != markers || markers > 0 && !got[0].Attrs.IsControl() {
+			t.Fatalf("a client with the versions %v gets %v", versions, got)
+		}
 	}
 	next := c.send(spread("t", 1, 2, 1)...)[0]
-	if got := fetch(10); len(got) != 1 || got[0].Offset != next.Offset {
-		t.Errorf("version 10 then gets %v", got)
+	if got := fetch(0, 10); len(got) != 1 || got[0].Offset != next.Offset {
+		t.Errorf("kafka-go then gets %v", got)
 	}
 }
 
 func TestNewPartitionRefusesASecondBatchBeforeTheFirst(t *testing.T) {
 	inv.Covers(t, "INV-W2")
 	t.Parallel()
-	c, record := start(t, testcluster.New(t, 1)), kmsg.Record{Value: []byte("v")}
+	c, record := start(t, testcluster.New(t, 1), "elastic"), kmsg.Record{Value: []byte("v")}
 	a, _ := c.connectAdmin()
 	check(t, a.create("t", 1))
 	wantError(t, c.dial(0).produce(request("t", 0, 1, record)), kerr.OutOfOrderSequenceNumber)
@@ -94,9 +99,11 @@ func TestNewPartitionRefusesASecondBatchBeforeTheFirst(t *testing.T) {
 	check(t, c.dial(0).produce(request("t", 0, 1, record)))
 	c.wantCount("t", 2)
 
-	check(t, a.remove("t"))
-	check(t, a.create("t", 1))
-	check(t, c.dial(0).produce(request("t", 0, 2, record))) // the producer has not noticed
+	for _, name := range []string{"t", "elastic"} {
+		check(t, a.remove(name))
+		check(t, a.create(name, 1))
+		check(t, c.dial(0).produce(request(name, 0, 2, record))) // the producer has not noticed
+	}
 }
 
 func TestSearchByTimeFindsRecordsOfAFastClock(t *testing.T) {
@@ -148,4 +155,24 @@ func TestLogAppendTimeReplacesTheProducersClock(t *testing.T) {
 		c.awaitCompaction("t")
 		appended = appended[len(appended)-2:]
 	}
+}
+
+func TestRunningConsumerContinuesUnderAReusedName(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1))
+	k := c.connect(kgo.ConsumeTopics("t"), kgo.FetchMaxWait(100*time.Millisecond))
+	c.send(spread("t", 0, 3, 1)...)
+	c.poll(k, 3)
+	check(t, a.remove("t"))
+	check(t, a.create("t", 1))
+	want := ledger{}.add(c.send(spread("t", 3, 6, 1)...)...)
+	ctx, cancel := context.WithTimeout(t.Context(), testwait.Limit)
+	defer cancel()
+	var got []*kgo.Record
+	for len(got) < 3 && ctx.Err() == nil { // it can report that the topic was missing
+		got = append(got, k.PollFetches(ctx).Records()...)
+	}
+	want.wantEqual(t, got)
 }

@@ -80,8 +80,9 @@ func (g Grant) Validate() error {
 		return invalid("%s %s: a pattern is a name (letters, digits, . _ -), a prefix followed by *, or *; "+
 			"give each pattern separately", g.Action, Quote(g.Pattern()))
 	case g.hasFreeGroup() && !isGroupPattern(g.groupPattern()):
-		return invalid("%s %s: a pattern is a name, a prefix followed by *, or *; give each pattern separately, "+
-			"and write the characters %% * , of a group's name as %%25 %%2A %%2C", g.Action, Quote(g.Pattern()))
+		return invalid("%s %s: a pattern is a name or a prefix followed by *, of at most %d bytes, or *; "+
+			"give each pattern separately, and write the characters %% * , of a group's name as %%25 %%2A %%2C",
+			g.Action, Quote(g.Pattern()), storage.MaxTopicName)
 	}
 	return nil
 }

@@ -176,7 +176,13 @@ type library uint8
 const (
 	java library = iota + 1
 	librdkafka
+	// nameless asks in the first version, as kafka-go's Reader does.
+	nameless
 )
+
+// adoptsTopicIDs reports whether the library follows a topic name to its next ID. franz-go does
+// not.
+func (l library) adoptsTopicIDs() bool { return l == java || l == librdkafka }
 
 func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 	switch name := req.ClientSoftwareName; {
@@ -184,6 +190,8 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 		return java
 	case strings.Contains(name+req.ClientSoftwareVersion, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
 		return librdkafka
+	case req.Version == 0:
+		return nameless
 	}
 	return 0
 }

@@ -52,6 +52,7 @@ func (noQuorum) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
 	return nil, metadata.ErrNotApplied
 }
 
+func (noQuorum) CachedNameOf(storage.TopicUID) string       { return "" }
 func (noQuorum) CachedState() *root.State                   { return &root.State{} }
 func (noQuorum) CachedTopic(string) (*metadata.Topic, bool) { return nil, false }
 func (noQuorum) CountContacts() (kept, lost int)            { return 1, 0 }

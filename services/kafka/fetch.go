@@ -33,9 +33,8 @@ const (
 	entryBytes = 64
 	// entryMemory is what a waiting request keeps for a topic or a partition.
 	entryMemory = 512
-	// markerVersion is the first version whose clients all skip a commit marker. kafka-go, which
-	// stops at the one before, delivers it as a record.
-	markerVersion = 11
+	// lastKafkaGoVersion is the highest version that the Reader of kafka-go sends.
+	lastKafkaGoVersion = 10
 	// topicIDVersion is the first version of Fetch and of Produce that names topics by ID.
 	topicIDVersion = 13
 )
@@ -84,11 +83,14 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	allowance, _ := c.Ticket.Allowance()
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
-		Call: c, server: s, markers: req.Version >= markerVersion, zone: c.Ticket.Zone(),
+		Call: c, server: s, zone: c.Ticket.Zone(),
 		rest: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
 	}
 	f.prepareReads(ctx, req, res)
 	f.primaries.server, f.primaries.patient = s, len(f.reads) == 1
+	// kafka-go delivers a marker as a record. Other clients need it, or retention can overtake
+	// them.
+	f.markers = req.Version > lastKafkaGoVersion || len(f.reads) > 1 || c.conn.library != nameless
 	// The entries count too, unless they would leave little room for records.
 	f.room = max(min(int(req.MaxBytes)-min(f.ResponseBytes, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
@@ -128,6 +130,13 @@ func (f *fetchCall) findSource(ctx context.Context, asked kmsg.FetchRequestTopic
 	from, err := &source{name: asked.Topic}, error(nil)
 	if version >= topicIDVersion {
 		from.name, err = f.NameTopic(ctx, asked.TopicID)
+	}
+	// The consumer of a deleted topic continues in one that reuses its name, as it does without
+	// IDs.
+	if topics := f.server.deps.ControlPlane; errors.Is(err, kerr.UnknownTopicID) && !f.conn.library.adoptsTopicIDs() {
+		if t, ok := topics.CachedTopic(topics.CachedNameOf(asked.TopicID)); ok {
+			from.name, err = t.Name, nil
+		}
 	}
 	if err = cmp.Or(f.checkServing(from.name), err); err == nil {
 		from.Topic, err = f.FindTopic(ctx, from.name, access.Read)

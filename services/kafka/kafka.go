@@ -50,6 +50,7 @@ type Config struct {
 type ControlPlane interface {
 	CachedState() *root.State
 	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedNameOf(storage.TopicUID) string
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	CountContacts() (kept, lost int)
 	fetch.Topics

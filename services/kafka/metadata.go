@@ -156,7 +156,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 		return err
 	}
 	out := kmsg.NewMetadataResponseTopic()
-	if out.Topic = new(t.Name); !stale || c.conn.library != 0 {
+	if out.Topic = new(t.Name); !stale || c.conn.library.adoptsTopicIDs() {
 		out.TopicID = t.UID
 	}
 	nodes, out.Partitions = s.viewForTopic(nodes, t.Name), make([]kmsg.MetadataResponseTopicPartition, count)

@@ -46,39 +46,65 @@ func (s *search) hasSpent(n int64) bool {
 // only append times, and a producer's clock can be ahead. So it samples earlier windows, and scans
 // each that a clock which it has seen could reach. At its limit it settles for an earlier record.
 func (s *search) searchRange(ctx context.Context, l *lookup, r *metadata.Range) error {
-	wanted := storage.Time(l.millis) * storage.Time(time.Millisecond)
-	var lead storage.Time // the most by which a timestamp was ahead of its append time
-	for slack, end := firstSlack, storage.Offset(partition.MaxOffset); slack <= maxSlack && end > r.Start; slack *= slackFactor {
-		isNeeded := func() bool { return slack == firstSlack || lead >= slack/slackFactor }
-		if !isNeeded() && (s.hasSpent(2) || l.showsAppendTime()) {
+	w := window{slack: firstSlack, end: storage.Offset(partition.MaxOffset)}
+	for ; w.slack <= maxSlack && w.end > r.Start; w.slack *= slackFactor {
+		if w.isNeeded() {
+			if err := s.searchWindow(ctx, l, r, &w); err != nil {
+				return err
+			}
+			continue
+		}
+		if s.hasSpent(2) || l.showsAppendTime() {
 			break
 		}
-		from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, wanted-slack)
-		if err != nil {
+		// A bucket that is slow or down must not fail the search for a recent time.
+		sampling, cancel := context.WithDeadline(ctx, s.began.Add(maxSearchTime))
+		err := s.searchWindow(sampling, l, r, &w)
+		if cancel(); err != nil && w.isNeeded() {
 			return err
+		} else if err != nil {
+			break
 		}
-		least := wanted
-		err = s.scan(ctx, l, r, from, end, func(batches []pageBatch) (more bool, _ error) {
-			for _, b := range batches {
-				lead = max(lead, l.latestTimeOf(&b.Header)-b.Header.AppendTime)
-			}
-			found := false
-			err := l.visitRecords(batches, least, func(offset int64, at storage.Time) bool {
-				l.answer(offset, at)
-				found = true
-				return false
-			})
-			if s.hasSpent(1) {
-				least = math.MinInt64
-			}
-			return !found && (isNeeded() || l.scanned < sampleBytes && !s.hasSpent(2)), err
-		})
-		if err != nil {
-			return err
-		}
-		end = min(end, from)
 	}
 	return nil
+}
+
+// window is the part of a range that was appended at most slack before the wanted time, and is not
+// searched yet.
+type window struct {
+	slack storage.Time
+	end   storage.Offset
+	lead  storage.Time // the most by which a timestamp was seen to be ahead of its append time
+}
+
+func (w *window) isNeeded() bool { return w.slack == firstSlack || w.lead >= w.slack/slackFactor }
+
+// searchWindow scans or samples a window, and then moves its end back.
+func (s *search) searchWindow(ctx context.Context, l *lookup, r *metadata.Range, w *window) error {
+	least := storage.Time(l.millis) * storage.Time(time.Millisecond)
+	from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, least-w.slack)
+	if err != nil {
+		return err
+	}
+	err = s.scan(ctx, l, r, from, w.end, func(batches []pageBatch) (more bool, _ error) {
+		for _, b := range batches {
+			w.lead = max(w.lead, l.latestTimeOf(&b.Header)-b.Header.AppendTime)
+		}
+		found := false
+		err := l.visitRecords(batches, least, func(offset int64, at storage.Time) bool {
+			l.answer(offset, at)
+			found = true
+			return false
+		})
+		if s.hasSpent(1) {
+			least = math.MinInt64
+		}
+		return !found && (w.isNeeded() || l.scanned < sampleBytes && !s.hasSpent(2)), err
+	})
+	if err == nil {
+		w.end = min(w.end, from)
+	}
+	return err
 }
 
 // findLatestTime looks for the first record with the highest timestamp, among the newest ones.

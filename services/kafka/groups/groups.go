@@ -131,6 +131,7 @@ var refusals = []struct {
 	{classic.ErrGeneration, kerr.IllegalGeneration, false},
 	{classic.ErrRebalancing, kerr.RebalanceInProgress, false},
 	{classic.ErrClosed, kerr.NotCoordinator, false},
+	{group.ErrOvertaken, kerr.NotCoordinator, false},
 	{classic.ErrNotEmpty, kerr.NonEmptyGroup, false},
 	{classic.ErrFenced, kerr.FencedInstanceID, true},
 	{classic.ErrProtocol, kerr.InconsistentGroupProtocol, true},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -23,6 +24,8 @@ import (
 const (
 	// maxConcurrentTopics limits the topics of one request that are read or changed at a time.
 	maxConcurrentTopics = 32
+	// maxCommitAttempts limits how often a commit is checked again after another has overtaken it.
+	maxCommitAttempts = 4
 	// topicIDVersion is the first version of OffsetCommit and OffsetFetch that names topics by ID.
 	topicIDVersion = 10
 )
@@ -83,12 +86,32 @@ func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err
 	return err
 }
 
-// commit serves OffsetCommit. It reads the offsets, checks the generation, and then replaces only
-// those offsets. A commit of a later generation thus fails either the check or the command
-// (INV-W7).
+// commit serves OffsetCommit.
 func (s *Service) commit(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetCommitRequest, res *kmsg.OffsetCommitResponse,
 ) error {
+	topics := s.tryCommit(ctx, c, req)
+	isOvertaken := func(w topicWork) bool { return errors.Is(w.err, group.ErrOvertaken) }
+	for attempt := 1; attempt < maxCommitAttempts && slices.ContainsFunc(topics, isOvertaken); attempt++ {
+		topics = s.tryCommit(ctx, c, req)
+	}
+	for i, w := range topics {
+		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, req.Group, w.err)
+		for _, p := range req.Topics[i].Partitions {
+			if w.err == nil {
+				code = report(ctx, c, req.Group, checkCommitted(w.topic, p))
+			}
+			out.Partitions = append(out.Partitions,
+				kmsg.OffsetCommitResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
+		}
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
+
+// tryCommit reads the offsets, checks the generation, and then replaces only those offsets. If a
+// later generation has committed, either the check or the command thus fails (INV-W7).
+func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.OffsetCommitRequest) []topicWork {
 	refusal := s.authorize(ctx, c, req.Group)
 	if refusal == nil && s.locate(req.Group) != s.self {
 		refusal = classic.ErrClosed
@@ -116,18 +139,7 @@ func (s *Service) commit(
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
 		return s.storeOffsets(ctx, c, req.Group, &topics[i], before[i], req.Topics[i].Partitions)
 	})
-	for i, w := range topics {
-		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, req.Group, w.err)
-		for _, p := range req.Topics[i].Partitions {
-			if w.err == nil {
-				code = report(ctx, c, req.Group, checkCommitted(w.topic, p))
-			}
-			out.Partitions = append(out.Partitions,
-				kmsg.OffsetCommitResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
-		}
-		res.Topics = append(res.Topics, out)
-	}
-	return nil
+	return topics
 }
 
 // checkCommitter returns nil if the caller may commit by a membership that is as new as the call. A
@@ -177,8 +189,8 @@ func (s *Service) storeOffsets(
 	_, err := s.deps.ControlPlane.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: w.name, Topic: w.topic.UID, Group: name, Owner: metadata.OwnerOf(c.Ticket.User()), Change: change,
 	})
-	if errors.Is(err, storage.ErrConflict) { // the client's retry is checked again
-		return classic.ErrClosed
+	if errors.Is(err, storage.ErrConflict) {
+		return group.ErrOvertaken
 	}
 	return err
 }
