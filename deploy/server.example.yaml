@@ -95,6 +95,10 @@ bootstrap: true
 # Default: any name.
 # broker_names: ["*.brokers.example.net"]
 
+# PEM CA certificates of clients. A client certificate from these CAs identifies the user that has
+# its subject, on the API and Kafka ports. Default: no certificate is requested.
+# tls_client_ca: /etc/malachi/client-ca.pem
+
 # File of gossip encryption keys (16, 24 or 32 bytes), in base64, one per line. The first key
 # encrypts and all keys decrypt. The file is reloaded when it changes.
 # gossip_keys: /etc/malachi/gossip.keys

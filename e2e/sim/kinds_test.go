@@ -121,6 +121,8 @@ var omittedCalls = map[string]string{
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
+	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
+		"kafka/DescribeClientQuotas": "the model has no users; see e2e/kafka",
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",

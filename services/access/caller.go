@@ -15,6 +15,8 @@ const (
 	ByKey Kind = iota + 1
 	ByToken
 	ByOIDC
+	ByCertificate
+	ByPassword
 )
 
 // Proof is what a verified credential says. It gives no rights until State.Identify accepts it, so
@@ -35,6 +37,7 @@ type Proof struct {
 
 	scope  Grants // of a token
 	secret Secret // that the token was verified with
+	login  *login // of a password
 }
 
 // AdminKeyUser is the user of the keys in a broker's configuration. No stored user can have this
@@ -57,10 +60,16 @@ type Caller struct {
 }
 
 // Identify returns the caller for a proof. adminKeys are admins whatever the state says. Errors:
-// *Denial.
-func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (Caller, error) {
-	c := Caller{Proof: p}
+// *Denial, or storage.ErrUnavailable if a password has changed since it was checked.
+func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Caller, err error) {
+	c.Proof = p
 	switch {
+	case p.Kind == ByPassword:
+		c.Users, err = s.identifyLogin(p.login)
+	case p.Kind == ByCertificate && now >= p.Expires:
+		return c, errExpiredCertificate
+	case p.Kind == ByCertificate:
+		c.Users, err = s.identifyCertificate(p.Subject)
 	case p.Expires != 0 && now >= p.Expires:
 		return c, errExpiredToken
 	case p.Kind == ByToken && p.secret != s.secret:
@@ -85,7 +94,7 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (Calle
 			return c, Unauthenticated("the API key %s has expired: ask an admin for a new one", p.Key.ID())
 		}
 	}
-	return c, nil
+	return c, err
 }
 
 // Name returns the name of the caller's first user, or "" if it has none.

@@ -78,7 +78,13 @@ func (u *User) record() *intrav1.UserRecord {
 	r := &intrav1.UserRecord{
 		Name: u.Name, Version: u.Version, Grants: u.Grants.records(), Claims: u.Claims,
 		WriteRate: u.Limits.WriteRate, ReadRate: u.Limits.ReadRate, OpenCalls: u.Limits.OpenCalls,
-		Ranges: u.Limits.Ranges,
+		Ranges: u.Limits.Ranges, Certificates: u.Certificates,
+	}
+	for _, p := range u.Passwords {
+		r.Passwords = append(r.Passwords, &intrav1.PasswordRecord{
+			Mechanism: uint32(p.Mechanism), Iterations: p.Iterations,
+			Salt: []byte(p.Salt), StoredKey: []byte(p.StoredKey), ServerKey: []byte(p.ServerKey),
+		})
 	}
 	for _, k := range u.Keys {
 		r.Keys = append(r.Keys, &intrav1.KeyRecord{Hash: k.Hash[:], Expires: int64(k.Expires)})
@@ -92,6 +98,13 @@ func userOf(r *intrav1.UserRecord) (*User, error) {
 		Limits: Limits{
 			WriteRate: r.GetWriteRate(), ReadRate: r.GetReadRate(), OpenCalls: r.GetOpenCalls(), Ranges: r.GetRanges(),
 		},
+		Certificates: r.GetCertificates(),
+	}
+	for _, p := range r.GetPasswords() {
+		u.Passwords = append(u.Passwords, Password{
+			Mechanism: Mechanism(clampToByte(p.GetMechanism())), Iterations: p.GetIterations(),
+			Salt: string(p.GetSalt()), StoredKey: string(p.GetStoredKey()), ServerKey: string(p.GetServerKey()),
+		})
 	}
 	for _, k := range r.GetKeys() {
 		if len(k.GetHash()) != len(KeyHash{}) {

@@ -33,6 +33,9 @@ type State struct {
 
 	byKey   map[KeyHash]*User
 	byClaim map[string][]*User // by the indexTerm of each condition
+
+	bySubject map[string]*User // of a certificate
+	shapes    map[shape]int    // counts the passwords
 }
 
 // Enforcing returns the state of a cluster that is bootstrapped with access control.
@@ -102,6 +105,7 @@ func (s *State) Apply(c Change) (State, error) {
 		next.secret = c.Secret
 	}
 	next.users, next.byKey, next.byClaim = slices.Clone(s.users), maps.Clone(s.byKey), maps.Clone(s.byClaim)
+	next.bySubject, next.shapes = maps.Clone(s.bySubject), maps.Clone(s.shapes)
 	next.remove(c.Delete)
 	if c.Put != nil {
 		u := c.Put.sorted()
@@ -125,6 +129,16 @@ func (s *State) add(u *User) error {
 	}
 	if s.byKey == nil {
 		s.byKey, s.byClaim = map[KeyHash]*User{}, map[string][]*User{}
+		s.bySubject, s.shapes = map[string]*User{}, map[shape]int{}
+	}
+	for _, subject := range u.Certificates {
+		if owner := s.bySubject[subject]; owner != nil {
+			return invalid("certificate %s belongs to the user %s: revoke it there first", Quote(subject), owner.Name)
+		}
+		s.bySubject[subject] = u
+	}
+	for _, p := range u.Passwords {
+		s.shapes[p.shape()]++
 	}
 	for _, k := range u.Keys {
 		if owner := s.byKey[k.Hash]; owner != nil {
@@ -151,6 +165,14 @@ func (s *State) remove(name string) {
 	s.users, s.bytes = slices.Delete(s.users, i, i+1), s.bytes-u.size()
 	for _, k := range u.Keys {
 		delete(s.byKey, k.Hash)
+	}
+	for _, subject := range u.Certificates {
+		delete(s.bySubject, subject)
+	}
+	for _, p := range u.Passwords {
+		if s.shapes[p.shape()]--; s.shapes[p.shape()] == 0 {
+			delete(s.shapes, p.shape())
+		}
 	}
 	for _, c := range u.Claims {
 		c = indexTerm(c)

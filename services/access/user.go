@@ -2,8 +2,10 @@ package access
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
@@ -17,7 +19,7 @@ const (
 	MaxKeys     = 8   // of one user
 	MaxClaims   = 32  // OIDC conditions of one user
 	MaxClaim    = 512 // bytes of one condition
-	// MaxStateBytes bounds the names, patterns, keys and conditions of all users together.
+	// MaxStateBytes bounds the names, patterns and credentials of all users together.
 	MaxStateBytes = 32 << 20
 )
 
@@ -32,6 +34,9 @@ type User struct {
 	Keys    []Key
 	Claims  []string // conditions; an OIDC token that meets any of them is this user
 	Limits  Limits
+
+	Passwords    []Password // at most one for each mechanism
+	Certificates []string   // subjects; a client certificate with any of them is this user
 }
 
 // Key is an API key of a user.
@@ -55,11 +60,15 @@ type Limits struct {
 // storage.ErrTooLarge.
 func (u *User) Validate() error {
 	switch {
-	case !isName(u.Name, MaxUserName, "._-@"):
-		return invalid("user name %s: want 1 to %d letters, digits, . _ - or @, starting with a letter or digit",
-			Quote(u.Name), MaxUserName)
-	case u.Name == Anonymous && len(u.Keys)+len(u.Claims) > 0:
-		return invalid("the user %s stands for callers without a credential: it has no keys or OIDC claims", Anonymous)
+	case !isUserName(u.Name):
+		return invalid("user name %s: want 1 to %d printable ASCII characters that start with a letter, a digit, "+
+			"_ or $, and do not end with a space", Quote(u.Name), MaxUserName)
+	case u.Name == Anonymous && len(u.Keys)+len(u.Claims)+len(u.Passwords)+len(u.Certificates) > 0:
+		return invalid("the user %s stands for callers without a credential: it has no keys, OIDC claims, "+
+			"passwords or certificates", Anonymous)
+	case len(u.Certificates) > MaxCertificates:
+		return fmt.Errorf("a user has at most %d certificates: revoke one first: %w",
+			MaxCertificates, storage.ErrTooLarge)
 	case len(u.Keys) > MaxKeys:
 		return fmt.Errorf("a user has at most %d keys: revoke one first: %w", MaxKeys, storage.ErrTooLarge)
 	case len(u.Claims) > MaxClaims:
@@ -82,12 +91,35 @@ func (u *User) Validate() error {
 			return err
 		}
 	}
+	for i, p := range u.Passwords {
+		if slices.ContainsFunc(u.Passwords[:i], func(other Password) bool { return other.Mechanism == p.Mechanism }) {
+			return invalid("a user has one password for %s", p.Mechanism)
+		}
+		if err := p.validate(); err != nil {
+			return err
+		}
+	}
+	for _, subject := range u.Certificates {
+		if err := validateSubject(subject); err != nil {
+			return err
+		}
+	}
 	return u.Grants.validate(MaxGrants)
+}
+
+// isUserName reports whether a name is valid at LevelKafkaCredentials. Its first character keeps it
+// from looking like a flag, a path or AdminKeyUser.
+func isUserName(s string) bool {
+	return s != "" && len(s) <= MaxUserName && (isName(s[:1], 1, "") || s[0] == '_' || s[0] == '$') &&
+		!strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) &&
+		!strings.HasSuffix(s, " ") && Redact(s) == s
 }
 
 // Level returns the feature level that storing the user requires.
 func (u *User) Level() storage.Level {
 	switch {
+	case len(u.Passwords)+len(u.Certificates) > 0, isUserName(u.Name) && !isName(u.Name, MaxUserName, "._-@"):
+		return LevelKafkaCredentials
 	case u.Grants.GroupsLevel() > 0:
 		return u.Grants.GroupsLevel()
 	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):
@@ -109,6 +141,10 @@ func (u *User) sorted() *User {
 		func(a, b Key) int { return bytes.Compare(a.Hash[:], b.Hash[:]) },
 	)
 	out.Claims = slices.Compact(slices.Sorted(slices.Values(u.Claims)))
+	out.Certificates = slices.Compact(slices.Sorted(slices.Values(u.Certificates)))
+	out.Passwords = slices.SortedFunc(slices.Values(u.Passwords), func(a, b Password) int {
+		return cmp.Compare(a.Mechanism, b.Mechanism)
+	})
 	return &out
 }
 
@@ -116,7 +152,8 @@ func (u *User) sorted() *User {
 func (u *User) Equal(other *User) bool {
 	a, b := u.sorted(), other.sorted()
 	return a.Name == b.Name && a.Limits == b.Limits && slices.Equal(a.Grants, b.Grants) &&
-		slices.Equal(a.Keys, b.Keys) && slices.Equal(a.Claims, b.Claims)
+		slices.Equal(a.Keys, b.Keys) && slices.Equal(a.Claims, b.Claims) &&
+		slices.Equal(a.Passwords, b.Passwords) && slices.Equal(a.Certificates, b.Certificates)
 }
 
 // Keeps reports whether u still allows every credential of old to do all that it could.
@@ -131,7 +168,12 @@ func (u *User) Keeps(old *User) bool {
 			return false
 		}
 	}
-	return !slices.ContainsFunc(old.Claims, func(c string) bool { return !slices.Contains(u.Claims, c) })
+	return containsAll(u.Claims, old.Claims) && containsAll(u.Passwords, old.Passwords) &&
+		containsAll(u.Certificates, old.Certificates)
+}
+
+func containsAll[T comparable](all, some []T) bool {
+	return !slices.ContainsFunc(some, func(each T) bool { return !slices.Contains(all, each) })
 }
 
 // size is what the user counts against MaxStateBytes.
@@ -141,8 +183,11 @@ func (u *User) size() int {
 	for _, g := range u.Grants {
 		n += len(g.Name) + len(g.Group) + overhead
 	}
-	for _, c := range u.Claims {
+	for _, c := range slices.Concat(u.Claims, u.Certificates) {
 		n += len(c) + overhead
+	}
+	for _, p := range u.Passwords {
+		n += len(p.Salt) + len(p.StoredKey) + len(p.ServerKey) + overhead
 	}
 	return n
 }

@@ -13,6 +13,7 @@ package admission
 
 import (
 	"context"
+	"crypto/x509"
 	"fmt"
 	"math"
 	"net"
@@ -39,6 +40,11 @@ type Call struct {
 	Route  string
 	Peer   string // IP address and port
 	Header interface{ Get(string) string }
+	// Password is the outcome of a sign-in with a password, or nil. It overrides the header.
+	Password *access.Proof
+	// Certificates are those that the client has presented, unverified. They identify a caller that
+	// has no other credential.
+	Certificates []*x509.Certificate
 	// Zone is the caller's zone as it was sent, or "".
 	Zone string
 	// Request is the *http.Request of an HTTP route, whose names are known before its body.

@@ -41,6 +41,9 @@ func (b *Broker) startGate() {
 		deps.ProveOIDC = b.oidc.Prove
 		b.background.Go(func() error { b.oidc.Run(b.backgroundCtx); return nil })
 	}
+	if b.net.source != nil {
+		deps.VerifyCertificates = b.net.source.VerifyClient
+	}
 	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
 	b.admission = admission.New(admission.Config{}, admission.Deps{
 		Zones: &b.zones,
@@ -64,6 +67,6 @@ func (b *Broker) wireAccess() {
 	}
 	b.users = users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.SignInSettings(),
-		ClusterName: b.cfg.ClusterName,
+		ClusterName: b.cfg.ClusterName, ClientCA: b.cfg.TLS.ClientCA != "",
 	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc})
 }

@@ -177,7 +177,10 @@ func (n *network) wrapClientListener(l net.Listener, name string, deps transport
 	if n.source == nil {
 		return l
 	}
-	return tls.NewListener(l, n.source.Server())
+	if name == "ops" {
+		return tls.NewListener(l, n.source.Server())
+	}
+	return tls.NewListener(l, n.source.IdentifyingServer())
 }
 
 // wrapPeerListener wraps the listener for other brokers.

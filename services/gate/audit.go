@@ -94,6 +94,9 @@ func (a *auditLog) logChange(ctx context.Context, c access.Caller, call admissio
 	if r, ok := request.(*v1.EraseKeyRequest); ok { // the key may identify a person
 		request = &v1.EraseKeyRequest{Topic: r.GetTopic(), Uid: r.GetUid(), DryRun: r.GetDryRun()}
 	}
+	if r, ok := request.(*v1.PutUserRequest); ok {
+		request = &v1.PutUserRequest{User: HideVerifiers(r.GetUser()), ExpectVersion: r.ExpectVersion}
+	}
 	if err != nil {
 		// The request is left out: it may have been refused because it holds a secret, such as a
 		// bucket URL with a password.

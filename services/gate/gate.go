@@ -9,7 +9,9 @@ package gate
 import (
 	"context"
 	"crypto/sha256"
+	"crypto/x509"
 	"log/slog"
+	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -37,7 +39,9 @@ type Deps struct {
 	Refresh func(context.Context) error
 	// ProveOIDC verifies a JWT. It is nil without an issuer.
 	ProveOIDC func(ctx context.Context, token string) (*access.Proof, error)
-	Logger    *slog.Logger
+	// VerifyCertificates checks a client's chain, and returns its expiry. It is nil without TLS.
+	VerifyCertificates func([]*x509.Certificate) (time.Time, error)
+	Logger             *slog.Logger
 }
 
 // Gate implements admission.Gate. It is safe for concurrent use.
@@ -48,10 +52,20 @@ type Gate struct {
 	audit   *auditLog
 	usage   usage
 
+	attempts attempts
+	hashing  chan struct{} // a semaphore that leaves most of the CPU to callers who have signed in
+
 	mu sync.RWMutex
-	// proofs caches verified tokens by their hash. It is emptied when full, and every minute, so
-	// that a signing key which the issuer has withdrawn stops working.
-	proofs map[[sha256.Size]byte]*access.Proof
+	// proofs caches verified tokens and certificates. It is emptied when full, and every minute, so
+	// that a withdrawn signing key or CA stops working.
+	proofs map[proofID]*access.Proof
+}
+
+// proofID has the kind of a credential, because a certificate is public and must not pass as a
+// token.
+type proofID struct {
+	isCertificate bool
+	hash          [sha256.Size]byte
 }
 
 const maxCachedProofs = 10_000
@@ -59,7 +73,8 @@ const maxCachedProofs = 10_000
 // New returns a gate. It starts nothing.
 func New(cfg Config, deps Deps) *Gate {
 	return &Gate{
-		cfg: cfg, deps: deps, audit: newAuditLog(deps.Logger), proofs: map[[sha256.Size]byte]*access.Proof{},
+		cfg: cfg, deps: deps, audit: newAuditLog(deps.Logger), proofs: map[proofID]*access.Proof{},
+		hashing: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		refresh: refresh.New(refresh.Config{Interval: 100 * time.Millisecond, Timeout: 2 * time.Second}, deps.Refresh),
 	}
 }
@@ -108,12 +123,36 @@ var (
 	errNotBearer = access.Unauthenticated("the Authorization header must be `Bearer` and an API key or token")
 )
 
-// prove verifies the value of an Authorization header. With keysOnly, it leaves out OIDC, which
-// can wait for the issuer. Errors: *access.Denial, storage.ErrUnavailable.
-func (g *Gate) prove(ctx context.Context, header string, st *access.State, keysOnly bool) (*access.Proof, error) {
-	if header == "" {
-		return noCredential, nil
+// prove verifies the first credential that a call has. An invalid one never falls back to the next.
+// With keysOnly, it leaves out OIDC, which can wait for the issuer. Errors: *access.Denial,
+// storage.ErrUnavailable.
+func (p *pass) prove(ctx context.Context, st *access.State, keysOnly bool) (*access.Proof, error) {
+	switch {
+	case p.call.Password != nil:
+		return p.call.Password, nil
+	case p.authorization != "":
+		return p.gate.proveBearer(ctx, p.authorization, st, keysOnly)
+	case len(p.call.Certificates) > 0:
+		return p.gate.proveCertificate(p.call.Certificates)
 	}
+	return noCredential, nil
+}
+
+func (g *Gate) proveCertificate(chain []*x509.Certificate) (*access.Proof, error) {
+	return g.proveOnce(proofID{true, sha256.Sum256(chain[0].Raw)}, func() (*access.Proof, error) {
+		expires, err := g.deps.VerifyCertificates(chain)
+		if err != nil {
+			// The text of an expiry has the current time, which would make each denial a new kind.
+			cause, _, _ := strings.Cut(err.Error(), ": current time")
+			return nil, access.Unauthenticated("the client certificate is invalid: %.300s", cause)
+		}
+		// Certificates without an end have the year 9999, which overflows in nanoseconds.
+		return access.ProveCertificate(chain[0].RawSubject, storage.Time(min(expires.Unix(), 1<<33)*int64(time.Second)))
+	})
+}
+
+// proveBearer verifies the value of an Authorization header.
+func (g *Gate) proveBearer(ctx context.Context, header string, st *access.State, keysOnly bool) (*access.Proof, error) {
 	scheme, text, _ := strings.Cut(header, " ")
 	text = strings.TrimSpace(text)
 	isToken := strings.HasPrefix(text, access.TokenPrefix)
@@ -129,19 +168,23 @@ func (g *Gate) prove(ctx context.Context, header string, st *access.State, keysO
 	case !isToken && (keysOnly || g.deps.ProveOIDC == nil):
 		return nil, access.Unauthenticated("this broker has no oidc_issuer: send an API key or token instead of a JWT")
 	}
-	id := sha256.Sum256([]byte(text))
+	return g.proveOnce(proofID{false, sha256.Sum256([]byte(text))}, func() (*access.Proof, error) {
+		if isToken {
+			return access.ProveToken(text, st.Secret())
+		}
+		return g.deps.ProveOIDC(ctx, text)
+	})
+}
+
+// proveOnce returns a cached proof, or else that of verify.
+func (g *Gate) proveOnce(id proofID, verify func() (*access.Proof, error)) (*access.Proof, error) {
 	g.mu.RLock()
 	proof := g.proofs[id]
 	g.mu.RUnlock()
 	if proof != nil {
 		return proof, nil
 	}
-	var err error
-	if isToken {
-		proof, err = access.ProveToken(text, st.Secret())
-	} else {
-		proof, err = g.deps.ProveOIDC(ctx, text)
-	}
+	proof, err := verify()
 	if err != nil {
 		return nil, err
 	}

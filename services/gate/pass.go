@@ -269,7 +269,7 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 		return unmet, nil
 	}
 	if p.proof == nil {
-		if p.proof, err = p.gate.prove(ctx, p.authorization, st, unchecked); err != nil {
+		if p.proof, err = p.prove(ctx, st, unchecked); err != nil {
 			return unmet, err
 		}
 	}

@@ -194,6 +194,12 @@ var rules = map[string]*rule{
 	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      signedIn,
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": signedIn,
 
+	// Kafka's passwords. The handlers make native calls, which need an admin in every mode.
+	SCRAMRoute:                           {flow: unlimited, everyMode: true},
+	"kafka/DescribeUserSCRAMCredentials": {actions: admin.actions, needs: perItem, itemized: true, onlyReads: true},
+	"kafka/AlterUserSCRAMCredentials":    {actions: admin.actions, needs: perItem, itemized: true},
+	"kafka/DescribeClientQuotas":         {actions: onAnyTopicGrant, needs: perItem, itemized: true},
+
 	// The Kafka listener. ApiVersions and SaslHandshake precede authentication.
 	"kafka/SASLAuthenticate": {flow: unlimited},
 	"kafka/Metadata":         {actions: onAnyTopicGrant, needs: perItem, itemized: true, listsTopics: true},
@@ -340,7 +346,7 @@ func checkBatches(caller access.Caller, request any) error {
 // checkTokenRequest requires a key that has each of the requested grants.
 func checkTokenRequest(caller access.Caller, request any) error {
 	if caller.Kind != access.ByKey {
-		return &access.Denial{Cause: access.NotPermitted, Text: "a token cannot create tokens: use an API key"}
+		return &access.Denial{Cause: access.NotPermitted, Text: "only an API key can create tokens"}
 	}
 	grants, _, _ := ParseTokenScope(request.(*v1.CreateTokenRequest)) // the handler reports errors
 	for _, g := range grants {

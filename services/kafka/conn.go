@@ -86,6 +86,7 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 	if secure, ok := socket.(*tls.Conn); ok {
 		c.setReadTimeout(bodyTimeout)
 		err = secure.HandshakeContext(ctx)
+		c.certificates = secure.ConnectionState().PeerCertificates
 	}
 	for err == nil && s.draining.Err() == nil {
 		err = c.catchPanic(ctx, func() error { return c.serveRequest(ctx) })
@@ -197,7 +198,7 @@ func limitRequest(name string, most int) storage.Limit {
 func (c *conn) describeCall(route string) admission.Call {
 	return admission.Call{
 		Route: route, Peer: c.peer, Header: c.credential, Limit: storage.LimitRequest, Patience: time.Second,
-		ResponseCost: responseCost,
+		ResponseCost: responseCost, Password: c.password, Certificates: c.certificates,
 	}
 }
 

@@ -18,9 +18,11 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
@@ -63,6 +65,9 @@ func (noQuorum) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 
 func newServer() *Server {
 	return New(Config{Self: 1, Advertise: "localhost:1"}, Deps{
+		Gate: gate.New(gate.Config{}, gate.Deps{
+			State: func() *access.State { return &access.State{} }, Logger: slog.New(slog.DiscardHandler),
+		}),
 		Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: noQuorum{},
 		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
 		Observe: func(string, string, time.Duration) {}, Logger: slog.New(slog.DiscardHandler),

@@ -31,6 +31,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/decompress"
@@ -59,6 +60,7 @@ type ControlPlane interface {
 // Deps are the collaborators of a Server. All are required.
 type Deps struct {
 	Admission    *admission.Controller
+	Gate         *gate.Gate // checks passwords
 	ControlPlane ControlPlane
 	Produce      *produce.Service
 	Fetch        *fetch.Service

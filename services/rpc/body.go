@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"crypto/x509"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -40,6 +41,7 @@ type body struct {
 	http1   bool
 	// awaitsContinue means that the client sends nothing until the first read.
 	awaitsContinue bool
+	certificates   []*x509.Certificate // of a client of the API port
 
 	ctx    context.Context // of the admitted call
 	ticket *admission.Ticket
@@ -100,7 +102,7 @@ func IsGuest(ctx context.Context) bool {
 func (b *body) admit(
 	ctx context.Context, c *admission.Controller, call admission.Call,
 ) (context.Context, *admission.Ticket, error) {
-	call.Size = b.size
+	call.Size, call.Certificates = b.size, b.certificates
 	ctx, ticket, err := c.Admit(ctx, call)
 	b.ctx, b.ticket, b.admitted = ctx, ticket, time.Now()
 	if limit, ok := errors.AsType[*storage.LimitError](err); ok && limit.Limit != storage.LimitGuest {

@@ -100,6 +100,7 @@ func Handler(s Services, d Deps) http.Handler {
 	return assignRequestID(watchRefusals(s, d.Origins,
 		d.Hosts.Restrict(
 			stall.GuardStreams(guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				bodyOf(r.Context()).certificates = takeCertificates(w, r)
 				if r.Method == http.MethodPost { // spares the data path a second lookup
 					api.ServeHTTP(w, r)
 				} else {

@@ -47,6 +47,8 @@ type Files struct {
 	Cert, Key string
 	// CA is optional for serving clients, and required for mTLS between brokers.
 	CA string
+	// ClientCA is optional. It has the CAs whose certificates identify users.
+	ClientCA string
 }
 
 // FileError describes an unusable file and how to fix it.
@@ -101,8 +103,9 @@ func (d Deps) withDefaults() Deps {
 
 // material is an immutable snapshot of the loaded files.
 type material struct {
-	cert  tls.Certificate
-	roots *x509.CertPool // nil: no CA file
+	cert        tls.Certificate
+	roots       *x509.CertPool // nil: no CA file
+	clientRoots *x509.CertPool // nil: no ClientCA file
 }
 
 // Source holds a broker's current certificate, key and CAs.
@@ -121,7 +124,7 @@ type Source struct {
 // Open reads the files. Errors: *FileError.
 func Open(files Files, deps Deps) (*Source, error) {
 	s := &Source{files: files, deps: deps.withDefaults()}
-	s.stamps = statFiles(files.Cert, files.Key, files.CA)
+	s.stamps = statFiles(files.Cert, files.Key, files.CA, files.ClientCA)
 	m, err := s.load()
 	if err != nil {
 		return nil, err
@@ -179,6 +182,11 @@ func (s *Source) load() (*material, error) {
 			Advice: "check this machine's clock, or the certificate",
 		}
 	}
+	if s.files.ClientCA != "" {
+		if m.clientRoots, err = loadCAs(s.files.ClientCA, "clients"); err != nil {
+			return nil, err
+		}
+	}
 	if err := s.checkHostname(m); err != nil || s.files.CA == "" {
 		return m, err
 	}
@@ -213,7 +221,9 @@ func (s *Source) checkHostname(m *material) error {
 }
 
 // LoadCAs reads the certificates of a PEM file. Errors: *FileError.
-func LoadCAs(path string) (*x509.CertPool, error) {
+func LoadCAs(path string) (*x509.CertPool, error) { return loadCAs(path, "brokers") }
+
+func loadCAs(path, holders string) (*x509.CertPool, error) {
 	b, err := readFile("CA", path)
 	if err != nil {
 		return nil, err
@@ -224,7 +234,7 @@ func LoadCAs(path string) (*x509.CertPool, error) {
 			What:   "CA",
 			Path:   path,
 			Fault:  "it holds no PEM certificate",
-			Advice: "use the certificate of the CA that signs the brokers' certificates",
+			Advice: "use the certificate of the CA that signs the " + holders + "' certificates",
 		}
 	}
 	return roots, nil
@@ -272,7 +282,7 @@ func (s *Source) Reload() (bool, error) {
 	defer s.mu.Unlock()
 	s.warnIfExpiring()
 	// Stat first, so that a concurrent change is seen next time.
-	stamps := statFiles(s.files.Cert, s.files.Key, s.files.CA)
+	stamps := statFiles(s.files.Cert, s.files.Key, s.files.CA, s.files.ClientCA)
 	if stamps.same(s.stamps) {
 		return false, nil
 	}
@@ -322,14 +332,21 @@ func reloadLoop(ctx context.Context, do func()) error {
 
 // Server returns a server configuration that uses the current certificate and no client
 // authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
-func (s *Source) Server() *tls.Config {
+func (s *Source) Server() *tls.Config { return s.newServer(false) }
+
+func (s *Source) newServer(asksForCertificate bool) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-			return &tls.Config{
+			m := s.current.Load()
+			cfg := &tls.Config{
 				MinVersion:   tls.VersionTLS12,
-				Certificates: []tls.Certificate{s.current.Load().cert},
+				Certificates: []tls.Certificate{m.cert},
 				NextProtos:   []string{"h2", "http/1.1"},
-			}, nil
+			}
+			if asksForCertificate {
+				cfg.ClientAuth, cfg.ClientCAs = tls.RequestClientCert, m.clientRoots
+			}
+			return cfg, nil
 		},
 	}
 }

@@ -92,7 +92,7 @@ func (s *Service) GetAccessUsage(
 	context.Context, *intrav1.GetAccessUsageRequest,
 ) (*intrav1.GetAccessUsageResponse, error) {
 	out := &intrav1.GetAccessUsageResponse{
-		MutualTls: s.cfg.MutualTLS, OidcIssuer: s.cfg.OIDC.GetIssuer(),
+		MutualTls: s.cfg.MutualTLS, OidcIssuer: s.cfg.OIDC.GetIssuer(), ClientCa: s.cfg.ClientCA,
 		OidcExtraIssuers: s.deps.Issuers.ExtraIssuers(), OidcMissingKeys: s.deps.Issuers.MissingKeys(),
 	}
 	for _, k := range s.cfg.AdminKeys {
@@ -146,6 +146,7 @@ func (s *Service) GetAccessStatus(
 		out.Warnings = append(out.Warnings, fmt.Sprintf("users and modes need feature level %d: upgrade all brokers, "+
 			"then run `malachi cluster level %[1]d`", access.Level))
 	}
+	out.Warnings = append(out.Warnings, findIgnoredCertificates(&st.Access, reports)...)
 	out.Denials, out.Keys = mergeReports(reports)
 	return out, nil
 }
@@ -178,6 +179,22 @@ func mergeReports(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) 
 	return newest[:min(len(newest), gate.MaxDenials)], slices.SortedFunc(maps.Values(keys), func(a, b *v1.KeyUse) int {
 		return cmp.Or(strings.Compare(a.GetUser(), b.GetUser()), strings.Compare(a.GetKeyId(), b.GetKeyId()))
 	})
+}
+
+// findIgnoredCertificates warns if users have certificates that a broker does not ask for.
+func findIgnoredCertificates(st *access.State, reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) []string {
+	var without []string
+	for _, id := range slices.Sorted(maps.Keys(reports)) {
+		if !reports[id].GetClientCa() {
+			without = append(without, id.String())
+		}
+	}
+	hasCertificate := func(u *access.User) bool { return len(u.Certificates) > 0 }
+	if without == nil || !slices.ContainsFunc(st.Users(""), hasCertificate) {
+		return nil
+	}
+	return []string{"users have certificates, which some brokers ignore: set tls_client_ca on " +
+		strings.Join(without, ", ")}
 }
 
 // findWeaknesses compares the settings of the brokers.

@@ -5,6 +5,7 @@
 package users
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -47,6 +48,7 @@ type Config struct {
 	Self      storage.BrokerID
 	AdminKeys []access.KeyHash
 	MutualTLS bool
+	ClientCA  bool             // it accepts client certificates
 	OIDC      *v1.OidcSettings // nil without an issuer
 	// ClusterName is withheld from anonymous callers while access control is enforced.
 	ClusterName string
@@ -190,6 +192,7 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 	revokes := false
 	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
 		old := st.User(user.Name)
+		keepOmitted(user, old, req.GetUser())
 		if old != nil && old.Equal(user) {
 			// If this is a retry, the first attempt may have revoked something.
 			revokes = revokes || req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version
@@ -209,6 +212,18 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
 	}
 	return out, nil
+}
+
+// keepOmitted gives u the passwords and certificates of old, unless the request sets them. Programs
+// that do not manage them can then replace a user without locking out its clients.
+func keepOmitted(u, old *access.User, requested *v1.User) {
+	old = cmp.Or(old, &access.User{})
+	if requested.GetPasswords() == nil {
+		u.Passwords = old.Passwords
+	}
+	if requested.GetCertificates() == nil {
+		u.Certificates = old.Certificates
+	}
 }
 
 func checkVersion(name string, stored *access.User, expect *uint64) error {
@@ -332,6 +347,7 @@ func parseUser(m *v1.User) (*access.User, error) {
 		WriteRate: m.GetLimits().GetWriteBytesPerSecond(), ReadRate: m.GetLimits().GetReadBytesPerSecond(),
 		OpenCalls: m.GetLimits().GetOpenCalls(), Ranges: m.GetLimits().GetRanges(),
 	}}
+	u.Passwords, u.Certificates = gate.ParsePasswords(m.GetPasswords()), m.GetCertificates().GetSubjects()
 	for i, k := range m.GetKeys() {
 		var key access.Key
 		if key.Hash, err = access.ParseKeyHash(k.GetHash()); err != nil {
@@ -368,6 +384,12 @@ func userToProto(u *access.User) *v1.User {
 	}
 	for _, k := range u.Keys {
 		m.Keys = append(m.Keys, &v1.ApiKey{Hash: k.Hash.String(), Id: k.Hash.ID(), ExpireTime: timeToProto(k.Expires)})
+	}
+	if len(u.Passwords) > 0 {
+		m.Passwords = gate.PasswordsToProto(u.Passwords)
+	}
+	if len(u.Certificates) > 0 {
+		m.Certificates = &v1.Certificates{Subjects: u.Certificates}
 	}
 	return m
 }

@@ -161,7 +161,7 @@ func TestInvalidUsersAndKeysAreExplained(t *testing.T) {
 	w := newWorkspace(t, "127.0.0.1:1")
 	w.configure(`
 resource "malachi_user" "shop" {
-  name       = "a b"
+  name       = "-a"
   consume    = ["orders"]
   cluster    = "root"
   oidc       = ["sre"]
@@ -169,7 +169,7 @@ resource "malachi_user" "shop" {
   write_rate = "fast"
   open_calls = -1
 }`)
-	w.wants(w.plan(failed), `user name "a b"`, "want TOPIC/GROUP", "want view, operate or admin", "want CLAIM=VALUE",
+	w.wants(w.plan(failed), `user name "-a"`, "want TOPIC/GROUP", "want view, operate or admin", "want CLAIM=VALUE",
 		"this is a secret key: give its hash", `expires "90d"`, `rate "fast"`, "open_calls -1")
 	key := access.NewKey([32]byte{})
 	for settings, want := range map[string]string{

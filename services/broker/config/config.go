@@ -241,6 +241,9 @@ func (c Config) Validate() error {
 	if err := rpc.Origins(c.AllowedOrigins).Check(); err != nil {
 		fault("allowed_origins: %v", err)
 	}
+	if c.TLS.ClientCA != "" && c.TLS.Cert == "" {
+		fault("tls_client_ca requires tls_cert and tls_key, because clients present certificates only over TLS")
+	}
 	if len(c.BrokerNames) > 0 && c.TLS.CA == "" {
 		fault("broker_names requires tls_ca, because the names are matched against certificates")
 	}

@@ -2,6 +2,7 @@ package root
 
 import (
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/services/access"
@@ -76,6 +77,42 @@ func goldenRangeLimitCommands() []Command {
 func goldenGroupGrantCommands() []Command {
 	member := &access.User{Name: "shop", Grants: access.Grants{{Action: access.Group, Name: "_shop*"}}}
 	return []Command{goldenConditionCommands()[0], &ChangeAccess{Change: access.Change{ExpectVersion: 1, Put: member}}}
+}
+
+func goldenCredentialCommands() []Command {
+	found := founding(2)
+	found.Level, found.AccessSecret = 18, access.Secret{1}
+	password := func(m access.Mechanism, iterations uint32, size int) access.Password {
+		return access.Password{
+			Mechanism: m, Iterations: iterations, Salt: "salt",
+			StoredKey: strings.Repeat("k", size), ServerKey: strings.Repeat("s", size),
+		}
+	}
+	commands := []Command{found}
+	for i, u := range []*access.User{
+		{Name: "$svc/a, b"},
+		{Name: "app", Passwords: []access.Password{password(2, 16384, 64), password(1, 4096, 32)}},
+		{Name: "etl", Certificates: []string{`CN=etl\, eu,DC=acme`, "1.2.840.113549.1.9.1=#160161+UID=7"}},
+		// These are refused.
+		{Name: "thief", Certificates: []string{`CN=etl\, eu,DC=acme`}},
+		{Name: "spaces", Certificates: []string{"CN=a, O=b"}},
+		{Name: "weak", Passwords: []access.Password{password(1, 4095, 32)}},
+		{Name: "slow", Passwords: []access.Password{password(1, 16385, 32)}},
+	} {
+		commands = append(commands, &ChangeAccess{access.Change{ExpectVersion: min(uint64(i+1), 4), Put: u}})
+	}
+	return commands
+}
+
+func TestKafkaCredentialsNeedTheirLevel(t *testing.T) {
+	for i, c := range goldenCredentialCommands()[1:] {
+		if level := LevelOf(c); level != 18 {
+			t.Errorf("command %d has level %d", i, level)
+		}
+	}
+	if level := LevelOf(&ChangeAccess{access.Change{Put: &access.User{Name: "Ann@example.net"}}}); level != 6 {
+		t.Errorf("an ordinary name has level %d", level)
+	}
 }
 
 func TestRangeLimitNeedsItsLevel(t *testing.T) {

@@ -112,6 +112,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level6-access.golden", goldenAccessCommands())
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
+	golden(t, "testdata/level18-credentials.golden", goldenCredentialCommands())
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 }

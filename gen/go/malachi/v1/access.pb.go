@@ -137,6 +137,59 @@ func (AccessMode) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_access_proto_rawDescGZIP(), []int{1}
 }
 
+// The hash function of a ScramVerifier.
+type ScramMechanism int32
+
+const (
+	// Invalid.
+	ScramMechanism_SCRAM_MECHANISM_UNSPECIFIED ScramMechanism = 0
+	// SHA-256.
+	ScramMechanism_SCRAM_SHA_256 ScramMechanism = 1
+	// SHA-512.
+	ScramMechanism_SCRAM_SHA_512 ScramMechanism = 2
+)
+
+// Enum value maps for ScramMechanism.
+var (
+	ScramMechanism_name = map[int32]string{
+		0: "SCRAM_MECHANISM_UNSPECIFIED",
+		1: "SCRAM_SHA_256",
+		2: "SCRAM_SHA_512",
+	}
+	ScramMechanism_value = map[string]int32{
+		"SCRAM_MECHANISM_UNSPECIFIED": 0,
+		"SCRAM_SHA_256":               1,
+		"SCRAM_SHA_512":               2,
+	}
+)
+
+func (x ScramMechanism) Enum() *ScramMechanism {
+	p := new(ScramMechanism)
+	*p = x
+	return p
+}
+
+func (x ScramMechanism) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ScramMechanism) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_access_proto_enumTypes[2].Descriptor()
+}
+
+func (ScramMechanism) Type() protoreflect.EnumType {
+	return &file_malachi_v1_access_proto_enumTypes[2]
+}
+
+func (x ScramMechanism) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ScramMechanism.Descriptor instead.
+func (ScramMechanism) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
 type WhoAmIResponse_Credential int32
 
 const (
@@ -148,6 +201,8 @@ const (
 	WhoAmIResponse_TOKEN WhoAmIResponse_Credential = 2
 	// A token from the OIDC issuer.
 	WhoAmIResponse_OIDC WhoAmIResponse_Credential = 3
+	// A client certificate.
+	WhoAmIResponse_CERTIFICATE WhoAmIResponse_Credential = 4
 )
 
 // Enum value maps for WhoAmIResponse_Credential.
@@ -157,12 +212,14 @@ var (
 		1: "KEY",
 		2: "TOKEN",
 		3: "OIDC",
+		4: "CERTIFICATE",
 	}
 	WhoAmIResponse_Credential_value = map[string]int32{
 		"CREDENTIAL_UNSPECIFIED": 0,
 		"KEY":                    1,
 		"TOKEN":                  2,
 		"OIDC":                   3,
+		"CERTIFICATE":            4,
 	}
 )
 
@@ -177,11 +234,11 @@ func (x WhoAmIResponse_Credential) String() string {
 }
 
 func (WhoAmIResponse_Credential) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_access_proto_enumTypes[2].Descriptor()
+	return file_malachi_v1_access_proto_enumTypes[3].Descriptor()
 }
 
 func (WhoAmIResponse_Credential) Type() protoreflect.EnumType {
-	return &file_malachi_v1_access_proto_enumTypes[2]
+	return &file_malachi_v1_access_proto_enumTypes[3]
 }
 
 func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
@@ -190,7 +247,7 @@ func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WhoAmIResponse_Credential.Descriptor instead.
 func (WhoAmIResponse_Credential) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{5, 0}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8, 0}
 }
 
 // What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -297,8 +354,9 @@ func (x *Grants) GetGroup() []string {
 // A person, a program, or a set of people who sign in with OIDC.
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. The grants of
-	// `anonymous` apply to callers without a credential.
+	// 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
+	// level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+	// end with a space. The grants of `anonymous` apply to callers without a credential.
 	Name   string  `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Grants *Grants `protobuf:"bytes,2,opt,name=grants,proto3" json:"grants,omitempty"`
 	// At most 8.
@@ -309,7 +367,13 @@ type User struct {
 	// condition without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
 	Oidc []string `protobuf:"bytes,5,rep,name=oidc,proto3" json:"oidc,omitempty"`
 	// Output only. Changes whenever the user changes.
-	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	// Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
+	// removes them. Needs feature level 18.
+	Passwords *Passwords `protobuf:"bytes,7,opt,name=passwords,proto3" json:"passwords,omitempty"`
+	// Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
+	// message removes them. Needs feature level 18.
+	Certificates  *Certificates `protobuf:"bytes,8,opt,name=certificates,proto3" json:"certificates,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -386,6 +450,196 @@ func (x *User) GetVersion() uint64 {
 	return 0
 }
 
+func (x *User) GetPasswords() *Passwords {
+	if x != nil {
+		return x.Passwords
+	}
+	return nil
+}
+
+func (x *User) GetCertificates() *Certificates {
+	if x != nil {
+		return x.Certificates
+	}
+	return nil
+}
+
+// The passwords with which Kafka clients sign in under a user's name. SASL PLAIN accepts any of
+// them.
+type Passwords struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most one for each mechanism.
+	Scram         []*ScramVerifier `protobuf:"bytes,1,rep,name=scram,proto3" json:"scram,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Passwords) Reset() {
+	*x = Passwords{}
+	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Passwords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Passwords) ProtoMessage() {}
+
+func (x *Passwords) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Passwords.ProtoReflect.Descriptor instead.
+func (*Passwords) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Passwords) GetScram() []*ScramVerifier {
+	if x != nil {
+		return x.Scram
+	}
+	return nil
+}
+
+// A password as the cluster stores it (RFC 5802). Keep it secret, because it allows guessing the
+// password offline. SaltedPassword is the PBKDF2 of the password's UTF-8 bytes.
+type ScramVerifier struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Mechanism ScramMechanism         `protobuf:"varint,1,opt,name=mechanism,proto3,enum=malachi.v1.ScramMechanism" json:"mechanism,omitempty"`
+	// 4,096 to 16,384.
+	Iterations uint32 `protobuf:"varint,2,opt,name=iterations,proto3" json:"iterations,omitempty"`
+	// 1 to 256 bytes.
+	Salt []byte `protobuf:"bytes,3,opt,name=salt,proto3" json:"salt,omitempty"`
+	// `H(HMAC(SaltedPassword, "Client Key"))`.
+	StoredKey []byte `protobuf:"bytes,4,opt,name=stored_key,json=storedKey,proto3" json:"stored_key,omitempty"`
+	// `HMAC(SaltedPassword, "Server Key")`.
+	ServerKey     []byte `protobuf:"bytes,5,opt,name=server_key,json=serverKey,proto3" json:"server_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScramVerifier) Reset() {
+	*x = ScramVerifier{}
+	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScramVerifier) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScramVerifier) ProtoMessage() {}
+
+func (x *ScramVerifier) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScramVerifier.ProtoReflect.Descriptor instead.
+func (*ScramVerifier) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ScramVerifier) GetMechanism() ScramMechanism {
+	if x != nil {
+		return x.Mechanism
+	}
+	return ScramMechanism_SCRAM_MECHANISM_UNSPECIFIED
+}
+
+func (x *ScramVerifier) GetIterations() uint32 {
+	if x != nil {
+		return x.Iterations
+	}
+	return 0
+}
+
+func (x *ScramVerifier) GetSalt() []byte {
+	if x != nil {
+		return x.Salt
+	}
+	return nil
+}
+
+func (x *ScramVerifier) GetStoredKey() []byte {
+	if x != nil {
+		return x.StoredKey
+	}
+	return nil
+}
+
+func (x *ScramVerifier) GetServerKey() []byte {
+	if x != nil {
+		return x.ServerKey
+	}
+	return nil
+}
+
+// The client certificates that act as a user, if a CA in the setting `tls_client_ca` issued them.
+type Certificates struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 32 distinguished names, as in Kafka's principals: `CN=billing,O=Acme`. A subject
+	// belongs to one user.
+	Subjects      []string `protobuf:"bytes,1,rep,name=subjects,proto3" json:"subjects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Certificates) Reset() {
+	*x = Certificates{}
+	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Certificates) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Certificates) ProtoMessage() {}
+
+func (x *Certificates) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Certificates.ProtoReflect.Descriptor instead.
+func (*Certificates) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Certificates) GetSubjects() []string {
+	if x != nil {
+		return x.Subjects
+	}
+	return nil
+}
+
 // An API key as the cluster stores it. The key itself never leaves the client, except as a
 // credential.
 type ApiKey struct {
@@ -402,7 +656,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	mi := &file_malachi_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -414,7 +668,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	mi := &file_malachi_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -427,7 +681,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ApiKey) GetHash() string {
@@ -471,7 +725,7 @@ type UserLimits struct {
 
 func (x *UserLimits) Reset() {
 	*x = UserLimits{}
-	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	mi := &file_malachi_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +737,7 @@ func (x *UserLimits) String() string {
 func (*UserLimits) ProtoMessage() {}
 
 func (x *UserLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	mi := &file_malachi_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +750,7 @@ func (x *UserLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserLimits.ProtoReflect.Descriptor instead.
 func (*UserLimits) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *UserLimits) GetWriteBytesPerSecond() uint64 {
@@ -535,7 +789,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	mi := &file_malachi_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -547,7 +801,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	mi := &file_malachi_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -560,7 +814,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 type WhoAmIResponse struct {
@@ -574,7 +828,7 @@ type WhoAmIResponse struct {
 	Grants *Grants `protobuf:"bytes,4,opt,name=grants,proto3" json:"grants,omitempty"`
 	// The ID of the key, or of the key that created the token.
 	KeyId string `protobuf:"bytes,5,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
-	// The subject of a token.
+	// The subject of a token or a certificate.
 	Subject string `protobuf:"bytes,6,opt,name=subject,proto3" json:"subject,omitempty"`
 	// Unset if the credential does not expire.
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
@@ -594,7 +848,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -606,7 +860,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -619,7 +873,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WhoAmIResponse) GetMode() AccessMode {
@@ -727,7 +981,7 @@ type OidcSettings struct {
 
 func (x *OidcSettings) Reset() {
 	*x = OidcSettings{}
-	mi := &file_malachi_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -739,7 +993,7 @@ func (x *OidcSettings) String() string {
 func (*OidcSettings) ProtoMessage() {}
 
 func (x *OidcSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -752,7 +1006,7 @@ func (x *OidcSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OidcSettings.ProtoReflect.Descriptor instead.
 func (*OidcSettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *OidcSettings) GetIssuer() string {
@@ -816,7 +1070,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +1082,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +1095,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateTokenRequest) GetGrants() *Grants {
@@ -896,7 +1150,7 @@ type ReadKeys struct {
 
 func (x *ReadKeys) Reset() {
 	*x = ReadKeys{}
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1162,7 @@ func (x *ReadKeys) String() string {
 func (*ReadKeys) ProtoMessage() {}
 
 func (x *ReadKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1175,7 @@ func (x *ReadKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadKeys.ProtoReflect.Descriptor instead.
 func (*ReadKeys) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReadKeys) GetTopics() []string {
@@ -986,7 +1240,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1252,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1265,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -1040,7 +1294,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1306,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1319,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -1095,7 +1349,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1361,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1374,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -1148,7 +1402,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1160,7 +1414,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1427,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1200,7 +1454,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1466,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1479,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -1246,7 +1500,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1512,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1525,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -1299,7 +1553,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1565,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1578,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -1352,7 +1606,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1364,7 +1618,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1377,7 +1631,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -1406,7 +1660,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1418,7 +1672,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1431,7 +1685,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -1456,7 +1710,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1722,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1735,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 type GetAccessStatusResponse struct {
@@ -1502,7 +1756,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1768,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1527,7 +1781,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -1586,7 +1840,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1852,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1865,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Denial) GetUser() string {
@@ -1675,7 +1929,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1687,7 +1941,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1700,7 +1954,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -1737,14 +1991,30 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n" +
 	"\x06policy\x18\x05 \x03(\tR\x06policy\x121\n" +
 	"\acluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\acluster\x12\x14\n" +
-	"\x05group\x18\a \x03(\tR\x05group\"\xcc\x01\n" +
+	"\x05group\x18\a \x03(\tR\x05group\"\xbf\x02\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x06grants\x18\x02 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12&\n" +
 	"\x04keys\x18\x03 \x03(\v2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n" +
 	"\x06limits\x18\x04 \x01(\v2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n" +
 	"\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n" +
-	"\aversion\x18\x06 \x01(\x04R\aversion\"i\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversion\x123\n" +
+	"\tpasswords\x18\a \x01(\v2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n" +
+	"\fcertificates\x18\b \x01(\v2\x18.malachi.v1.CertificatesR\fcertificates\"<\n" +
+	"\tPasswords\x12/\n" +
+	"\x05scram\x18\x01 \x03(\v2\x19.malachi.v1.ScramVerifierR\x05scram\"\xbb\x01\n" +
+	"\rScramVerifier\x128\n" +
+	"\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n" +
+	"\n" +
+	"iterations\x18\x02 \x01(\rR\n" +
+	"iterations\x12\x12\n" +
+	"\x04salt\x18\x03 \x01(\fR\x04salt\x12\x1d\n" +
+	"\n" +
+	"stored_key\x18\x04 \x01(\fR\tstoredKey\x12\x1d\n" +
+	"\n" +
+	"server_key\x18\x05 \x01(\fR\tserverKey\"*\n" +
+	"\fCertificates\x12\x1a\n" +
+	"\bsubjects\x18\x01 \x03(\tR\bsubjects\"i\n" +
 	"\x06ApiKey\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n" +
 	"\vexpire_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
@@ -1757,7 +2027,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
-	"\rWhoAmIRequest\"\xad\x04\n" +
+	"\rWhoAmIRequest\"\xbe\x04\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -1774,13 +2044,14 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x05hints\x18\n" +
 	" \x03(\tR\x05hints\x121\n" +
 	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"F\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
 	"\x03KEY\x10\x01\x12\t\n" +
 	"\x05TOKEN\x10\x02\x12\b\n" +
-	"\x04OIDC\x10\x03\"\xb4\x01\n" +
+	"\x04OIDC\x10\x03\x12\x0f\n" +
+	"\vCERTIFICATE\x10\x04\"\xb4\x01\n" +
 	"\fOidcSettings\x12\x16\n" +
 	"\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x1a\n" +
@@ -1859,7 +2130,11 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04OPEN\x10\x01\x12\t\n" +
 	"\x05AUDIT\x10\x02\x12\v\n" +
-	"\aENFORCE\x10\x032\xb0\x04\n" +
+	"\aENFORCE\x10\x03*W\n" +
+	"\x0eScramMechanism\x12\x1f\n" +
+	"\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rSCRAM_SHA_256\x10\x01\x12\x11\n" +
+	"\rSCRAM_SHA_512\x10\x022\xb0\x04\n" +
 	"\rAccessService\x12D\n" +
 	"\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n" +
@@ -1882,88 +2157,96 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_access_proto_rawDescData
 }
 
-var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
-	(WhoAmIResponse_Credential)(0),  // 2: malachi.v1.WhoAmIResponse.Credential
-	(*Grants)(nil),                  // 3: malachi.v1.Grants
-	(*User)(nil),                    // 4: malachi.v1.User
-	(*ApiKey)(nil),                  // 5: malachi.v1.ApiKey
-	(*UserLimits)(nil),              // 6: malachi.v1.UserLimits
-	(*WhoAmIRequest)(nil),           // 7: malachi.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 8: malachi.v1.WhoAmIResponse
-	(*OidcSettings)(nil),            // 9: malachi.v1.OidcSettings
-	(*CreateTokenRequest)(nil),      // 10: malachi.v1.CreateTokenRequest
-	(*ReadKeys)(nil),                // 11: malachi.v1.ReadKeys
-	(*CreateTokenResponse)(nil),     // 12: malachi.v1.CreateTokenResponse
-	(*PutUserRequest)(nil),          // 13: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 14: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 15: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 16: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 17: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 18: malachi.v1.ListUsersResponse
-	(*SetAccessRequest)(nil),        // 19: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 20: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 21: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 22: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 23: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 24: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 25: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 26: google.protobuf.Duration
-	(*Payload)(nil),                 // 27: malachi.v1.Payload
-	(*PageRequest)(nil),             // 28: malachi.v1.PageRequest
+	(ScramMechanism)(0),             // 2: malachi.v1.ScramMechanism
+	(WhoAmIResponse_Credential)(0),  // 3: malachi.v1.WhoAmIResponse.Credential
+	(*Grants)(nil),                  // 4: malachi.v1.Grants
+	(*User)(nil),                    // 5: malachi.v1.User
+	(*Passwords)(nil),               // 6: malachi.v1.Passwords
+	(*ScramVerifier)(nil),           // 7: malachi.v1.ScramVerifier
+	(*Certificates)(nil),            // 8: malachi.v1.Certificates
+	(*ApiKey)(nil),                  // 9: malachi.v1.ApiKey
+	(*UserLimits)(nil),              // 10: malachi.v1.UserLimits
+	(*WhoAmIRequest)(nil),           // 11: malachi.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),          // 12: malachi.v1.WhoAmIResponse
+	(*OidcSettings)(nil),            // 13: malachi.v1.OidcSettings
+	(*CreateTokenRequest)(nil),      // 14: malachi.v1.CreateTokenRequest
+	(*ReadKeys)(nil),                // 15: malachi.v1.ReadKeys
+	(*CreateTokenResponse)(nil),     // 16: malachi.v1.CreateTokenResponse
+	(*PutUserRequest)(nil),          // 17: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 18: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 19: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 20: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 21: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 22: malachi.v1.ListUsersResponse
+	(*SetAccessRequest)(nil),        // 23: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 24: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 25: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 26: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 27: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 28: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 30: google.protobuf.Duration
+	(*Payload)(nil),                 // 31: malachi.v1.Payload
+	(*PageRequest)(nil),             // 32: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
-	3,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
-	5,  // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
-	6,  // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
-	25, // 4: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
-	1,  // 5: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
-	2,  // 6: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
-	3,  // 7: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	25, // 8: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
-	9,  // 9: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	11, // 10: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
-	3,  // 11: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	26, // 12: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	11, // 13: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
-	27, // 14: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	27, // 15: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	25, // 16: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	4,  // 17: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	4,  // 18: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	28, // 19: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	4,  // 20: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	1,  // 21: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 22: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 23: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	23, // 24: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	24, // 25: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	3,  // 26: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	25, // 27: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	25, // 28: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	7,  // 29: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	10, // 30: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	13, // 31: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	15, // 32: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	17, // 33: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	19, // 34: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	21, // 35: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	8,  // 36: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	12, // 37: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	14, // 38: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	16, // 39: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	18, // 40: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	20, // 41: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	22, // 42: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	36, // [36:43] is the sub-list for method output_type
-	29, // [29:36] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	4,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
+	9,  // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
+	10, // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
+	6,  // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
+	8,  // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
+	7,  // 6: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
+	2,  // 7: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
+	29, // 8: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	1,  // 9: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
+	3,  // 10: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
+	4,  // 11: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
+	29, // 12: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	13, // 13: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
+	15, // 14: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	4,  // 15: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	30, // 16: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	15, // 17: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	31, // 18: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	31, // 19: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	29, // 20: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	5,  // 21: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	5,  // 22: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	32, // 23: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	5,  // 24: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	1,  // 25: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 26: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 27: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	27, // 28: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	28, // 29: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	4,  // 30: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	29, // 31: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	29, // 32: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	11, // 33: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	14, // 34: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	17, // 35: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	19, // 36: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	21, // 37: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	23, // 38: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	25, // 39: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	12, // 40: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	16, // 41: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	18, // 42: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	20, // 43: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	22, // 44: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	24, // 45: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	26, // 46: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	40, // [40:47] is the sub-list for method output_type
+	33, // [33:40] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }
@@ -1972,19 +2255,19 @@ func file_malachi_v1_access_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
-	file_malachi_v1_access_proto_msgTypes[8].OneofWrappers = []any{
+	file_malachi_v1_access_proto_msgTypes[11].OneofWrappers = []any{
 		(*ReadKeys_Key)(nil),
 		(*ReadKeys_KeyPrefix)(nil),
 	}
-	file_malachi_v1_access_proto_msgTypes[10].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[12].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[13].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   22,
+			NumEnums:      4,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

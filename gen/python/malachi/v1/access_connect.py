@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 class AccessService(Protocol):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
-    `Authorization: Bearer`. These calls are authorized in every access mode. All except WhoAmI need
-    feature level 6.
+    `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
+    access mode. All except WhoAmI need feature level 6.
     """
     async def who_am_i(self, request: WhoAmIRequest, ctx: RequestContext[WhoAmIRequest, WhoAmIResponse], /) -> WhoAmIResponse:
         """
@@ -56,7 +56,7 @@ class AccessService(Protocol):
 
     async def delete_user(self, request: DeleteUserRequest, ctx: RequestContext[DeleteUserRequest, DeleteUserResponse], /) -> DeleteUserResponse:
         """
-        Deletes a user, which revokes its keys and their tokens.
+        Deletes a user, which revokes all its credentials.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -189,8 +189,8 @@ class AccessServiceASGIApplication(ConnectASGIApplication[AccessService]):
 class AccessServiceClient(ConnectClient):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
-    `Authorization: Bearer`. These calls are authorized in every access mode. All except WhoAmI need
-    feature level 6.
+    `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
+    access mode. All except WhoAmI need feature level 6.
     """
     async def who_am_i(
         self,
@@ -271,7 +271,7 @@ class AccessServiceClient(ConnectClient):
         timeout_ms: int | None = None,
     ) -> DeleteUserResponse:
         """
-        Deletes a user, which revokes its keys and their tokens.
+        Deletes a user, which revokes all its credentials.
         """
         return await self.execute_unary(
             request=request,
@@ -363,8 +363,8 @@ class AccessServiceClient(ConnectClient):
 class AccessServiceSync(Protocol):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
-    `Authorization: Bearer`. These calls are authorized in every access mode. All except WhoAmI need
-    feature level 6.
+    `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
+    access mode. All except WhoAmI need feature level 6.
     """
     def who_am_i(self, request: WhoAmIRequest, ctx: RequestContext[WhoAmIRequest, WhoAmIResponse], /) -> WhoAmIResponse:
         """
@@ -386,7 +386,7 @@ class AccessServiceSync(Protocol):
 
     def delete_user(self, request: DeleteUserRequest, ctx: RequestContext[DeleteUserRequest, DeleteUserResponse], /) -> DeleteUserResponse:
         """
-        Deletes a user, which revokes its keys and their tokens.
+        Deletes a user, which revokes all its credentials.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -517,8 +517,8 @@ class AccessServiceWSGIApplication(ConnectWSGIApplication):
 class AccessServiceClientSync(ConnectClientSync):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
-    `Authorization: Bearer`. These calls are authorized in every access mode. All except WhoAmI need
-    feature level 6.
+    `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
+    access mode. All except WhoAmI need feature level 6.
     """
     def who_am_i(
         self,
@@ -599,7 +599,7 @@ class AccessServiceClientSync(ConnectClientSync):
         timeout_ms: int | None = None,
     ) -> DeleteUserResponse:
         """
-        Deletes a user, which revokes its keys and their tokens.
+        Deletes a user, which revokes all its credentials.
         """
         return self.execute_unary(
             request=request,

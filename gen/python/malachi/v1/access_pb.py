@@ -106,7 +106,7 @@ class Grants(Message[_GrantsFields]):
         cluster: ClusterRole
         group: list[str]
 
-_UserFields: TypeAlias = Literal["name", "grants", "keys", "limits", "oidc", "version"]
+_UserFields: TypeAlias = Literal["name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates"]
 
 class User(Message[_UserFields]):
     """
@@ -118,8 +118,9 @@ class User(Message[_UserFields]):
 
     Attributes:
         name:
-            1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. The grants of
-            `anonymous` apply to callers without a credential.
+            1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
+            level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+            end with a space. The grants of `anonymous` apply to callers without a credential.
 
             ```proto
             string name = 1;
@@ -152,9 +153,23 @@ class User(Message[_UserFields]):
             ```proto
             uint64 version = 6;
             ```
+        passwords:
+            Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
+            removes them. Needs feature level 18.
+
+            ```proto
+            optional malachi.v1.Passwords passwords = 7;
+            ```
+        certificates:
+            Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
+            message removes them. Needs feature level 18.
+
+            ```proto
+            optional malachi.v1.Certificates certificates = 8;
+            ```
     """
 
-    __slots__ = ("name", "grants", "keys", "limits", "oidc", "version")
+    __slots__ = ("name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates")
 
     if TYPE_CHECKING:
 
@@ -167,6 +182,8 @@ class User(Message[_UserFields]):
             limits: UserLimits | None = None,
             oidc: list[str] | None = None,
             version: int = 0,
+            passwords: Passwords | None = None,
+            certificates: Certificates | None = None,
         ) -> None:
             pass
 
@@ -176,6 +193,137 @@ class User(Message[_UserFields]):
         limits: UserLimits | None
         oidc: list[str]
         version: int
+        passwords: Passwords | None
+        certificates: Certificates | None
+
+_PasswordsFields: TypeAlias = Literal["scram"]
+
+class Passwords(Message[_PasswordsFields]):
+    """
+    The passwords with which Kafka clients sign in under a user's name. SASL PLAIN accepts any of
+    them.
+
+    ```proto
+    message malachi.v1.Passwords
+    ```
+
+    Attributes:
+        scram:
+            At most one for each mechanism.
+
+            ```proto
+            repeated malachi.v1.ScramVerifier scram = 1;
+            ```
+    """
+
+    __slots__ = ("scram",)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            scram: list[ScramVerifier] | None = None,
+        ) -> None:
+            pass
+
+        scram: list[ScramVerifier]
+
+_ScramVerifierFields: TypeAlias = Literal["mechanism", "iterations", "salt", "stored_key", "server_key"]
+
+class ScramVerifier(Message[_ScramVerifierFields]):
+    """
+    A password as the cluster stores it (RFC 5802). Keep it secret, because it allows guessing the
+    password offline. SaltedPassword is the PBKDF2 of the password's UTF-8 bytes.
+
+    ```proto
+    message malachi.v1.ScramVerifier
+    ```
+
+    Attributes:
+        mechanism:
+            ```proto
+            malachi.v1.ScramMechanism mechanism = 1;
+            ```
+        iterations:
+            4,096 to 16,384.
+
+            ```proto
+            uint32 iterations = 2;
+            ```
+        salt:
+            1 to 256 bytes.
+
+            ```proto
+            bytes salt = 3;
+            ```
+        stored_key:
+            `H(HMAC(SaltedPassword, "Client Key"))`.
+
+            ```proto
+            bytes stored_key = 4;
+            ```
+        server_key:
+            `HMAC(SaltedPassword, "Server Key")`.
+
+            ```proto
+            bytes server_key = 5;
+            ```
+    """
+
+    __slots__ = ("mechanism", "iterations", "salt", "stored_key", "server_key")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            mechanism: ScramMechanism | None = None,
+            iterations: int = 0,
+            salt: bytes = b"",
+            stored_key: bytes = b"",
+            server_key: bytes = b"",
+        ) -> None:
+            pass
+
+        mechanism: ScramMechanism
+        iterations: int
+        salt: bytes
+        stored_key: bytes
+        server_key: bytes
+
+_CertificatesFields: TypeAlias = Literal["subjects"]
+
+class Certificates(Message[_CertificatesFields]):
+    """
+    The client certificates that act as a user, if a CA in the setting `tls_client_ca` issued them.
+
+    ```proto
+    message malachi.v1.Certificates
+    ```
+
+    Attributes:
+        subjects:
+            At most 32 distinguished names, as in Kafka's principals: `CN=billing,O=Acme`. A subject
+            belongs to one user.
+
+            ```proto
+            repeated string subjects = 1;
+            ```
+    """
+
+    __slots__ = ("subjects",)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            subjects: list[str] | None = None,
+        ) -> None:
+            pass
+
+        subjects: list[str]
 
 _ApiKeyFields: TypeAlias = Literal["hash", "expire_time", "id"]
 
@@ -340,7 +488,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             string key_id = 5;
             ```
         subject:
-            The subject of a token.
+            The subject of a token or a certificate.
 
             ```proto
             string subject = 6;
@@ -449,12 +597,19 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
                 ```proto
                 OIDC = 3
                 ```
+            CERTIFICATE:
+                A client certificate.
+
+                ```proto
+                CERTIFICATE = 4
+                ```
         """
 
         UNSPECIFIED = 0
         KEY = 1
         TOKEN = 2
         OIDC = 3
+        CERTIFICATE = 4
 
 _OidcSettingsFields: TypeAlias = Literal["issuer", "client_id", "audience", "scopes", "client_secret", "prompt"]
 
@@ -1233,9 +1388,42 @@ class AccessMode(Enum):
     AUDIT = 2
     ENFORCE = 3
 
+class ScramMechanism(Enum):
+    """
+    The hash function of a ScramVerifier.
+
+    ```proto
+    enum malachi.v1.ScramMechanism
+    ```
+
+    Attributes:
+        UNSPECIFIED:
+            Invalid.
+
+            ```proto
+            SCRAM_MECHANISM_UNSPECIFIED = 0
+            ```
+        SCRAM_SHA_256:
+            SHA-256.
+
+            ```proto
+            SCRAM_SHA_256 = 1
+            ```
+        SCRAM_SHA_512:
+            SHA-512.
+
+            ```proto
+            SCRAM_SHA_512 = 2
+            ```
+    """
+
+    UNSPECIFIED = 0
+    SCRAM_SHA_256 = 1
+    SCRAM_SHA_512 = 2
+
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xc5\x01\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group"\xcc\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"\x0f\n\rWhoAmIRequest"\xad\x04\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName"F\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"f\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"c\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x032\xb0\x04\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xc5\x01\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group"\xbf\x02\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates"<\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"\x0f\n\rWhoAmIRequest"\xbe\x04\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"f\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"c\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xb0\x04\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -1244,6 +1432,9 @@ _DESC = file_desc(
     {
         "Grants": Grants,
         "User": User,
+        "Passwords": Passwords,
+        "ScramVerifier": ScramVerifier,
+        "Certificates": Certificates,
         "ApiKey": ApiKey,
         "UserLimits": UserLimits,
         "WhoAmIRequest": WhoAmIRequest,
@@ -1267,6 +1458,7 @@ _DESC = file_desc(
         "KeyUse": KeyUse,
         "ClusterRole": ClusterRole,
         "AccessMode": AccessMode,
+        "ScramMechanism": ScramMechanism,
     },
 )
 

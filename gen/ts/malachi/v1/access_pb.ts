@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSKPAQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJIqEBCgRVc2VyEgwKBG5hbWUYASABKAkSIgoGZ3JhbnRzGAIgASgLMhIubWFsYWNoaS52MS5HcmFudHMSIAoEa2V5cxgDIAMoCzISLm1hbGFjaGkudjEuQXBpS2V5EiYKBmxpbWl0cxgEIAEoCzIWLm1hbGFjaGkudjEuVXNlckxpbWl0cxIMCgRvaWRjGAUgAygJEg8KB3ZlcnNpb24YBiABKAQiUwoGQXBpS2V5EgwKBGhhc2gYASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAMgASgJIm8KClVzZXJMaW1pdHMSHgoWd3JpdGVfYnl0ZXNfcGVyX3NlY29uZBgBIAEoBBIdChVyZWFkX2J5dGVzX3Blcl9zZWNvbmQYAiABKAQSEgoKb3Blbl9jYWxscxgDIAEoDRIOCgZyYW5nZXMYBCABKA0iDwoNV2hvQW1JUmVxdWVzdCLEAwoOV2hvQW1JUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRI5CgpjcmVkZW50aWFsGAIgASgOMiUubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZS5DcmVkZW50aWFsEg0KBXVzZXJzGAMgAygJEiIKBmdyYW50cxgEIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEg4KBmtleV9pZBgFIAEoCRIPCgdzdWJqZWN0GAYgASgJEi8KC2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBImCgRvaWRjGAggASgLMhgubWFsYWNoaS52MS5PaWRjU2V0dGluZ3MSDgoGY2xhaW1zGAkgAygJEg0KBWhpbnRzGAogAygJEicKCXJlYWRfa2V5cxgLIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMSFAoMY2x1c3Rlcl9uYW1lGAwgASgJIkYKCkNyZWRlbnRpYWwSGgoWQ1JFREVOVElBTF9VTlNQRUNJRklFRBAAEgcKA0tFWRABEgkKBVRPS0VOEAISCAoET0lEQxADInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKzAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCRInCglyZWFkX2tleXMYBSABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzInEKCFJlYWRLZXlzEg4KBnRvcGljcxgBIAMoCRIiCgNrZXkYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIABIpCgprZXlfcHJlZml4GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSABCBgoEa2V5cyJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiUQoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBQhEKD19leHBlY3RfdmVyc2lvbiIxChJEZWxldGVVc2VyUmVzcG9uc2USGwoTdW5jb25maXJtZWRfYnJva2VycxgBIAMoCSJHChBMaXN0VXNlcnNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EgwKBG5hbWUYAiABKAkiTQoRTGlzdFVzZXJzUmVzcG9uc2USHwoFdXNlcnMYASADKAsyEC5tYWxhY2hpLnYxLlVzZXISFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIk8KEFNldEFjY2Vzc1JlcXVlc3QSJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIVCg1yZXZva2VfdG9rZW5zGAIgASgIIlYKEVNldEFjY2Vzc1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSIYChZHZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0IrUBChdHZXRBY2Nlc3NTdGF0dXNSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEiMKB2RlbmlhbHMYAiADKAsyEi5tYWxhY2hpLnYxLkRlbmlhbBIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5LZXlVc2USGwoTdW5yZWFjaGFibGVfYnJva2VycxgEIAMoCRIQCgh3YXJuaW5ncxgFIAMoCSKuAQoGRGVuaWFsEgwKBHVzZXIYASABKAkSDwoHYWRkcmVzcxgCIAEoCRIjCgdtaXNzaW5nGAMgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDwoHbWVzc2FnZRgEIAEoCRIRCglwcm9jZWR1cmUYBSABKAkSDQoFY291bnQYBiABKAQSLQoJbGFzdF90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJVCgZLZXlVc2USDAoEdXNlchgBIAEoCRIOCgZrZXlfaWQYAiABKAkSLQoJbGFzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCpNCgtDbHVzdGVyUm9sZRIcChhDTFVTVEVSX1JPTEVfVU5TUEVDSUZJRUQQABIICgRWSUVXEAESCwoHT1BFUkFURRACEgkKBUFETUlOEAMqSwoKQWNjZXNzTW9kZRIbChdBQ0NFU1NfTU9ERV9VTlNQRUNJRklFRBAAEggKBE9QRU4QARIJCgVBVURJVBACEgsKB0VORk9SQ0UQAzKwBAoNQWNjZXNzU2VydmljZRJECgZXaG9BbUkSGS5tYWxhY2hpLnYxLldob0FtSVJlcXVlc3QaGi5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlIgOQAgESTgoLQ3JlYXRlVG9rZW4SHi5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVxdWVzdBofLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXNwb25zZRJCCgdQdXRVc2VyEhoubWFsYWNoaS52MS5QdXRVc2VyUmVxdWVzdBobLm1hbGFjaGkudjEuUHV0VXNlclJlc3BvbnNlEksKCkRlbGV0ZVVzZXISHS5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXF1ZXN0Gh4ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVzcG9uc2USTQoJTGlzdFVzZXJzEhwubWFsYWNoaS52MS5MaXN0VXNlcnNSZXF1ZXN0Gh0ubWFsYWNoaS52MS5MaXN0VXNlcnNSZXNwb25zZSIDkAIBEkgKCVNldEFjY2VzcxIcLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVxdWVzdBodLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVzcG9uc2USXwoPR2V0QWNjZXNzU3RhdHVzEiIubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0GiMubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSKPAQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJIvsBCgRVc2VyEgwKBG5hbWUYASABKAkSIgoGZ3JhbnRzGAIgASgLMhIubWFsYWNoaS52MS5HcmFudHMSIAoEa2V5cxgDIAMoCzISLm1hbGFjaGkudjEuQXBpS2V5EiYKBmxpbWl0cxgEIAEoCzIWLm1hbGFjaGkudjEuVXNlckxpbWl0cxIMCgRvaWRjGAUgAygJEg8KB3ZlcnNpb24YBiABKAQSKAoJcGFzc3dvcmRzGAcgASgLMhUubWFsYWNoaS52MS5QYXNzd29yZHMSLgoMY2VydGlmaWNhdGVzGAggASgLMhgubWFsYWNoaS52MS5DZXJ0aWZpY2F0ZXMiNQoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyIogBCg1TY3JhbVZlcmlmaWVyEi0KCW1lY2hhbmlzbRgBIAEoDjIaLm1hbGFjaGkudjEuU2NyYW1NZWNoYW5pc20SEgoKaXRlcmF0aW9ucxgCIAEoDRIMCgRzYWx0GAMgASgMEhIKCnN0b3JlZF9rZXkYBCABKAwSEgoKc2VydmVyX2tleRgFIAEoDCIgCgxDZXJ0aWZpY2F0ZXMSEAoIc3ViamVjdHMYASADKAkiUwoGQXBpS2V5EgwKBGhhc2gYASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAMgASgJIm8KClVzZXJMaW1pdHMSHgoWd3JpdGVfYnl0ZXNfcGVyX3NlY29uZBgBIAEoBBIdChVyZWFkX2J5dGVzX3Blcl9zZWNvbmQYAiABKAQSEgoKb3Blbl9jYWxscxgDIAEoDRIOCgZyYW5nZXMYBCABKA0iDwoNV2hvQW1JUmVxdWVzdCLVAwoOV2hvQW1JUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRI5CgpjcmVkZW50aWFsGAIgASgOMiUubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZS5DcmVkZW50aWFsEg0KBXVzZXJzGAMgAygJEiIKBmdyYW50cxgEIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEg4KBmtleV9pZBgFIAEoCRIPCgdzdWJqZWN0GAYgASgJEi8KC2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBImCgRvaWRjGAggASgLMhgubWFsYWNoaS52MS5PaWRjU2V0dGluZ3MSDgoGY2xhaW1zGAkgAygJEg0KBWhpbnRzGAogAygJEicKCXJlYWRfa2V5cxgLIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMSFAoMY2x1c3Rlcl9uYW1lGAwgASgJIlcKCkNyZWRlbnRpYWwSGgoWQ1JFREVOVElBTF9VTlNQRUNJRklFRBAAEgcKA0tFWRABEgkKBVRPS0VOEAISCAoET0lEQxADEg8KC0NFUlRJRklDQVRFEAQiegoMT2lkY1NldHRpbmdzEg4KBmlzc3VlchgBIAEoCRIRCgljbGllbnRfaWQYAiABKAkSEAoIYXVkaWVuY2UYAyABKAkSDgoGc2NvcGVzGAQgAygJEhUKDWNsaWVudF9zZWNyZXQYBSABKAkSDgoGcHJvbXB0GAYgASgJIrMBChJDcmVhdGVUb2tlblJlcXVlc3QSIgoGZ3JhbnRzGAEgASgLMhIubWFsYWNoaS52MS5HcmFudHMSEgoKYWxsX2dyYW50cxgCIAEoCBIrCghsaWZldGltZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgdzdWJqZWN0GAQgASgJEicKCXJlYWRfa2V5cxgFIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMicQoIUmVhZEtleXMSDgoGdG9waWNzGAEgAygJEiIKA2tleRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAEikKCmtleV9wcmVmaXgYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIAEIGCgRrZXlzIlUKE0NyZWF0ZVRva2VuUmVzcG9uc2USDQoFdG9rZW4YASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wImAKDlB1dFVzZXJSZXF1ZXN0Eh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoOZXhwZWN0X3ZlcnNpb24YAiABKARIAIgBAUIRCg9fZXhwZWN0X3ZlcnNpb24iTgoPUHV0VXNlclJlc3BvbnNlEh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSJRChFEZWxldGVVc2VyUmVxdWVzdBIMCgRuYW1lGAEgASgJEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIjEKEkRlbGV0ZVVzZXJSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIkcKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCSJNChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIysAQKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USQgoHUHV0VXNlchIaLm1hbGFjaGkudjEuUHV0VXNlclJlcXVlc3QaGy5tYWxhY2hpLnYxLlB1dFVzZXJSZXNwb25zZRJLCgpEZWxldGVVc2VyEh0ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVxdWVzdBoeLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlc3BvbnNlEk0KCUxpc3RVc2VycxIcLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVxdWVzdBodLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVzcG9uc2UiA5ACARJICglTZXRBY2Nlc3MSHC5tYWxhY2hpLnYxLlNldEFjY2Vzc1JlcXVlc3QaHS5tYWxhY2hpLnYxLlNldEFjY2Vzc1Jlc3BvbnNlEl8KD0dldEFjY2Vzc1N0YXR1cxIiLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVxdWVzdBojLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -87,8 +87,9 @@ export const GrantsSchema: GenMessage<Grants> = /*@__PURE__*/
  */
 export type User = Message<"malachi.v1.User"> & {
   /**
-   * 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. The grants of
-   * `anonymous` apply to callers without a credential.
+   * 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
+   * level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+   * end with a space. The grants of `anonymous` apply to callers without a credential.
    *
    * @generated from field: string name = 1;
    */
@@ -126,6 +127,22 @@ export type User = Message<"malachi.v1.User"> & {
    * @generated from field: uint64 version = 6;
    */
   version: bigint;
+
+  /**
+   * Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
+   * removes them. Needs feature level 18.
+   *
+   * @generated from field: malachi.v1.Passwords passwords = 7;
+   */
+  passwords?: Passwords | undefined;
+
+  /**
+   * Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
+   * message removes them. Needs feature level 18.
+   *
+   * @generated from field: malachi.v1.Certificates certificates = 8;
+   */
+  certificates?: Certificates | undefined;
 };
 
 /**
@@ -134,6 +151,98 @@ export type User = Message<"malachi.v1.User"> & {
  */
 export const UserSchema: GenMessage<User> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 1);
+
+/**
+ * The passwords with which Kafka clients sign in under a user's name. SASL PLAIN accepts any of
+ * them.
+ *
+ * @generated from message malachi.v1.Passwords
+ */
+export type Passwords = Message<"malachi.v1.Passwords"> & {
+  /**
+   * At most one for each mechanism.
+   *
+   * @generated from field: repeated malachi.v1.ScramVerifier scram = 1;
+   */
+  scram: ScramVerifier[];
+};
+
+/**
+ * Describes the message malachi.v1.Passwords.
+ * Use `create(PasswordsSchema)` to create a new message.
+ */
+export const PasswordsSchema: GenMessage<Passwords> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 2);
+
+/**
+ * A password as the cluster stores it (RFC 5802). Keep it secret, because it allows guessing the
+ * password offline. SaltedPassword is the PBKDF2 of the password's UTF-8 bytes.
+ *
+ * @generated from message malachi.v1.ScramVerifier
+ */
+export type ScramVerifier = Message<"malachi.v1.ScramVerifier"> & {
+  /**
+   * @generated from field: malachi.v1.ScramMechanism mechanism = 1;
+   */
+  mechanism: ScramMechanism;
+
+  /**
+   * 4,096 to 16,384.
+   *
+   * @generated from field: uint32 iterations = 2;
+   */
+  iterations: number;
+
+  /**
+   * 1 to 256 bytes.
+   *
+   * @generated from field: bytes salt = 3;
+   */
+  salt: Uint8Array;
+
+  /**
+   * `H(HMAC(SaltedPassword, "Client Key"))`.
+   *
+   * @generated from field: bytes stored_key = 4;
+   */
+  storedKey: Uint8Array;
+
+  /**
+   * `HMAC(SaltedPassword, "Server Key")`.
+   *
+   * @generated from field: bytes server_key = 5;
+   */
+  serverKey: Uint8Array;
+};
+
+/**
+ * Describes the message malachi.v1.ScramVerifier.
+ * Use `create(ScramVerifierSchema)` to create a new message.
+ */
+export const ScramVerifierSchema: GenMessage<ScramVerifier> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 3);
+
+/**
+ * The client certificates that act as a user, if a CA in the setting `tls_client_ca` issued them.
+ *
+ * @generated from message malachi.v1.Certificates
+ */
+export type Certificates = Message<"malachi.v1.Certificates"> & {
+  /**
+   * At most 32 distinguished names, as in Kafka's principals: `CN=billing,O=Acme`. A subject
+   * belongs to one user.
+   *
+   * @generated from field: repeated string subjects = 1;
+   */
+  subjects: string[];
+};
+
+/**
+ * Describes the message malachi.v1.Certificates.
+ * Use `create(CertificatesSchema)` to create a new message.
+ */
+export const CertificatesSchema: GenMessage<Certificates> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 4);
 
 /**
  * An API key as the cluster stores it. The key itself never leaves the client, except as a
@@ -169,7 +278,7 @@ export type ApiKey = Message<"malachi.v1.ApiKey"> & {
  * Use `create(ApiKeySchema)` to create a new message.
  */
 export const ApiKeySchema: GenMessage<ApiKey> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 2);
+  messageDesc(file_malachi_v1_access, 5);
 
 /**
  * Limits of one user on each broker. 0 means unlimited.
@@ -214,7 +323,7 @@ export type UserLimits = Message<"malachi.v1.UserLimits"> & {
  * Use `create(UserLimitsSchema)` to create a new message.
  */
 export const UserLimitsSchema: GenMessage<UserLimits> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 3);
+  messageDesc(file_malachi_v1_access, 6);
 
 /**
  * @generated from message malachi.v1.WhoAmIRequest
@@ -227,7 +336,7 @@ export type WhoAmIRequest = Message<"malachi.v1.WhoAmIRequest"> & {
  * Use `create(WhoAmIRequestSchema)` to create a new message.
  */
 export const WhoAmIRequestSchema: GenMessage<WhoAmIRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 4);
+  messageDesc(file_malachi_v1_access, 7);
 
 /**
  * @generated from message malachi.v1.WhoAmIResponse
@@ -266,7 +375,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   keyId: string;
 
   /**
-   * The subject of a token.
+   * The subject of a token or a certificate.
    *
    * @generated from field: string subject = 6;
    */
@@ -320,7 +429,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
  * Use `create(WhoAmIResponseSchema)` to create a new message.
  */
 export const WhoAmIResponseSchema: GenMessage<WhoAmIResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 5);
+  messageDesc(file_malachi_v1_access, 8);
 
 /**
  * @generated from enum malachi.v1.WhoAmIResponse.Credential
@@ -353,13 +462,20 @@ export enum WhoAmIResponse_Credential {
    * @generated from enum value: OIDC = 3;
    */
   OIDC = 3,
+
+  /**
+   * A client certificate.
+   *
+   * @generated from enum value: CERTIFICATE = 4;
+   */
+  CERTIFICATE = 4,
 }
 
 /**
  * Describes the enum malachi.v1.WhoAmIResponse.Credential.
  */
 export const WhoAmIResponse_CredentialSchema: GenEnum<WhoAmIResponse_Credential> = /*@__PURE__*/
-  enumDesc(file_malachi_v1_access, 5, 0);
+  enumDesc(file_malachi_v1_access, 8, 0);
 
 /**
  * How to sign in with OIDC.
@@ -415,7 +531,7 @@ export type OidcSettings = Message<"malachi.v1.OidcSettings"> & {
  * Use `create(OidcSettingsSchema)` to create a new message.
  */
 export const OidcSettingsSchema: GenMessage<OidcSettings> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 6);
+  messageDesc(file_malachi_v1_access, 9);
 
 /**
  * @generated from message malachi.v1.CreateTokenRequest
@@ -463,7 +579,7 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 7);
+  messageDesc(file_malachi_v1_access, 10);
 
 /**
  * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
@@ -506,7 +622,7 @@ export type ReadKeys = Message<"malachi.v1.ReadKeys"> & {
  * Use `create(ReadKeysSchema)` to create a new message.
  */
 export const ReadKeysSchema: GenMessage<ReadKeys> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 8);
+  messageDesc(file_malachi_v1_access, 11);
 
 /**
  * @generated from message malachi.v1.CreateTokenResponse
@@ -532,7 +648,7 @@ export type CreateTokenResponse = Message<"malachi.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 9);
+  messageDesc(file_malachi_v1_access, 12);
 
 /**
  * @generated from message malachi.v1.PutUserRequest
@@ -557,7 +673,7 @@ export type PutUserRequest = Message<"malachi.v1.PutUserRequest"> & {
  * Use `create(PutUserRequestSchema)` to create a new message.
  */
 export const PutUserRequestSchema: GenMessage<PutUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 10);
+  messageDesc(file_malachi_v1_access, 13);
 
 /**
  * @generated from message malachi.v1.PutUserResponse
@@ -584,7 +700,7 @@ export type PutUserResponse = Message<"malachi.v1.PutUserResponse"> & {
  * Use `create(PutUserResponseSchema)` to create a new message.
  */
 export const PutUserResponseSchema: GenMessage<PutUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 11);
+  messageDesc(file_malachi_v1_access, 14);
 
 /**
  * @generated from message malachi.v1.DeleteUserRequest
@@ -608,7 +724,7 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 12);
+  messageDesc(file_malachi_v1_access, 15);
 
 /**
  * @generated from message malachi.v1.DeleteUserResponse
@@ -627,7 +743,7 @@ export type DeleteUserResponse = Message<"malachi.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 13);
+  messageDesc(file_malachi_v1_access, 16);
 
 /**
  * @generated from message malachi.v1.ListUsersRequest
@@ -651,7 +767,7 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 14);
+  messageDesc(file_malachi_v1_access, 17);
 
 /**
  * @generated from message malachi.v1.ListUsersResponse
@@ -675,7 +791,7 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 15);
+  messageDesc(file_malachi_v1_access, 18);
 
 /**
  * @generated from message malachi.v1.SetAccessRequest
@@ -699,7 +815,7 @@ export type SetAccessRequest = Message<"malachi.v1.SetAccessRequest"> & {
  * Use `create(SetAccessRequestSchema)` to create a new message.
  */
 export const SetAccessRequestSchema: GenMessage<SetAccessRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 16);
+  messageDesc(file_malachi_v1_access, 19);
 
 /**
  * @generated from message malachi.v1.SetAccessResponse
@@ -725,7 +841,7 @@ export type SetAccessResponse = Message<"malachi.v1.SetAccessResponse"> & {
  * Use `create(SetAccessResponseSchema)` to create a new message.
  */
 export const SetAccessResponseSchema: GenMessage<SetAccessResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 17);
+  messageDesc(file_malachi_v1_access, 20);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusRequest
@@ -738,7 +854,7 @@ export type GetAccessStatusRequest = Message<"malachi.v1.GetAccessStatusRequest"
  * Use `create(GetAccessStatusRequestSchema)` to create a new message.
  */
 export const GetAccessStatusRequestSchema: GenMessage<GetAccessStatusRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 18);
+  messageDesc(file_malachi_v1_access, 21);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusResponse
@@ -784,7 +900,7 @@ export type GetAccessStatusResponse = Message<"malachi.v1.GetAccessStatusRespons
  * Use `create(GetAccessStatusResponseSchema)` to create a new message.
  */
 export const GetAccessStatusResponseSchema: GenMessage<GetAccessStatusResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 19);
+  messageDesc(file_malachi_v1_access, 22);
 
 /**
  * Repeated denials of one caller for one cause.
@@ -843,7 +959,7 @@ export type Denial = Message<"malachi.v1.Denial"> & {
  * Use `create(DenialSchema)` to create a new message.
  */
 export const DenialSchema: GenMessage<Denial> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 20);
+  messageDesc(file_malachi_v1_access, 23);
 
 /**
  * The most recent use of an API key or of one of its tokens.
@@ -872,7 +988,7 @@ export type KeyUse = Message<"malachi.v1.KeyUse"> & {
  * Use `create(KeyUseSchema)` to create a new message.
  */
 export const KeyUseSchema: GenMessage<KeyUse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 21);
+  messageDesc(file_malachi_v1_access, 24);
 
 /**
  * Each role includes the previous one.
@@ -957,9 +1073,43 @@ export const AccessModeSchema: GenEnum<AccessMode> = /*@__PURE__*/
   enumDesc(file_malachi_v1_access, 1);
 
 /**
+ * The hash function of a ScramVerifier.
+ *
+ * @generated from enum malachi.v1.ScramMechanism
+ */
+export enum ScramMechanism {
+  /**
+   * Invalid.
+   *
+   * @generated from enum value: SCRAM_MECHANISM_UNSPECIFIED = 0;
+   */
+  SCRAM_MECHANISM_UNSPECIFIED = 0,
+
+  /**
+   * SHA-256.
+   *
+   * @generated from enum value: SCRAM_SHA_256 = 1;
+   */
+  SCRAM_SHA_256 = 1,
+
+  /**
+   * SHA-512.
+   *
+   * @generated from enum value: SCRAM_SHA_512 = 2;
+   */
+  SCRAM_SHA_512 = 2,
+}
+
+/**
+ * Describes the enum malachi.v1.ScramMechanism.
+ */
+export const ScramMechanismSchema: GenEnum<ScramMechanism> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_access, 2);
+
+/**
  * Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
- * `Authorization: Bearer`. These calls are authorized in every access mode. All except WhoAmI need
- * feature level 6.
+ * `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
+ * access mode. All except WhoAmI need feature level 6.
  *
  * @generated from service malachi.v1.AccessService
  */
@@ -995,7 +1145,7 @@ export const AccessService: GenService<{
     output: typeof PutUserResponseSchema;
   },
   /**
-   * Deletes a user, which revokes its keys and their tokens.
+   * Deletes a user, which revokes all its credentials.
    *
    * @generated from rpc malachi.v1.AccessService.DeleteUser
    */

@@ -150,8 +150,10 @@ type GetAccessUsageResponse struct {
 	OidcExtraIssuers []string `protobuf:"bytes,6,rep,name=oidc_extra_issuers,json=oidcExtraIssuers,proto3" json:"oidc_extra_issuers,omitempty"`
 	// The issuers of which no signing key was ever fetched, each with the cause.
 	OidcMissingKeys map[string]string `protobuf:"bytes,7,rep,name=oidc_missing_keys,json=oidcMissingKeys,proto3" json:"oidc_missing_keys,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Whether tls_client_ca is set.
+	ClientCa      bool `protobuf:"varint,8,opt,name=client_ca,json=clientCa,proto3" json:"client_ca,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetAccessUsageResponse) Reset() {
@@ -231,6 +233,13 @@ func (x *GetAccessUsageResponse) GetOidcMissingKeys() map[string]string {
 		return x.OidcMissingKeys
 	}
 	return nil
+}
+
+func (x *GetAccessUsageResponse) GetClientCa() bool {
+	if x != nil {
+		return x.ClientCa
+	}
+	return false
 }
 
 // Changes users, the mode or the token secret in the root group. Level 6.
@@ -398,7 +407,11 @@ type UserRecord struct {
 	ReadRate  uint64   `protobuf:"varint,7,opt,name=read_rate,json=readRate,proto3" json:"read_rate,omitempty"`
 	OpenCalls uint32   `protobuf:"varint,8,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
 	// Level 7.
-	Ranges        uint32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	Ranges uint32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	// Sorted by mechanism. Level 18.
+	Passwords []*PasswordRecord `protobuf:"bytes,10,rep,name=passwords,proto3" json:"passwords,omitempty"`
+	// Subjects of client certificates, sorted. Level 18.
+	Certificates  []string `protobuf:"bytes,11,rep,name=certificates,proto3" json:"certificates,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -496,6 +509,98 @@ func (x *UserRecord) GetRanges() uint32 {
 	return 0
 }
 
+func (x *UserRecord) GetPasswords() []*PasswordRecord {
+	if x != nil {
+		return x.Passwords
+	}
+	return nil
+}
+
+func (x *UserRecord) GetCertificates() []string {
+	if x != nil {
+		return x.Certificates
+	}
+	return nil
+}
+
+// A SCRAM verifier.
+type PasswordRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An access.Mechanism.
+	Mechanism     uint32 `protobuf:"varint,1,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
+	Iterations    uint32 `protobuf:"varint,2,opt,name=iterations,proto3" json:"iterations,omitempty"`
+	Salt          []byte `protobuf:"bytes,3,opt,name=salt,proto3" json:"salt,omitempty"`
+	StoredKey     []byte `protobuf:"bytes,4,opt,name=stored_key,json=storedKey,proto3" json:"stored_key,omitempty"`
+	ServerKey     []byte `protobuf:"bytes,5,opt,name=server_key,json=serverKey,proto3" json:"server_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PasswordRecord) Reset() {
+	*x = PasswordRecord{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PasswordRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PasswordRecord) ProtoMessage() {}
+
+func (x *PasswordRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PasswordRecord.ProtoReflect.Descriptor instead.
+func (*PasswordRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *PasswordRecord) GetMechanism() uint32 {
+	if x != nil {
+		return x.Mechanism
+	}
+	return 0
+}
+
+func (x *PasswordRecord) GetIterations() uint32 {
+	if x != nil {
+		return x.Iterations
+	}
+	return 0
+}
+
+func (x *PasswordRecord) GetSalt() []byte {
+	if x != nil {
+		return x.Salt
+	}
+	return nil
+}
+
+func (x *PasswordRecord) GetStoredKey() []byte {
+	if x != nil {
+		return x.StoredKey
+	}
+	return nil
+}
+
+func (x *PasswordRecord) GetServerKey() []byte {
+	if x != nil {
+		return x.ServerKey
+	}
+	return nil
+}
+
 type GrantRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An access.Action.
@@ -508,7 +613,7 @@ type GrantRecord struct {
 
 func (x *GrantRecord) Reset() {
 	*x = GrantRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -520,7 +625,7 @@ func (x *GrantRecord) String() string {
 func (*GrantRecord) ProtoMessage() {}
 
 func (x *GrantRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -533,7 +638,7 @@ func (x *GrantRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRecord.ProtoReflect.Descriptor instead.
 func (*GrantRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GrantRecord) GetAction() uint32 {
@@ -568,7 +673,7 @@ type KeyRecord struct {
 
 func (x *KeyRecord) Reset() {
 	*x = KeyRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -580,7 +685,7 @@ func (x *KeyRecord) String() string {
 func (*KeyRecord) ProtoMessage() {}
 
 func (x *KeyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -593,7 +698,7 @@ func (x *KeyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRecord.ProtoReflect.Descriptor instead.
 func (*KeyRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KeyRecord) GetHash() []byte {
@@ -626,7 +731,7 @@ type TokenClaims struct {
 
 func (x *TokenClaims) Reset() {
 	*x = TokenClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +743,7 @@ func (x *TokenClaims) String() string {
 func (*TokenClaims) ProtoMessage() {}
 
 func (x *TokenClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +756,7 @@ func (x *TokenClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenClaims.ProtoReflect.Descriptor instead.
 func (*TokenClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TokenClaims) GetKey() []byte {
@@ -702,7 +807,7 @@ type KeyLimitClaims struct {
 
 func (x *KeyLimitClaims) Reset() {
 	*x = KeyLimitClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +819,7 @@ func (x *KeyLimitClaims) String() string {
 func (*KeyLimitClaims) ProtoMessage() {}
 
 func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +832,7 @@ func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyLimitClaims.ProtoReflect.Descriptor instead.
 func (*KeyLimitClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *KeyLimitClaims) GetGrants() []*GrantRecord {
@@ -759,7 +864,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x14ConfirmAccessRequest\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\"\x17\n" +
 	"\x15ConfirmAccessResponse\"\x17\n" +
-	"\x15GetAccessUsageRequest\"\xad\x03\n" +
+	"\x15GetAccessUsageRequest\"\xca\x03\n" +
 	"\x16GetAccessUsageResponse\x12,\n" +
 	"\adenials\x18\x01 \x03(\v2\x12.malachi.v1.DenialR\adenials\x12&\n" +
 	"\x04keys\x18\x02 \x03(\v2\x12.malachi.v1.KeyUseR\x04keys\x12\x1d\n" +
@@ -770,7 +875,8 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\voidc_issuer\x18\x05 \x01(\tR\n" +
 	"oidcIssuer\x12,\n" +
 	"\x12oidc_extra_issuers\x18\x06 \x03(\tR\x10oidcExtraIssuers\x12l\n" +
-	"\x11oidc_missing_keys\x18\a \x03(\v2@.malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntryR\x0foidcMissingKeys\x1aB\n" +
+	"\x11oidc_missing_keys\x18\a \x03(\v2@.malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntryR\x0foidcMissingKeys\x12\x1b\n" +
+	"\tclient_ca\x18\b \x01(\bR\bclientCa\x1aB\n" +
 	"\x14OidcMissingKeysEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
@@ -784,7 +890,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x125\n" +
-	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\"\xb3\x02\n" +
+	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\"\x9a\x03\n" +
 	"\n" +
 	"UserRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
@@ -797,7 +903,20 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\tread_rate\x18\a \x01(\x04R\breadRate\x12\x1d\n" +
 	"\n" +
 	"open_calls\x18\b \x01(\rR\topenCalls\x12\x16\n" +
-	"\x06ranges\x18\t \x01(\rR\x06ranges\"O\n" +
+	"\x06ranges\x18\t \x01(\rR\x06ranges\x12A\n" +
+	"\tpasswords\x18\n" +
+	" \x03(\v2#.malachi.internal.v1.PasswordRecordR\tpasswords\x12\"\n" +
+	"\fcertificates\x18\v \x03(\tR\fcertificates\"\xa0\x01\n" +
+	"\x0ePasswordRecord\x12\x1c\n" +
+	"\tmechanism\x18\x01 \x01(\rR\tmechanism\x12\x1e\n" +
+	"\n" +
+	"iterations\x18\x02 \x01(\rR\n" +
+	"iterations\x12\x12\n" +
+	"\x04salt\x18\x03 \x01(\fR\x04salt\x12\x1d\n" +
+	"\n" +
+	"stored_key\x18\x04 \x01(\fR\tstoredKey\x12\x1d\n" +
+	"\n" +
+	"server_key\x18\x05 \x01(\fR\tserverKey\"O\n" +
 	"\vGrantRecord\x12\x16\n" +
 	"\x06action\x18\x01 \x01(\rR\x06action\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -831,7 +950,7 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
@@ -840,34 +959,36 @@ var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ChangeAccess)(nil),           // 4: malachi.internal.v1.ChangeAccess
 	(*AccessRecord)(nil),           // 5: malachi.internal.v1.AccessRecord
 	(*UserRecord)(nil),             // 6: malachi.internal.v1.UserRecord
-	(*GrantRecord)(nil),            // 7: malachi.internal.v1.GrantRecord
-	(*KeyRecord)(nil),              // 8: malachi.internal.v1.KeyRecord
-	(*TokenClaims)(nil),            // 9: malachi.internal.v1.TokenClaims
-	(*KeyLimitClaims)(nil),         // 10: malachi.internal.v1.KeyLimitClaims
-	nil,                            // 11: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	(*v1.Denial)(nil),              // 12: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 13: malachi.v1.KeyUse
+	(*PasswordRecord)(nil),         // 7: malachi.internal.v1.PasswordRecord
+	(*GrantRecord)(nil),            // 8: malachi.internal.v1.GrantRecord
+	(*KeyRecord)(nil),              // 9: malachi.internal.v1.KeyRecord
+	(*TokenClaims)(nil),            // 10: malachi.internal.v1.TokenClaims
+	(*KeyLimitClaims)(nil),         // 11: malachi.internal.v1.KeyLimitClaims
+	nil,                            // 12: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 13: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 14: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	12, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	13, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	11, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	13, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	14, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	12, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
 	6,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
 	6,  // 4: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
-	7,  // 5: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
-	8,  // 6: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
-	7,  // 7: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	10, // 8: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
-	7,  // 9: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 10: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 11: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 12: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 13: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	12, // [12:14] is the sub-list for method output_type
-	10, // [10:12] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	8,  // 5: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
+	9,  // 6: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
+	7,  // 7: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
+	8,  // 8: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	11, // 9: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
+	8,  // 10: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 11: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 12: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 13: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 14: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	13, // [13:15] is the sub-list for method output_type
+	11, // [11:13] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -881,7 +1002,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

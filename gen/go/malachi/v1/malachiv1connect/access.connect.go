@@ -104,7 +104,7 @@ type AccessServiceClient interface {
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
-	// Deletes a user, which revokes its keys and their tokens.
+	// Deletes a user, which revokes all its credentials.
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
@@ -128,7 +128,7 @@ type AccessServiceHandler interface {
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
-	// Deletes a user, which revokes its keys and their tokens.
+	// Deletes a user, which revokes all its credentials.
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)

@@ -1,0 +1,51 @@
+package transport
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// maxClientChain bounds the signatures that a caller can make the broker check.
+const maxClientChain = 6
+
+// IdentifyingServer is Server, but also asks for a client certificate if there is a ClientCA file.
+// The handshake proves only that the client has the key, and VerifyClient must check the rest. A
+// client with another credential thus connects whatever certificate it has.
+func (s *Source) IdentifyingServer() *tls.Config { return s.newServer(s.files.ClientCA != "") }
+
+// VerifyClient checks the certificates that a client has presented, and returns when the first of
+// them expires. Its errors are for that client.
+func (s *Source) VerifyClient(shown []*x509.Certificate) (expires time.Time, _ error) {
+	m := s.current.Load()
+	if m.clientRoots == nil || len(shown) == 0 || len(shown) > maxClientChain {
+		return expires, fmt.Errorf("want a chain of 1 to %d certificates from tls_client_ca", maxClientChain)
+	}
+	options := x509.VerifyOptions{
+		Roots: m.clientRoots, Intermediates: x509.NewCertPool(), CurrentTime: s.deps.Now(),
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	}
+	for _, c := range shown[1:] {
+		options.Intermediates.AddCert(c)
+	}
+	chains, err := shown[0].Verify(options)
+	if err != nil {
+		return expires, fmt.Errorf("tls_client_ca does not accept it: %w", err)
+	}
+	// Its holder could bypass all grants at the rpc port, so it must not pass for a limited user.
+	if options.Roots = m.roots; m.roots != nil && s.verifyBrokerCert(shown) == nil {
+		if _, err := shown[0].Verify(options); err == nil {
+			return expires, errors.New("it also identifies a broker: issue it for clientAuth only, or from " +
+				"another CA than tls_ca, or set broker_names")
+		}
+	}
+	expires = shown[0].NotAfter
+	for _, c := range chains[0] {
+		if c.NotAfter.Before(expires) {
+			expires = c.NotAfter
+		}
+	}
+	return expires, nil
+}
