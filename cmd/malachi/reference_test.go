@@ -251,6 +251,7 @@ func limitsPage(*testing.T) string {
 		{"grants of a user or token", access.MaxGrants, v1.Reason_LIMIT_EXCEEDED},
 		{"keys of a user", access.MaxKeys, v1.Reason_LIMIT_EXCEEDED},
 		{"OIDC claims of a user", access.MaxClaims, v1.Reason_LIMIT_EXCEEDED},
+		{"certificates of a user", access.MaxCertificates, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a token", access.MaxTokenBytes, v1.Reason_LIMIT_EXCEEDED},
 	} {
 		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)

@@ -24,6 +24,7 @@ type grantFlags struct {
 	patterns v1.Grants
 	cluster  flags.Choice
 	claims   []string
+	subjects []string
 }
 
 func addGrantFlags(cmd *cobra.Command) *grantFlags {
@@ -40,11 +41,13 @@ func addGrantFlags(cmd *cobra.Command) *grantFlags {
 	return f
 }
 
-// addUserFlags is addGrantFlags with --oidc.
+// addUserFlags is addGrantFlags with --oidc and --certificate.
 func addUserFlags(cmd *cobra.Command) *grantFlags {
 	f := addGrantFlags(cmd)
 	cmd.Flags().StringArrayVar(&f.claims, "oidc", nil,
 		"OIDC tokens that meet this `CONDITION` act as the user; if repeated, any of them suffices")
+	cmd.Flags().StringArrayVar(&f.subjects, "certificate", nil,
+		"client certificates with this `SUBJECT`, such as CN=billing,O=Acme, act as the user")
 	return f
 }
 
@@ -62,10 +65,10 @@ func (f *grantFlags) parse() (access.Grants, error) {
 	return gate.ParseGrants(g)
 }
 
-// parseSome is parse for commands that need at least one grant or claim.
+// parseSome is parse for commands that need at least one grant, claim or certificate.
 func (f *grantFlags) parseSome() (access.Grants, error) {
 	grants, err := f.parse()
-	if err == nil && len(grants)+len(f.claims) == 0 {
+	if err == nil && len(grants)+len(f.claims)+len(f.subjects) == 0 {
 		err = exit.Usage("name a grant with --write, --read, --consume, --group, --manage, --policy or --cluster")
 	}
 	return grants, err

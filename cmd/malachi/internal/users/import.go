@@ -2,6 +2,7 @@ package users
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,7 +33,8 @@ func newUserImport(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "import FILE", Short: "Create users from the output of user list", Args: flags.OneArg("file"),
 		Long: `Create the users in the JSON or YAML output of "malachi user list"; - reads
-stdin. Their keys work again, including any that were revoked since the export.
+stdin. Their keys, passwords and certificates work again, including any that
+were revoked since the export.
 
 A user that exists and differs is skipped unless --replace is given, and the
 exit code is 7. Users that are not in the file stay as they are.`,
@@ -47,11 +49,14 @@ exit code is 7. Users that are not in the file stay as they are.`,
 		var unconfirmed []string
 		imported := 0
 		for _, u := range users {
+			// Unset, these would keep what the stored user has.
+			u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
+			u.Certificates = cmp.Or(u.GetCertificates(), &v1.Certificates{})
 			req := &v1.PutUserRequest{User: u}
 			if !*replace {
 				req.ExpectVersion = new(uint64(0))
 			}
-			resp, err := session.AskAccess(ctx, s, "import user", api.PutUser, req)
+			resp, err := putUser(ctx, s, "import user", req)
 			switch {
 			case errors.Is(err, client.ErrUserExists):
 				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
@@ -114,7 +119,10 @@ func readExport(path string, in io.Reader) ([]*v1.User, error) {
 }
 
 func validateUser(u *v1.User) (err error) {
-	parsed := access.User{Name: u.GetName(), Claims: u.GetOidc()}
+	parsed := access.User{
+		Name: u.GetName(), Claims: u.GetOidc(), Passwords: gate.ParsePasswords(u.GetPasswords()),
+		Certificates: u.GetCertificates().GetSubjects(),
+	}
 	if parsed.Grants, err = gate.ParseGrants(u.GetGrants()); err != nil {
 		return err
 	}

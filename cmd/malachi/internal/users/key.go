@@ -21,6 +21,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 func newKey(std terminal.Streams) *cobra.Command {
@@ -220,6 +221,9 @@ admin_keys. "malachi access status" shows when each key was last used.`,
 		}
 		if err != nil {
 			return err
+		}
+		for i, u := range users {
+			users[i] = gate.HideVerifiers(u)
 		}
 		return terminal.Show(std.Out, out.Value, &v1.ListUsersResponse{Users: users}, keyTable(users...))
 	})

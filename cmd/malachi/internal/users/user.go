@@ -35,6 +35,7 @@ func showsUser(
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
 		resp, err := change(ctx, s, args[0])
 		if err == nil {
+			resp.User = gate.HideVerifiers(resp.GetUser())
 			err = terminal.Show(std.Out, out.Value, resp, userTable(resp.GetUser()))
 		}
 		if err != nil {
@@ -47,10 +48,16 @@ func showsUser(
 
 func userTable(users ...*v1.User) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("USER", "KEYS", "GRANTS", "OIDC", "LIMITS")
+		header := []any{"USER", "KEYS", "GRANTS", "OIDC", "LIMITS"}
+		if slices.ContainsFunc(users, func(u *v1.User) bool { return countKafkaCredentials(u) > 0 }) {
+			header = append(header, "PASSWORD", "CERTIFICATES")
+		}
+		row(header...)
 		for _, u := range users {
-			row(u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), formatConditions(u.GetOidc()),
-				formatLimits(u.GetLimits()))
+			row([]any{
+				u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), formatConditions(u.GetOidc()),
+				formatLimits(u.GetLimits()), formatPasswords(u), strings.Join(u.GetCertificates().GetSubjects(), "; "),
+			}[:len(header)]...)
 		}
 	}
 }
@@ -75,8 +82,9 @@ func formatLimits(l *v1.UserLimits) string {
 func newUserCreate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "create USER", Short: "Create a user", SuggestFor: []string{"add", "new"},
-		Long: "Create a user with grants. Then give it a key with \"malachi key create\", or\n" +
-			"match it to people with --oidc.\n\n" + patternHelp + "\n\n" + conditionHelp,
+		Long: "Create a user with grants. Then give it a key with \"malachi key create\" or a\n" +
+			"password with \"malachi password set\", or match it to people with --oidc or\n" +
+			"to programs with --certificate.\n\n" + patternHelp + "\n\n" + conditionHelp,
 		Example: `  malachi user create shop --write 'shop.*' --manage 'shop.*' --policy week
   malachi user create billing --consume shop.orders/billing
   malachi user create ops --oidc groups=sre --cluster operate
@@ -86,17 +94,16 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
 		grants, err := f.parse()
 		if err == nil {
-			err = (&access.User{Name: name, Claims: f.claims}).Validate()
+			err = (&access.User{Name: name, Claims: f.claims, Certificates: f.subjects}).Validate()
 		}
 		if err != nil {
 			return nil, err
 		}
 		f.warnOfConditions(std)
-		return session.AskAccess(ctx, s, "create user", api.PutUser, &v1.PutUserRequest{
+		return putUser(ctx, s, "create user", &v1.PutUserRequest{
 			User: &v1.User{
-				Name:   name,
-				Grants: gate.GrantsToProto(grants),
-				Oidc:   f.claims,
+				Name: name, Grants: gate.GrantsToProto(grants), Oidc: f.claims,
+				Passwords: &v1.Passwords{}, Certificates: &v1.Certificates{Subjects: f.subjects},
 			},
 			ExpectVersion: new(uint64(0)),
 		})
@@ -121,6 +128,8 @@ func newUserGrant(std terminal.Streams) *cobra.Command {
 			held, err := gate.ParseGrants(u.GetGrants())
 			u.Grants = gate.GrantsToProto(append(held, added...).Sorted())
 			u.Oidc = slices.Compact(slices.Sorted(slices.Values(slices.Concat(u.GetOidc(), f.claims))))
+			subjects := slices.Concat(u.GetCertificates().GetSubjects(), f.subjects)
+			u.Certificates = &v1.Certificates{Subjects: slices.Compact(slices.Sorted(slices.Values(subjects)))}
 			return err
 		})
 	})
@@ -139,7 +148,7 @@ Exit code 7 means that some brokers did not confirm the change.`,
 		if err != nil {
 			return nil, err
 		}
-		resp, err := updateUser(ctx, s, name, func(u *v1.User) error { return removeGrants(u, removed, f.claims) })
+		resp, err := updateUser(ctx, s, name, func(u *v1.User) error { return removeGrants(u, removed, f) })
 		left, _ := gate.ParseGrants(resp.GetUser().GetGrants()) // only for the warning
 		for _, g := range removed {
 			if i := slices.IndexFunc(left, func(held access.Grant) bool { return held.Covers(g) }); i >= 0 {
@@ -150,9 +159,10 @@ Exit code 7 means that some brokers did not confirm the change.`,
 	})
 }
 
-// removeGrants fails unless u has exactly these grants and claims, so that a typo cannot pass for a
-// revocation.
-func removeGrants(u *v1.User, grants access.Grants, claims []string) error {
+// removeGrants fails unless u has exactly these grants, and the claims and certificates of f, so
+// that a typo cannot pass for a revocation.
+func removeGrants(u *v1.User, grants access.Grants, f *grantFlags) error {
+	claims, subjects := f.claims, u.GetCertificates().GetSubjects()
 	held, err := gate.ParseGrants(u.GetGrants())
 	if err != nil {
 		return err
@@ -168,6 +178,15 @@ func removeGrants(u *v1.User, grants access.Grants, claims []string) error {
 			return fmt.Errorf("nothing was revoked: %s has no OIDC claim %q; it has %q: %w",
 				u.GetName(), claim, u.GetOidc(), exit.ErrNothingHere)
 		}
+	}
+	for _, subject := range f.subjects {
+		if !slices.Contains(subjects, subject) {
+			return fmt.Errorf("nothing was revoked: %s has no certificate %q; it has %q: %w",
+				u.GetName(), subject, subjects, exit.ErrNothingHere)
+		}
+	}
+	u.Certificates = &v1.Certificates{
+		Subjects: slices.DeleteFunc(subjects, func(s string) bool { return slices.Contains(f.subjects, s) }),
 	}
 	u.Grants = gate.GrantsToProto(
 		slices.DeleteFunc(held, func(g access.Grant) bool { return slices.Contains(grants, g) }),
@@ -221,7 +240,8 @@ func newUserList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List users", Args: flags.NoArgs,
 		Long: `List users. The JSON output is a backup for "malachi user import". It has the
-hashes of keys, but no secrets.`,
+hashes of keys and the verifiers of passwords. Keep it secret if users have
+passwords, because a verifier allows guessing them.`,
 		Example: "  malachi user list -o json > users.json",
 	}
 	out := flags.MessageOutput(cmd)
@@ -237,7 +257,7 @@ hashes of keys, but no secrets.`,
 
 func newUserDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "describe USER", Short: "Show a user's grants, limits and keys", Args: flags.OneArg("user"),
+		Use: "describe USER", Short: "Show a user's grants, limits and credentials", Args: flags.OneArg("user"),
 		SuggestFor: []string{"show", "get"},
 	}
 	out := flags.MessageOutput(cmd)
@@ -246,7 +266,7 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return terminal.Show(std.Out, out.Value, u, func(row func(...any)) {
+		return terminal.Show(std.Out, out.Value, gate.HideVerifiers(u), func(row func(...any)) {
 			userTable(u)(row)
 			if len(u.GetKeys()) > 0 {
 				row()
@@ -259,9 +279,9 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 
 func newUserDelete(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "delete USER", Aliases: []string{"rm"}, Short: "Delete a user and revoke its keys",
-		Long: `Delete a user, which revokes its keys and their tokens. Exit code 7 means that
-some brokers did not confirm the change.`,
+		Use: "delete USER", Aliases: []string{"rm"}, Short: "Delete a user and revoke its credentials",
+		Long: `Delete a user, which revokes its keys, tokens, password and certificates. Exit
+code 7 means that some brokers did not confirm the change.`,
 		Args: flags.OneArg("user"),
 	}
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")

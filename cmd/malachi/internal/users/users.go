@@ -1,5 +1,5 @@
-// Package users implements the commands for access control: users, keys, tokens, the access mode
-// and signing in.
+// Package users implements the commands for access control: users, keys, passwords, tokens, the
+// access mode and signing in.
 package users
 
 import (
@@ -29,7 +29,8 @@ type api = malachiv1connect.AccessServiceClient
 // Commands returns the top-level commands of this package.
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{
-		newUser(std), newKey(std), newAccess(std), newToken(std), newWhoAmI(std), newLogin(std), newLogout(std),
+		newUser(std), newKey(std), newPassword(std), newAccess(std), newToken(std), newWhoAmI(std), newLogin(std),
+		newLogout(std),
 	}
 }
 
@@ -79,6 +80,20 @@ func listUsers(ctx context.Context, s *session.Session) ([]*v1.User, error) {
 	}
 }
 
+// putUser is PutUser, but fails if an older broker has ignored a password or a certificate.
+func putUser(ctx context.Context, s *session.Session, op string, req *v1.PutUserRequest) (*v1.PutUserResponse, error) {
+	resp, err := session.AskAccess(ctx, s, op, api.PutUser, req)
+	if err == nil && countKafkaCredentials(req.GetUser()) > 0 && countKafkaCredentials(resp.GetUser()) == 0 {
+		return nil, fmt.Errorf("%s: the broker stored the user without its password and certificates, which need "+
+			"feature level %d: upgrade all brokers: %w", op, access.LevelKafkaCredentials, exit.ErrPartly)
+	}
+	return resp, err
+}
+
+func countKafkaCredentials(u *v1.User) int {
+	return len(u.GetPasswords().GetScram()) + len(u.GetCertificates().GetSubjects())
+}
+
 // updateUser applies edit with compare-and-set, and repeats it after a concurrent change.
 func updateUser(
 	ctx context.Context, s *session.Session, name string, edit func(*v1.User) error,
@@ -92,8 +107,7 @@ func updateUser(
 		if err != nil {
 			return nil, err
 		}
-		resp, err := session.AskAccess(ctx, s, "update user", api.PutUser,
-			&v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
+		resp, err := putUser(ctx, s, "update user", &v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
 		if !errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists) || conflicts == maxConflicts {
 			return resp, err
 		}
