@@ -472,6 +472,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"config.admin_keys: want the hash":                             {"config.admin_keys={mlk_hidden}"},
 		"config.oidc_issuer: OIDC needs this setting":                  {"config.oidc_client_id=cli"},
 		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
+		"secrets.clientCA: requires certificates":                      {"secrets.clientCA=clients"},
 	} {
 		words := []string{"--set", "config.insecure=true"}
 		for _, a := range args {

@@ -33,6 +33,7 @@ kafkaAdvertise: ""
 # Names of existing secrets in the release's namespace.
 secrets:
   tls: "" # with tls.crt, tls.key and ca.crt, for *.RELEASE-brokers.NAMESPACE.svc and RELEASE.NAMESPACE.svc
+  clientCA: "" # with ca.crt: the CAs whose client certificates identify users
   gossip: "" # with gossip.keys: base64 keys, one per line
   bucket: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, for S3
   gcs: "" # with key.json: a service account key, if there is no workload identity

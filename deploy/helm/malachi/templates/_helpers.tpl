@@ -111,6 +111,9 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
     {{- fail "secrets.gossip: the brokers have no gossip keys: `kubectl create secret generic malachi-gossip --from-literal=gossip.keys=$(openssl rand -base64 32)`, and name it here" }}
   {{- end }}
 {{- end }}
+{{- if and .Values.secrets.clientCA (not (include "malachi.tls" .)) }}
+  {{- fail "secrets.clientCA: requires certificates: set secrets.tls, or remove this setting" }}
+{{- end }}
 {{- if and .Values.config.broker_names (not (include "malachi.tls" .)) }}
   {{- fail "config.broker_names: requires certificates: set secrets.tls, or remove this setting" }}
 {{- end }}

@@ -22,6 +22,9 @@ data:
     tls_key: /etc/malachi/tls/tls.key
     tls_ca: /etc/malachi/tls/ca.crt
     {{- end }}
+    {{- if .Values.secrets.clientCA }}
+    tls_client_ca: /etc/malachi/client-ca/ca.crt
+    {{- end }}
     {{- if .Values.secrets.gossip }}
     gossip_keys: /etc/malachi/gossip/gossip.keys
     {{- end }}

@@ -190,6 +190,9 @@ spec:
             {{- if $tls }}
             - {name: tls, mountPath: /etc/malachi/tls}
             {{- end }}
+            {{- if .Values.secrets.clientCA }}
+            - {name: client-ca, mountPath: /etc/malachi/client-ca}
+            {{- end }}
             {{- if .Values.secrets.gossip }}
             - {name: gossip, mountPath: /etc/malachi/gossip}
             {{- end }}
@@ -206,6 +209,12 @@ spec:
         - name: tls
           secret:
             secretName: {{ $tls }}
+            defaultMode: 0440
+        {{- end }}
+        {{- with .Values.secrets.clientCA }}
+        - name: client-ca
+          secret:
+            secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
         {{- with .Values.secrets.gossip }}
