@@ -120,6 +120,7 @@ func TestClientsSignInWithPasswords(t *testing.T) {
 	// As Terraform and the console do, this replaces the user without naming its passwords.
 	c.addUser(&v1.User{Name: name, Grants: &v1.Grants{Write: []string{"t"}}})
 	for i, m := range listMechanisms(name, password) {
+		check(t, c.dial(0).authenticate(m)) // a producer would retry forever
 		check(t, send(kgo.SASL(m)))
 		check(t, send(kgo.SASL(m), kgo.MaxVersions(kversion.V0_11_0()))) // bare tokens
 		wrong := c.dial(0).authenticate(listMechanisms(name, "a wrong guess")[i])
