@@ -345,6 +345,7 @@ func (s *Source) newServer(asksForCertificate bool) *tls.Config {
 			}
 			if asksForCertificate {
 				cfg.ClientAuth, cfg.ClientCAs = tls.RequestClientCert, m.clientRoots
+				cfg.VerifyConnection = limitClientChain
 			}
 			return cfg, nil
 		},
