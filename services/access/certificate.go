@@ -78,8 +78,9 @@ func (a attribute) format() string {
 		return fmt.Sprintf("%s=#%x", a.Type, a.Value.FullBytes)
 	}
 	out := []byte(keyword + "=")
+	first, end := len(text)-len(strings.TrimLeft(text, " ")), len(strings.TrimRight(text, " "))
 	for i, c := range []byte(text) {
-		if strings.IndexByte(specials, c) >= 0 || c == ' ' && (i == 0 || i == len(text)-1) {
+		if strings.IndexByte(specials, c) >= 0 || i < first || i >= end {
 			out = append(out, '\\')
 		}
 		out = append(out, c)

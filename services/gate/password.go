@@ -40,7 +40,9 @@ func (g *Gate) CheckPassword(ctx context.Context, peer, name, text string) (*acc
 			return nil, ctx.Err()
 		}
 	})
-	if st := g.deps.State(); err != nil && st.Mode() != access.Enforce { // any password passes, so none may wait
+	// Any password passes in the other modes, so only one that can be right is worth a wait.
+	if st := g.deps.State(); err != nil && st.Mode() != access.Enforce &&
+		(st.User(name) == nil || len(st.User(name).Passwords) == 0) {
 		return st.RefusePassword(name), nil
 	}
 	return proof, err

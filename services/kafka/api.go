@@ -109,8 +109,12 @@ func (c *Call) ChargeStored(ctx context.Context, bytes int) error {
 // WhileConnected returns a context that ends when the client disconnects, unless its next requests
 // have filled the read buffer. The handler must call stop before it returns.
 func (c *Call) WhileConnected(ctx context.Context) (_ context.Context, stop func()) {
+	return c.conn.whileConnected(ctx)
+}
+
+func (c *conn) whileConnected(ctx context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	in, socket := c.conn.in, c.conn.socket
+	in, socket := c.in, c.socket
 	_ = socket.SetReadDeadline(time.Time{}) // the read reports a closed socket
 	var reading sync.WaitGroup
 	reading.Go(func() {

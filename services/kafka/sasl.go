@@ -132,10 +132,12 @@ func (c *conn) signIn(ctx context.Context, message string) (reply string, expire
 		route = gate.SCRAMRoute
 	}
 	var next session
-	if err := c.delayWhileOverloaded(ctx, func() (err error) {
+	connected, stop := c.whileConnected(ctx) // a client that has left must not take the attempts of others
+	err = c.delayWhileOverloaded(connected, func() (err error) {
 		next, reply, err = c.readCredential(ctx, message)
 		return err
-	}); err != nil {
+	})
+	if stop(); err != nil {
 		return "", 0, err
 	}
 	c.session = next

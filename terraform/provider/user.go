@@ -137,7 +137,7 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("oidc"), &conditions)...)
 	var ranges types.Int64
 	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("ranges"), &ranges)...)
-	planned := access.User{Limits: access.Limits{Ranges: uint32(ranges.ValueInt64())}}
+	planned := access.User{Name: next.ValueString(), Limits: access.Limits{Ranges: uint32(ranges.ValueInt64())}}
 	for _, element := range conditions.Elements() {
 		text, _ := element.(types.String) // empty if it is unknown
 		planned.Claims = append(planned.Claims, text.ValueString())

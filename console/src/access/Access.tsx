@@ -135,6 +135,12 @@ function Administration(): ReactNode {
                   cell: (u) => (
                     <>
                       {keysOf(u)}
+                      {u.passwords?.scram[0] && <div>Password</div>}
+                      {u.certificates?.subjects.map((subject) => (
+                        <div key={subject}>
+                          Certificate <code>{visible(subject)}</code>
+                        </div>
+                      ))}
                       {u.oidc.map((c, i) => (
                         <div key={c}>
                           {i === 0 ? "OIDC" : "or"} <code>{visible(c)}</code>

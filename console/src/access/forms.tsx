@@ -117,7 +117,7 @@ export function DeleteUser({ user: { name } }: { user: User }): ReactNode {
       confirm={name}
       action={async () => warnUnconfirmed(await access.deleteUser({ name }, slow))}
     >
-      <p>This revokes the user's keys and tokens, and ends its open streams.</p>
+      <p>This revokes all of the user's credentials, and ends its open streams.</p>
     </ActionForm>
   );
 }
