@@ -66,6 +66,7 @@ type conn struct {
 	idle    time.Duration // the longest wait for the next request; 0 before the first
 	overlap overlap
 	library library // by its own account
+	advised bool    // it was told to use the classic group protocol
 	session
 }
 

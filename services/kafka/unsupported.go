@@ -63,6 +63,11 @@ func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Respons
 	c.Warn(ctx, "refused an unsupported Kafka call", "error", text)
 	c.failure = kerr.UnsupportedVersion
 	fillRefusal(reflect.ValueOf(req).Elem(), reflect.ValueOf(res).Elem(), &text)
+	// librdkafka shows the text only with this code, and then retries. The next response ends it.
+	if beat, ok := res.(*kmsg.ConsumerGroupHeartbeatResponse); ok && c.conn.library == librdkafka && !c.conn.advised {
+		c.conn.advised, c.failure = true, kerr.TopicAuthorizationFailed
+		beat.ErrorCode = c.failure.Code
+	}
 	return nil
 }
 
