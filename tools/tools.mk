@@ -81,7 +81,8 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 .tools/kafka: e2e/bench/pom.xml
 .tools/kafka-java: e2e/kafka/testdata/java.xml
 .tools/kafka-mirror: e2e/kafka/testdata/mirror.xml
-.tools/kafka .tools/kafka-java .tools/kafka-mirror:
+.tools/kafka-flink: e2e/kafka/testdata/flink.xml
+.tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink:
 	rm -rf $@
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
 	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
@@ -101,5 +102,14 @@ KAFKAJS_VERSION := 2.2.4
 .tools/sarama: $(wildcard e2e/kafka/testdata/sarama/*)
 	go build -C $(<D) -o $(CURDIR)/$@ .
 
+# go install refuses this module, because it has a replace directive.
+KAFKA_PROVIDER_VERSION := v0.13.1
+KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VERSION)
+.tools/terraform-provider-kafka: .tools/versions/terraform-provider-kafka/$(KAFKA_PROVIDER_VERSION)
+	go mod download $(KAFKA_PROVIDER)
+	go build -C "$$(go list -m -f '{{.Dir}}' $(KAFKA_PROVIDER))" -o $(CURDIR)/$@ .
+	@touch $@
+
+KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs sarama terraform-provider-kafka
 .PHONY: kafka-programs
-kafka-programs: $(addprefix .tools/,kafka kafka-java kafka-mirror kafka-python kafkajs sarama) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)
+kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS)) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)

@@ -49,34 +49,70 @@ func TestClientsResumeInAGroup(t *testing.T) {
 	}
 }
 
-func TestKafkaCommandLineTools(t *testing.T) {
-	java := findJava(t, "kafka-java")
-	c := start(t, testcluster.New(t, 1))
-	steps := [][2]string{
-		{"TopicCommand --create --topic t --partitions 2 --config retention.ms=9000", "Created topic t"},
-		{"TopicCommand --alter --topic t --partitions 3", ""},
-		{
-			"ConfigCommand --alter --topic t --add-config cleanup.policy=compact --delete-config retention.ms",
-			"Completed",
-		},
-		{"TopicCommand --describe", "PartitionCount: 3\tReplicationFactor: 1\tConfigs: cleanup.policy=compact\n"},
-		{
-			"consumer.group.ConsumerGroupCommand --group g --topic t --reset-offsets --to-earliest --execute",
-			"NEW-OFFSET",
-		},
-		{"consumer.group.ConsumerGroupCommand --all-groups --describe", "LAG"},
-		{"TopicCommand --delete --topic t", ""},
+func TestClientsExplainUnsupportedSettings(t *testing.T) {
+	clients := map[string][]string{
+		"java":            append(findJava(t, "kafka-java"), "testdata/Refused.java"),
+		"confluent-kafka": {findTool(t, "kafka-python") + "/bin/python", "testdata/refused.py"},
 	}
-	args := []string{"testdata/Tools.java"}
-	for _, step := range steps {
-		args = append(args, "org.apache.kafka.tools."+step[0]+" --bootstrap-server "+c.seeds[0])
+	c := start(t, testcluster.New(t, 3))
+	c.createPartitioned("t", 1)
+	for name, command := range clients {
+		t.Run(name, func(t *testing.T) {
+			out := launch(t, command, c.seeds[0]).finish(t)
+			for _, want := range []string{"group.protocol=classic", "Malachi does not support Kafka transactions"} {
+				if !strings.Contains(out, want) {
+					t.Errorf("its errors do not contain %q", want)
+				}
+			}
+		})
 	}
-	rest := launch(t, java, args...).finish(t)
-	for _, step := range steps {
-		out, after, finished := strings.Cut(rest, "\f")
-		if rest = after; !finished || !strings.Contains(out, step[1]) || strings.Contains(out, "Error") {
-			t.Errorf("%s printed %s", step[0], out)
-		}
+}
+
+// Each client gets a broker, a zone, a number of records, and offsets. It prints that many records
+// from the start of the topic, and again after it has moved all partitions to each offset.
+func TestConsumersReadInTheirZone(t *testing.T) {
+	clients := map[string][]string{
+		"java":            append(findJava(t, "kafka-java"), "testdata/Rack.java"),
+		"confluent-kafka": {findTool(t, "kafka-python") + "/bin/python", "testdata/rack.py"},
+	}
+	base := testcluster.New(t, 3)
+	for _, b := range base.Brokers {
+		b.Attributes = map[string]string{"zone": fmt.Sprint("zone", b.Number)}
+	}
+	c := start(t, base)
+	const partitions, count = 6, 300
+	c.createPartitioned("t", partitions)
+	c.send(spread("t", 0, count, partitions)...)
+	c.roll("t")
+	a, _ := c.connectAdmin()
+	for p := range int32(partitions) {
+		end := c.findOffset("t", p, latest)
+		a.wantTrim("t", p, end, end, nil)
+	}
+	var want []string
+	for _, r := range c.send(spread("t", count, 2*count, partitions)...) {
+		want = append(want, string(r.Value))
+	}
+	outOfRange := []string{"0", strconv.Itoa(1 << 50)}
+	for name, command := range clients {
+		t.Run(name, func(t *testing.T) {
+			out := launch(t, append(command, c.seeds[1], "zone1", strconv.Itoa(count)), outOfRange...).finish(t)
+			passes := slices.Collect(slices.Chunk(strings.Fields(out), count))
+			for i, got := range passes {
+				if slices.Sort(got); !slices.Equal(got, want) {
+					t.Errorf("pass %d has other records", i)
+				}
+			}
+			if len(passes) != 1+len(outOfRange) {
+				t.Errorf("it made %d passes", len(passes))
+			}
+		})
+	}
+	// The broker in the zone has served all of them.
+	least := len(clients) * (1 + len(outOfRange)) * count * len(want[0])
+	got := c.readMetric(`network_bytes_total{from_zone="zone1",purpose="fetch",to_zone="zone1"}`)
+	if got < float64(least) {
+		t.Errorf("%v bytes were fetched within the zone, want at least %d", got, least)
 	}
 }
 

@@ -33,6 +33,27 @@ func (c *cluster) awaitValue(p *program, topic, key, want string) {
 	})
 }
 
+// awaitCommits waits until a program has moved a group past the last record of each partition.
+func (c *cluster) awaitCommits(p *program, group, topic string, partitions int32) {
+	c.t.Helper()
+	k, next := c.connect(), map[int32]int64{}
+	for _, r := range c.fetchAll(topic, partitions) {
+		next[r.Partition] = r.Offset + 1
+	}
+	p.await(c.t, "the group's offsets are committed", func() error {
+		res, err := (&kmsg.OffsetFetchRequest{Group: group}).RequestWith(c.t.Context(), k)
+		if err != nil {
+			return err
+		}
+		behind := func(p kmsg.OffsetFetchResponseTopicPartition) bool { return p.Offset != next[p.Partition] }
+		if len(res.Topics) == 0 || len(res.Topics[0].Partitions) < int(partitions) ||
+			slices.ContainsFunc(res.Topics[0].Partitions, behind) {
+			return fmt.Errorf("they are %v, want %v", res.Topics, next)
+		}
+		return nil
+	})
+}
+
 func TestStreamsSurvivesKills(t *testing.T) {
 	java := findJava(t, "kafka-java")
 	c, servers := startKillable(t)
@@ -61,6 +82,39 @@ func TestStreamsSurvivesKills(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+func TestFlinkSurvivesKills(t *testing.T) {
+	java := findJava(t, "kafka-flink")
+	c, servers := startKillable(t)
+	c.createPartitioned("in", 6)
+	c.createPartitioned("out", 3)
+	job, sent := launch(t, java, "testdata/Copy.java", servers), 0
+	send := func() {
+		c.send(spread("in", sent, sent+100, 6)...)
+		sent += 100
+	}
+	awaitCopies := func() {
+		job.await(t, "all records are copied", func() error {
+			copied := map[string]bool{}
+			for _, r := range c.read("out") {
+				copied[string(r.Value)] = true
+			}
+			for i := range sent {
+				if !copied[string(numbered("in", i).Value)] {
+					return fmt.Errorf("record %d of %d is missing", i, sent)
+				}
+			}
+			return nil
+		})
+	}
+	c.killEach(func() {
+		send()
+		awaitCopies()
+		send() // the next kill or restart can interrupt these
+	})
+	awaitCopies()
+	c.awaitCommits(job, "flink", "in", 6) // at a checkpoint
 }
 
 // startPostgres returns the port of a new server, and a function that runs SQL on it.
@@ -197,22 +251,7 @@ func TestMirrorMakerMigratesTopicsAndGroups(t *testing.T) {
 	a.wantConfigs("orders", "retention.ms=86400000")
 
 	consumer.Close()
-	next := map[int32]int64{}
-	for _, r := range c.fetchAll("orders", 3) {
-		next[r.Partition] = r.Offset + 1
-	}
-	mirror.await(t, "the group's offsets are translated", func() error {
-		res, err := (&kmsg.OffsetFetchRequest{Group: "billing"}).RequestWith(t.Context(), a.k)
-		if err != nil {
-			return err
-		}
-		behind := func(p kmsg.OffsetFetchResponseTopicPartition) bool { return p.Offset != next[p.Partition] }
-		if len(res.Topics) == 0 || len(res.Topics[0].Partitions) < 3 ||
-			slices.ContainsFunc(res.Topics[0].Partitions, behind) {
-			return fmt.Errorf("they are %v, want %v", res.Topics, next)
-		}
-		return nil
-	})
+	c.awaitCommits(mirror, "billing", "orders", 3)
 	mirror.kill()
 	ledger{}.add(c.send(spread("orders", sent, sent+100, 3)...)...).wantEqual(t, c.poll(c.connect(group...), 100))
 }

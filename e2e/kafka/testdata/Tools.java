@@ -1,6 +1,6 @@
 import org.apache.kafka.common.utils.internals.Exit;
 
-/** Runs each argument as a command line in this JVM, and prints a form feed after its output. */
+/** Runs each argument as a command line with tabs between its words, and prints a form feed. */
 public class Tools {
   public static void main(String[] commands) throws Exception {
     Exit.setExitProcedure((code, message) -> {
@@ -9,8 +9,8 @@ public class Tools {
       }
     });
     for (String command : commands) {
-      String[] parts = command.split(" ", 2);
-      Class.forName(parts[0]).getMethod("main", String[].class).invoke(null, (Object) parts[1].split(" "));
+      String[] parts = command.split("\t", 2);
+      Class.forName(parts[0]).getMethod("main", String[].class).invoke(null, (Object) parts[1].split("\t"));
       System.out.println("\f");
     }
     System.exit(0);

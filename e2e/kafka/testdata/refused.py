@@ -1,0 +1,15 @@
+"""Prints the errors of the new group protocol and of transactions. Usage: refused.py BROKER"""
+
+import sys
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
+
+servers = {"bootstrap.servers": sys.argv[1]}
+consumer = Consumer({**servers, "group.id": "g", "group.protocol": "consumer"})
+consumer.subscribe(["t"])
+while (error := consumer.poll().error()).code() != KafkaError._FATAL:
+    print(error)
+try:
+    Producer({**servers, "transactional.id": "x"}).init_transactions()
+except KafkaException as error:
+    print(error)
