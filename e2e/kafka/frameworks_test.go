@@ -248,7 +248,7 @@ func TestMirrorMakerMigratesTopicsAndGroups(t *testing.T) {
 	})
 	c.wantNumbered("orders", sent)
 	a, _ = c.connectAdmin()
-	a.wantConfigs("orders", "retention.ms=86400000")
+	a.wantConfigs("orders", "retention.ms=86400000 segment.bytes=10000000")
 
 	consumer.Close()
 	c.awaitCommits(mirror, "billing", "orders", 3)
