@@ -252,6 +252,7 @@ func TestOffsetDeleteRemovesOnlyTheNamedPartitions(t *testing.T) {
 	}
 	check(t, w.commit("g", "t", place{0, 5}, "kept"))
 	check(t, w.commit("g", "t", place{1, 6}, ""))
+	wantError(t, remove(2), kerr.UnknownTopicOrPartition)
 	check(t, remove(1))
 	all := w.call(&kmsg.OffsetFetchRequest{Version: 5, Group: "g"}).(*kmsg.OffsetFetchResponse).Topics
 	if len(all) != 1 || len(all[0].Partitions) != 1 || all[0].Partitions[0].Offset != 5 {

@@ -252,17 +252,22 @@ func (s *Service) deleteOffsets(
 	}
 	for i := 0; i < len(req.Topics) && err == nil; i++ {
 		asked := req.Topics[i]
+		w := topicWork{name: asked.Topic}
 		failure := authorizeOffsets(ctx, c, asked.Topic, req.Group, access.Manage)
 		if failure == nil && len(r.ListConsumers(asked.Topic)) > 0 {
 			failure = kerr.GroupSubscribedToTopic
 		} else if failure == nil {
-			failure = s.forgetOffsets(ctx, c, req.Group, asked)
+			failure = s.forgetOffsets(ctx, c, req.Group, &w, asked.Partitions)
 		}
 		if isTransient(failure) { // clients retry only the whole request
 			err = failure
 		}
 		out, code := kmsg.OffsetDeleteResponseTopic{Topic: asked.Topic}, report(ctx, c, req.Group, failure)
 		for _, p := range asked.Partitions {
+			if failure == nil {
+				_, missing := kafka.FindPartition(w.topic, p.Partition)
+				code = report(ctx, c, req.Group, missing)
+			}
 			out.Partitions = append(out.Partitions,
 				kmsg.OffsetDeleteResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
 		}
@@ -275,14 +280,14 @@ func (s *Service) deleteOffsets(
 // forgetOffsets deletes a group's offsets in some partitions, and with the last one the group in
 // that topic.
 func (s *Service) forgetOffsets(
-	ctx context.Context, c *kafka.Call, name string, asked kmsg.OffsetDeleteRequestTopic,
+	ctx context.Context, c *kafka.Call, name string, w *topicWork, asked []kmsg.OffsetDeleteRequestTopicPartition,
 ) error {
-	w, named := topicWork{name: asked.Topic}, map[int32]bool{}
-	if err := s.readTopic(ctx, name, &w); err != nil {
+	if err := s.readTopic(ctx, name, w); err != nil {
 		return err
 	}
-	for _, p := range asked.Partitions {
-		named[p.Partition] = true
+	named := map[int32]bool{}
+	for _, p := range asked {
+		named[p.Partition] = int(p.Partition) < w.topic.Partitions.Count
 	}
 	change, remaining := group.Change{Kind: group.Store}, false
 	for _, o := range w.stored.Offsets {
