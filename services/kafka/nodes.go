@@ -14,13 +14,15 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
 // nodesMaxAge is how long a view of the brokers is reused.
 const nodesMaxAge = 250 * time.Millisecond
+
+// zoneAttribute is the broker attribute that clients see as its rack.
+const zoneAttribute = "zone"
 
 // Nodes is a view of the live brokers that have a Kafka listener. It is read-only, and includes
 // this broker.
@@ -77,7 +79,7 @@ func (s *Server) Nodes() *Nodes {
 			continue
 		}
 		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
-		if zone := b.Attributes[zones.Attribute]; zone != "" {
+		if zone := b.Attributes[zoneAttribute]; zone != "" {
 			node.Rack = &zone
 		}
 		if n.Brokers = append(n.Brokers, node); b.Absent {
@@ -107,7 +109,7 @@ func (s *Server) Nodes() *Nodes {
 
 func rankNodes(all []placement.Broker, serving []storage.BrokerID) (out []node) {
 	for _, b := range all {
-		n := node{b.ID, b.Attributes[zones.Attribute], rankOnline}
+		n := node{b.ID, b.Attributes[zoneAttribute], rankOnline}
 		if slices.Contains(serving, b.ID) {
 			n.rank = rankServing
 		} else if b.Absent {
