@@ -160,7 +160,18 @@ func TestDescribeACLsShowsTheGrantsToAnAdmin(t *testing.T) {
 		}
 		for _, r := range res.Resources {
 			for _, a := range r.ACLs {
-				got = append(got, fmt.Sprint(a.Principal, " ", a.Operation, r.ResourceType, r.ResourcePatternType, " ", r.ResourceName))
+				got = append(
+					got,
+					fmt.Sprint(
+						a.Principal,
+						" ",
+						a.Operation,
+						r.ResourceType,
+						r.ResourcePatternType,
+						" ",
+						r.ResourceName,
+					),
+				)
 			}
 		}
 		return got

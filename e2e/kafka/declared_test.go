@@ -58,7 +58,8 @@ func TestToolReadsBackWhatItDeclares(t *testing.T) {
 	a.wantConfigs("t", strings.Join(declared, " "))
 	a.wantReplicas("t", 3)
 	described := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic()
-	if warnings := described.GetWarnings(); len(warnings) != 1 || !strings.HasSuffix(warnings[0], "no effect: segment.ms") {
+	if warnings := described.GetWarnings(); len(warnings) != 1 ||
+		!strings.HasSuffix(warnings[0], "no effect: segment.ms") {
 		t.Errorf("the warnings are %q", warnings)
 	}
 
@@ -111,7 +112,11 @@ func TestTopicIDNamesOneIncarnation(t *testing.T) {
 		_ = a.create("t", 1)
 	}
 	for _, unknown := range [][16]byte{id, {1}} {
-		wantError(t, kerr.ErrorForCode(a.describe(kmsg.MetadataRequestTopic{TopicID: unknown}).ErrorCode), kerr.UnknownTopicID)
+		wantError(
+			t,
+			kerr.ErrorForCode(a.describe(kmsg.MetadataRequestTopic{TopicID: unknown}).ErrorCode),
+			kerr.UnknownTopicID,
+		)
 	}
 	a.wantReplicas("t", 1)
 }

@@ -43,7 +43,8 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 		for i := range asked.Partitions {
 			asked.Partitions[i].PartitionMaxBytes = limits[1]
 		}
-		res := c.dial(0).call(&kmsg.FetchRequest{Version: 11, MaxBytes: limits[0], Topics: []kmsg.FetchRequestTopic{asked}})
+		res := c.dial(0).
+			call(&kmsg.FetchRequest{Version: 11, MaxBytes: limits[0], Topics: []kmsg.FetchRequestTopic{asked}})
 		var records int32
 		for _, p := range res.(*kmsg.FetchResponse).Topics[0].Partitions {
 			got, next := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{}, &p, kgo.DefaultDecompressor(), nil)

@@ -263,7 +263,9 @@ func TestOffsetDeleteRemovesOnlyTheNamedPartitions(t *testing.T) {
 
 	check(t, w.commit("g", "t", place{0, 5}, ""))
 	join := joinRequest("g", 0)
-	join.ProtocolType, join.Protocols[0].Metadata = "consumer", (&kmsg.ConsumerMemberMetadata{Topics: []string{"t"}}).AppendTo(nil)
+	join.ProtocolType, join.Protocols[0].Metadata = "consumer", (&kmsg.ConsumerMemberMetadata{Topics: []string{"t"}}).AppendTo(
+		nil,
+	)
 	_, err := w.join(join)
 	check(t, err)
 	wantError(t, remove(0), kerr.GroupSubscribedToTopic)

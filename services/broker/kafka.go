@@ -30,11 +30,13 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		b.self,
 		groups.Deps{Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log},
 	)
-	admin.Register(admin.Config{Self: b.self, AutoCreate: b.cfg.KafkaAutoCreate, IgnoreGuarantees: b.cfg.KafkaIgnoreGuarantees},
+	admin.Register(
+		admin.Config{Self: b.self, AutoCreate: b.cfg.KafkaAutoCreate, IgnoreGuarantees: b.cfg.KafkaIgnoreGuarantees},
 		admin.Deps{
 			Server: b.kafka, ControlPlane: b.cp, Native: b.services.Admin, Access: b.users,
 			MeasureRanges: b.stats.MeasureRanges,
-		})
+		},
+	)
 }
 
 func (b *Broker) serveKafka(ctx context.Context) {

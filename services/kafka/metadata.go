@@ -102,7 +102,8 @@ func (s *Server) describeTopics(
 		var t *metadata.Topic
 		err := failures[i]
 		if err == nil {
-			t, err = s.findOrCreateTopic(ctx, c, names[i], !isByID(asked) && (req.AllowAutoTopicCreation || req.Version < 4))
+			create := !isByID(asked) && (req.AllowAutoTopicCreation || req.Version < 4)
+			t, err = s.findOrCreateTopic(ctx, c, names[i], create)
 		}
 		if isByID(asked) && (errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != asked.TopicID) {
 			err = kerr.UnknownTopicID

@@ -197,7 +197,9 @@ func (n *Nodes) listBest(chosen []node) (best []storage.BrokerID) {
 
 // findNear returns a replica that a consumer in a zone should read a partition from, instead of the
 // broker self. Java follows only to a broker that Metadata lists as a replica.
-func (n *Nodes) findNear(self storage.BrokerID, zone string, t storage.TopicUID, partition int32, factor int) (int32, bool) {
+func (n *Nodes) findNear(
+	self storage.BrokerID, zone string, t storage.TopicUID, partition int32, factor int,
+) (int32, bool) {
 	if slices.Contains(n.all, node{self, zone, rankServing}) {
 		return 0, false
 	}

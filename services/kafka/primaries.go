@@ -58,18 +58,18 @@ func (p *primaries) readEnd(ctx context.Context, seg *metadata.Segment) (storage
 		return 0, errOverdue
 	}
 	var end storage.End
-	done, began := make(chan error, 1), time.Now()
+	var err error
+	done, began := make(chan struct{}), time.Now()
 	s.asking.Go(func() {
 		ctx, cancel := context.WithTimeout(s.draining, readTimeout)
 		defer cancel()
-		var err error
+		defer close(done)
 		if end, err = s.deps.Replicas.Committed(ctx, seg); err == nil {
 			known.last.Store(int64(time.Since(began)))
 		}
-		done <- err
 	})
 	select {
-	case err := <-done:
+	case <-done:
 		return end, err
 	case <-time.After(max(minPatience, 2*time.Duration(known.last.Load()))):
 	}

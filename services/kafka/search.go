@@ -144,7 +144,11 @@ func (s *search) scan(
 	for at < end {
 		ticket.ReleaseResponse()
 		step := page{
-			ticket: ticket, maxBytes: searchStep, room: math.MaxInt, base: r.Partition.Base, end: r.Partition.OffsetOf(end),
+			ticket:   ticket,
+			maxBytes: searchStep,
+			room:     math.MaxInt,
+			base:     r.Partition.Base,
+			end:      r.Partition.OffsetOf(end),
 		}
 		next, _, err := s.server.deps.Fetch.ReadRange(ctx, ticket, l.topic,
 			frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at},

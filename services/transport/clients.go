@@ -26,7 +26,8 @@ func limitClientChain(state tls.ConnectionState) error {
 		names += len(c.URIs) + len(c.DNSNames) + len(c.EmailAddresses) + len(c.IPAddresses)
 	}
 	if size > maxClientBytes || names > maxClientNames {
-		return fmt.Errorf("the client's certificates exceed %d bytes or %d alternative names", maxClientBytes, maxClientNames)
+		return fmt.Errorf("the client's certificates exceed %d bytes or %d alternative names",
+			maxClientBytes, maxClientNames)
 	}
 	return nil
 }

@@ -161,8 +161,8 @@ type Shortfall struct{ Name, Text string }
 func (d Declared) ListShortfalls(g Guarantees) (out []Shortfall) {
 	compare := func(name string, given int64, decides string) {
 		if asked := d.Number(name); asked > given {
-			out = append(out, Shortfall{name, fmt.Sprintf(
-				"%s is %d, but the policy gives only %d: lower it, or change the policy's %s", name, asked, given, decides)})
+			const format = "%s is %d, but the policy gives only %d: lower it, or change the policy's %s"
+			out = append(out, Shortfall{name, fmt.Sprintf(format, name, asked, given, decides)})
 		}
 	}
 	compare(NameReplicas, int64(g.Replicas), "replication_factor")

@@ -187,7 +187,12 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = d.decodeExpiry(b.ExpireGroups)
 	case *intrav1.MetadataCommand_PutKafkaGroup:
 		put := b.PutKafkaGroup
-		cmd = &PutKafkaGroup{put.GetName(), put.GetExpect(), classic.RecordFromProto(put.GetRecord()), Owner(put.GetOwner())}
+		cmd = &PutKafkaGroup{
+			put.GetName(),
+			put.GetExpect(),
+			classic.RecordFromProto(put.GetRecord()),
+			Owner(put.GetOwner()),
+		}
 	default:
 		if cmd = d.decodeTierCommand(b); cmd != nil {
 			break

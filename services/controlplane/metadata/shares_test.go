@@ -102,7 +102,10 @@ func TestAUserLeavesRoomForTheGroupsOfOthers(t *testing.T) {
 			for ; ; added++ {
 				serial++
 				entry, _ := Encode(c.add(user, fmt.Sprint("g", serial)))
-				if r, _ := m.Apply(entry); r.Outcome != OutcomeOK || len(r.Groups) > 0 && r.Groups[0].Outcome != OutcomeOK {
+				if r, _ := m.Apply(
+					entry,
+				); r.Outcome != OutcomeOK ||
+					len(r.Groups) > 0 && r.Groups[0].Outcome != OutcomeOK {
 					return added
 				}
 			}

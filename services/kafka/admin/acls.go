@@ -73,7 +73,10 @@ func (s service) describeACLs(
 					})
 				}
 				res.Resources[i].ACLs = append(res.Resources[i].ACLs, kmsg.DescribeACLsResponseResourceACL{
-					Principal: a.principal, Host: "*", Operation: a.operation, PermissionType: kmsg.ACLPermissionTypeAllow,
+					Principal:      a.principal,
+					Host:           "*",
+					Operation:      a.operation,
+					PermissionType: kmsg.ACLPermissionTypeAllow,
 				})
 			}
 		}

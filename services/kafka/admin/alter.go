@@ -64,8 +64,8 @@ func (s service) plan(state *root.State, t *metadata.Topic, c changes) (override
 	}
 	if state.Level < override.LevelDeclared { // the other settings are then ignored
 		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
-			return set, kafka.Fail(kerr.InvalidConfig, "%s and %s: %v", override.NameCompactionLag,
-				override.NameTimestampType, &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level})
+			tooLow := &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level}
+			return set, kafka.Fail(kerr.InvalidConfig, "a compaction lag or LogAppendTime: %v", tooLow)
 		}
 		maps.DeleteFunc(c, func(name, _ string) bool {
 			return name != override.NameCleanup && name != override.NameMillis && name != override.NameBytes
@@ -119,10 +119,14 @@ func (s service) replaceConfigs(
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	arrived := noteArrival(s, c, req.Resources, func(r kmsg.AlterConfigsRequestResource) string { return r.ResourceName })
+	arrived := noteArrival(s, c, req.Resources,
+		func(r kmsg.AlterConfigsRequestResource) string { return r.ResourceName })
 	type entry = kmsg.IncrementalAlterConfigsRequestResourceConfig
 	for _, asked := range req.Resources {
-		all := kmsg.IncrementalAlterConfigsRequestResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+		all := kmsg.IncrementalAlterConfigsRequestResource{
+			ResourceType: asked.ResourceType,
+			ResourceName: asked.ResourceName,
+		}
 		for _, e := range asked.Configs {
 			if e.Value != nil {
 				all.Configs = append(all.Configs, entry{Name: e.Name, Value: e.Value})

@@ -36,7 +36,8 @@ func (s service) reassignPartitions(
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
 	res.AllowReplicationFactorChange = req.AllowReplicationFactorChange
-	arrived := noteArrival(s, c, req.Topics, func(t kmsg.AlterPartitionAssignmentsRequestTopic) string { return t.Topic })
+	arrived := noteArrival(s, c, req.Topics,
+		func(t kmsg.AlterPartitionAssignmentsRequestTopic) string { return t.Topic })
 	for _, asked := range req.Topics {
 		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
 		if err == nil {

@@ -100,7 +100,8 @@ func (s service) deleteTopics(
 	for _, name := range req.TopicNames {
 		req.Topics = append(req.Topics, kmsg.DeleteTopicsRequestTopic{Topic: &name})
 	}
-	arrived := noteArrival(s, c, req.Topics, func(t kmsg.DeleteTopicsRequestTopic) string { return *cmp.Or(t.Topic, new("")) })
+	arrived := noteArrival(s, c, req.Topics,
+		func(t kmsg.DeleteTopicsRequestTopic) string { return *cmp.Or(t.Topic, new("")) })
 	for _, asked := range req.Topics {
 		out := kmsg.DeleteTopicsResponseTopic{Topic: asked.Topic, TopicID: asked.TopicID}
 		t, err := s.findTopicToDelete(ctx, c, arrived, asked)

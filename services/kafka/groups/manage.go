@@ -53,7 +53,8 @@ func (s *Service) listGroups(
 		res.ErrorCode = report(ctx, c, "", kerr.CoordinatorLoadInProgress)
 	}
 	passes := func(filter []string, value string) bool {
-		return len(filter) == 0 || slices.ContainsFunc(filter, func(s string) bool { return strings.EqualFold(s, value) })
+		return len(filter) == 0 ||
+			slices.ContainsFunc(filter, func(s string) bool { return strings.EqualFold(s, value) })
 	}
 	if passes(req.TypesFilter, groupType) {
 		states := slices.DeleteFunc([]classic.State{classic.Empty, classic.Joining, classic.Syncing, classic.Stable},
@@ -77,10 +78,10 @@ func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[st
 		if _, seen := records[name]; seen || !visible(name, "") {
 			return true
 		}
-		switch broker := s.locate(name); {
-		case broker == 0:
+		switch s.locate(name) {
+		case 0:
 			err = classic.ErrClosed
-		case broker == s.self:
+		case s.self:
 			records[name], err = r, c.ReserveEntries(1, len(name))
 		}
 		return err == nil

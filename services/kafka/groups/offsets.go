@@ -124,8 +124,8 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
 		err := s.readTopic(ctx, req.Group, &topics[i])
 		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
-			before[i] = cmp.Or(s.deps.ControlPlane.CachedGroup(metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}),
-				&group.Group{}).Offsets
+			id := metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}
+			before[i] = cmp.Or(s.deps.ControlPlane.CachedGroup(id), new(group.Group)).Offsets
 		}
 		return err
 	})
@@ -177,7 +177,8 @@ func (s *Service) storeOffsets(
 			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}
 			changed = changed || o != w.stored.Offsets.Find(o.Partition)
 			change.Offsets = append(change.Offsets, o)
-			change.Replaced = append(change.Replaced, group.Offset{Partition: o.Partition, Next: before.Find(o.Partition).Next})
+			replaced := group.Offset{Partition: o.Partition, Next: before.Find(o.Partition).Next}
+			change.Replaced = append(change.Replaced, replaced)
 		}
 	}
 	if len(change.Offsets) == 0 || !changed && !s.needsRenewal(w) {

@@ -68,10 +68,20 @@ func TestCommitOfAnEarlierGenerationNeverReplacesALaterOne(t *testing.T) {
 	inv.Covers(t, "INV-W7")
 	for _, duringCommit := range []bool{false, true} {
 		d := &deposed{
-			current: classic.Record{Stamp: 1, Generation: 1, Members: []classic.Member{{ID: "old"}}}, beforeCommand: func() {},
+			current: classic.Record{
+				Stamp:      1,
+				Generation: 1,
+				Members:    []classic.Member{{ID: "old"}},
+			},
+			beforeCommand: func() {},
 		}
 		rebalance := func() {
-			d.current, d.stored = classic.Record{Stamp: 2, Generation: 2}, &group.Group{Offsets: group.Offsets{{Next: 1000}}}
+			d.current, d.stored = classic.Record{
+				Stamp:      2,
+				Generation: 2,
+			}, &group.Group{
+				Offsets: group.Offsets{{Next: 1000}},
+			}
 		}
 		server := kafka.New(kafka.Config{Self: 1, Advertise: "localhost:1"}, kafka.Deps{
 			Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: alone{},
@@ -86,7 +96,12 @@ func TestCommitOfAnEarlierGenerationNeverReplacesALaterOne(t *testing.T) {
 			rebalance()
 		}
 		if code := commitOnce(t, server, 20); code != kerr.NotCoordinator.Code || d.stored.Offsets[0].Next != 1000 {
-			t.Errorf("with a rebalance during the commit (%v): code %d, offsets %v", duringCommit, code, d.stored.Offsets)
+			t.Errorf(
+				"with a rebalance during the commit (%v): code %d, offsets %v",
+				duringCommit,
+				code,
+				d.stored.Offsets,
+			)
 		}
 	}
 }
