@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -74,7 +75,10 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 
 // request sends a request until the codes that it returns are final.
 func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
-	k := r.newKafka() // one for all attempts, so that it moves on from a seed broker that is down
+	versions := kversion.Stable()
+	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 9) // the last that takes a topic's name
+	// One client makes all attempts, so that it moves on from a seed broker that is down.
+	k := r.newKafka(kgo.MaxVersions(versions))
 	defer k.Close()
 	return r.retry(kmsg.NameForKey(req.Key()), kafkaTime, func(ctx context.Context) error {
 		res, err := k.Request(ctx, req)
