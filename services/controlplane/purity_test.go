@@ -18,9 +18,15 @@ var pureImports = map[string]bool{
 	"bufio":                            true,
 	"bytes":                            true,
 	"cmp":                              true,
+	"encoding/asn1":                    true,
+	"encoding/json":                    true,
 	"encoding/base64":                  true,
 	"encoding/binary":                  true,
 	"encoding/hex":                     true,
+	"crypto/hkdf":                      true,
+	"crypto/pbkdf2":                    true,
+	"crypto/sha512":                    true,
+	"crypto/subtle":                    true,
 	"crypto/hmac":                      true,
 	"crypto/sha256":                    true,
 	"errors":                           true,
@@ -31,12 +37,16 @@ var pureImports = map[string]bool{
 	"iter":                             true,
 	"maps":                             true,
 	"math":                             true,
+	"math/big":                         true,
+	"net/url":                          true, // for percent-encoding
+	"regexp":                           true,
 	"math/bits":                        true,
 	"reflect":                          true, // for struct fields, whose order is fixed
 	"slices":                           true,
 	"sort":                             true,
 	"strconv":                          true,
 	"strings":                          true,
+	"unicode":                          true, // its tables change with Go, so a command may use only IsControl
 	"unicode/utf8":                     true,
 	"unique":                           true,
 	"time":                             true, // for durations: see pureTime

@@ -107,9 +107,13 @@ func TestUnknownUserFailsLikeAWrongPassword(t *testing.T) {
 		}
 		w.apply(access.Change{Mode: access.Audit})
 		for range 20 {
-			if err := w.signIn("app", "wrong"); err != nil {
+			if err := w.signIn("nobody", "wrong"); err != nil {
 				t.Fatalf("in the audit mode: %v", err)
 			}
+		}
+		// Unchecked, it would count as wrong once the cluster enforces access control.
+		if err := w.signIn("app", "right"); detailOf(err).GetReason() != v1.Reason_OVERLOADED {
+			t.Errorf("a password that can be right does not wait for its check: %v", err)
 		}
 	})
 }
