@@ -2,6 +2,7 @@ package transport
 
 import (
 	"crypto/ed25519"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -24,10 +25,10 @@ func (issuer signed) sign(t *testing.T, name string, names ...string) signed {
 		Subject: pkix.Name{CommonName: name}, DNSNames: names, NotAfter: time.Now().Add(time.Hour), IsCA: true,
 		BasicConstraintsValid: true,
 	}
-	if issuer.key == nil {
+	if issuer.Certificate == nil {
 		issuer = signed{template, key}
 	}
-	raw, err := x509.CreateCertificate(nil, template, issuer.Certificate, public, issuer.key)
+	raw, err := x509.CreateCertificate(rand.Reader, template, issuer.Certificate, public, issuer.key)
 	if err != nil {
 		t.Fatal(err)
 	}
