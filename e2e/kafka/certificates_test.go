@@ -260,7 +260,8 @@ func TestJavaManagesPasswordsAndSignsIn(t *testing.T) {
 	}
 	args := []string{"testdata/Tools.java"}
 	for _, step := range steps {
-		args = append(args, "org.apache.kafka.tools."+step[0]+" --bootstrap-server "+c.seeds[0])
+		words := append(strings.Fields(step[0]), "--bootstrap-server", c.seeds[0])
+		args = append(args, "org.apache.kafka.tools."+strings.Join(words, "\t"))
 	}
 	rest := launch(t, java, args...).finish(t)
 	for _, step := range steps {
