@@ -170,7 +170,8 @@ func (r *run) corruptReplica(s step) string {
 	r.expectedErrors = append(r.expectedErrors, "replica is damaged")
 	for path, data := range disk.Files() {
 		at := bytes.Index(data, []byte(idHeader))
-		if !strings.HasSuffix(path, ".seg") || at < 0 {
+		// A file that a recovery has set aside is not a replica.
+		if !strings.HasSuffix(path, ".seg") || !strings.Contains(path, "segments/") || at < 0 {
 			continue
 		}
 		if f, err := disk.FS().OpenWrite(path[strings.Index(path, "segments/"):]); err == nil { // or it was evicted
