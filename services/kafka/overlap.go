@@ -115,12 +115,21 @@ func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error
 func (b *batchOrder) Appended(segment storage.SegmentID) {
 	if !b.appended {
 		b.appended = true
-		b.update(func() { b.request.Appended(b.partition, segment) })
+		b.settle(func() { b.request.Appended(b.partition, segment) })
 	}
 }
 
 func (b *batchOrder) reportStored() {
 	if !b.appended {
-		b.update(b.request.Stored)
+		b.settle(b.request.Stored)
+	}
+}
+
+// settle is update for the progress of one batch, which matters to others only after the last.
+func (b *batchOrder) settle(change func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if change(); b.state.MayBegin() {
+		b.changed.Broadcast()
 	}
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/kafka/internal/each"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
@@ -23,8 +22,6 @@ import (
 )
 
 const (
-	// maxConcurrentAppends limits the partitions of one request that are written at a time.
-	maxConcurrentAppends = 256
 	// maxDecodedBytes limits the work for one request. The client retries the batches beyond it.
 	maxDecodedBytes = 64 << 20
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
@@ -87,7 +84,9 @@ func countRecordBytes(req kmsg.Request, body []byte) (n int, _ error) {
 type write struct {
 	topic      string
 	target     *metadata.Topic // that the batch was built for
-	request    produce.Request
+	routed     *metadata.Topic // when the batch was last sent
+	batch      []byte
+	order      batchOrder
 	idempotent bool
 	response   *kmsg.ProduceResponseTopicPartition
 	err        error
@@ -99,11 +98,7 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	ctx, cancel := context.WithTimeout(ctx, min(max(timeout, minProduceTimeout), maxProduceTimeout))
 	defer cancel()
 	writes := s.prepareWrites(ctx, c, req, res)
-	each.Run(len(writes), maxConcurrentAppends, func(i int) {
-		if w := writes[i]; w.err == nil {
-			s.appendBatch(ctx, c, w)
-		}
-	})
+	s.appendBatches(ctx, c, writes)
 	c.silent = req.Acks == 0
 	for _, w := range writes {
 		if w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err); w.err == nil {
@@ -118,36 +113,60 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	return nil
 }
 
-func (s *Server) appendBatch(ctx context.Context, c *Call, w *write) {
-	routed, built := w.target, w.target.Partitions
-	w.request.CheckRange = func(t *metadata.Topic, _ *metadata.Range) error {
-		routed = t
-		if now := t.Partitions; t.UID != w.target.UID || now.Epoch != built.Epoch || now.Count < built.Count {
-			return produce.ErrConverted
+// appendBatches appends the writes that have no error yet.
+func (s *Server) appendBatches(ctx context.Context, c *Call, all []*write) {
+	began := time.Now()
+	writes, items := make([]*write, 0, len(all)), make([]produce.Item, 0, len(all))
+	for _, w := range all {
+		if w.err != nil {
+			continue
 		}
-		return nil
+		id := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}
+		w.order = batchOrder{overlap: &c.conn.overlap, request: c.turn, partition: id}
+		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Order: &w.order, WaitUntil: began}
+		if _, blocked := s.blocked.Load(id); !blocked {
+			request.WaitUntil = began.Add(failoverWait)
+		}
+		writes, items = append(writes, w), append(items, produce.Item{Topic: w.topic, Request: request})
 	}
-	id, began := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}, time.Now()
-	order := &batchOrder{overlap: &c.conn.overlap, request: c.turn, partition: id}
-	w.request.Order, w.request.WaitUntil = order, began.Add(failoverWait)
-	if _, blocked := s.blocked.Load(id); blocked {
-		w.request.WaitUntil = began
+	s.deps.Produce.AppendEach(ctx, c.Ticket.Prepaid(), items, func(finished []int) {
+		took := time.Since(began)
+		for _, i := range finished {
+			s.recordOutcome(writes[i], &items[i], took)
+		}
+	})
+}
+
+// checkRange is produce.Request.CheckRange.
+func (w *write) checkRange(t *metadata.Topic, _ *metadata.Range) error {
+	w.routed = t
+	if now, built := t.Partitions, w.target.Partitions; t.UID != w.target.UID || now.Epoch != built.Epoch ||
+		now.Count < built.Count {
+		return produce.ErrConverted
 	}
-	results, err := s.deps.Produce.Append(ctx, c.Ticket.Prepaid(), w.topic, w.request)
-	if err == nil {
-		order.reportStored()
-	} else if time.Since(began)-order.waited >= failoverWait {
+	return nil
+}
+
+func (s *Server) recordOutcome(w *write, item *produce.Item, took time.Duration) {
+	id := w.order.partition
+	if w.err = item.Err; w.err != nil {
+		if took-w.order.waited < failoverWait {
+			return
+		}
 		if _, known := s.blocked.LoadOrStore(id, true); !known {
 			time.AfterFunc(blockedMemory, func() { s.blocked.Delete(id) })
 		}
+		return
 	}
-	if err == nil && routed.Overrides.Declared.ShowsAppendTime() {
-		w.response.LogAppendTime = time.Duration(results[0].AppendTime).Milliseconds()
+	w.order.reportStored()
+	stored := &item.Results[0]
+	if w.routed.Overrides.Declared.ShowsAppendTime() {
+		w.response.LogAppendTime = time.Duration(stored.AppendTime).Milliseconds()
 	}
-	if w.err = err; err == nil && built.Count > 0 {
+	if w.target.Partitions.Count > 0 {
 		s.blocked.Delete(id) // not for an elastic topic, whose other ranges may still be blocked
 		// The original of a duplicate can be in an earlier range of the partition.
-		w.response.BaseOffset = routed.Range(results[0].Range).Partition.OffsetOf(results[0].Base)
+		w.response.BaseOffset = w.routed.Range(stored.Range).Partition.OffsetOf(stored.Base)
 	}
 }
 
@@ -192,7 +211,7 @@ func (s *Server) prepareWrites(
 				err:        err,
 			}
 			if writes = append(writes, w); err == nil {
-				w.request, w.err = convertBatch(c, &importer, t, p)
+				w.batch, w.err = convertBatch(c, &importer, t, p)
 			}
 		}
 	}
@@ -214,12 +233,12 @@ func (s *Server) findTarget(ctx context.Context, c *Call, topic kmsg.ProduceRequ
 
 func convertBatch(
 	c *Call, importer *records.Importer, t *metadata.Topic, p kmsg.ProduceRequestTopicPartition,
-) (produce.Request, error) {
+) ([]byte, error) {
 	if err := checkNumber(t, p.Partition); err != nil {
-		return produce.Request{}, err
+		return nil, err
 	}
 	if importer.Decoded > maxDecodedBytes {
-		return produce.Request{}, admission.ErrBudget
+		return nil, admission.ErrBudget
 	}
 	b, err := importer.Import(p.Records, records.Target{
 		Pinned:    t.Partitions.Count > 0,
@@ -227,5 +246,5 @@ func convertBatch(
 		Epoch:     t.Partitions.Epoch,
 		Scope:     c.Ticket.ProducerScope(),
 	})
-	return produce.Request{Transcoded: b}, wrapBatchError(err)
+	return b, wrapBatchError(err)
 }

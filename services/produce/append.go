@@ -93,21 +93,13 @@ func (r *Request) isStrict() bool {
 // It returns an error if nothing is stored. For records it also does if any is not stored, and then
 // returns the results too.
 func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic string, req Request) ([]Result, error) {
-	began := time.Now()
-	if err := s.checkWritable(ctx, ticket, topic, &req); err != nil {
+	j := job{s: s, ticket: ticket, req: req, began: time.Now()}
+	if err := j.admit(ctx, topic); err != nil {
 		return nil, err
 	}
-	t, err := s.findTopic(ctx, topic)
-	if err != nil {
-		return nil, err
-	}
-	if scope := ticket.ProducerScope(); scope != "" && !req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
-		req.scope = scope
-	}
-	strict := req.isStrict()
 	limit := defaultDeadline
 	at, bounded := ctx.Deadline()
-	if strict && bounded {
+	if req.isStrict() && bounded {
 		limit = maxDeadline
 	}
 	if !bounded || time.Until(at) > limit { // an extra timer per call measurably slows small requests
@@ -115,56 +107,112 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()
 	}
+	if err := j.submit(ctx); err != nil {
+		return nil, err
+	}
+	return j.finish(ctx)
+}
+
+// job is one request on its way through admit, submit and finish.
+type job struct {
+	s      *Service
+	ticket *admission.Ticket
+	req    Request
+	began  time.Time
+	// onResult, if not nil, is called on any goroutine when the call has a new result to process.
+	onResult func()
+
+	topic   *metadata.Topic
+	warning string
+	call    *call
+}
+
+// admit checks the caller and the broker, and finds the topic.
+func (j *job) admit(ctx context.Context, topic string) (err error) {
+	s := j.s
+	if err := s.checkWritable(ctx, j.ticket, topic, &j.req); err != nil {
+		return err
+	}
+	scope := j.ticket.ProducerScope()
+	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
+		j.req.scope = scope
+	}
+	j.topic, err = s.findTopic(ctx, topic)
+	return err
+}
+
+// submit sends the writes to their primaries. An error means that nothing was sent.
+func (j *job) submit(ctx context.Context) (err error) {
+	req := &j.req
+	if j.topic, err = j.s.checkNamed(ctx, j.topic, req); err != nil {
+		return err
+	}
+	writes, warning, err := j.s.prepareWrites(ctx, j.ticket, j.topic, req)
+	if err != nil {
+		return err
+	}
+	c := newCall(j.s, j.topic, writes, req.isStrict())
+	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
+	c.placedBy, c.named, c.onResult = req.placedBy, req.named != nil, j.onResult
+	j.call, j.warning = c, warning
+	c.sendRound(ctx, c.firstRound)
+	return nil
+}
+
+// finish waits for the outcome of a submitted request.
+func (j *job) finish(ctx context.Context) ([]Result, error) {
 	for {
-		if t, err = s.checkNamed(ctx, t, &req); err != nil {
-			return nil, err
-		}
-		writes, warning, err := s.prepareWrites(ctx, ticket, t, &req)
-		if err != nil {
-			return nil, err
-		}
-		c := newCall(s, t, writes, strict)
-		c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
-		c.placedBy, c.named = req.placedBy, req.named != nil
-		if c.run(ctx); c.conditional != nil && c.conditional.refusal != nil {
+		c := j.call
+		if c.finish(ctx); c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}
 		if !c.topicDeleted {
-			missed, err := s.deleteInherited(ctx, ticket, t.UID, &req, writes)
-			if err != nil {
-				return nil, err
-			}
-			results, err := s.collectResults(t.UID, writes, strict, began)
-			if err == nil && req.Producer != "" && ticket.Zone() != "" {
-				results[0].NextSequence = s.suggestSequence(
-					t,
-					ticket.Zone(),
-					deriveID(req.scope+req.Producer),
-					req.Sequence,
-				)
-			}
-			if len(results) > 0 {
-				results[0].Warning = cmp.Or(missed, warning)
-			}
-			return results, err
+			return j.report(ctx)
 		}
-		// The name came from the cache and may belong to a new topic by now. What
-		// went into the deleted one is gone, so the whole request is repeated.
-		deleted := t.UID
-		switch t, err = s.deps.Topics.ReadTopic(ctx, t.Name); {
-		case errors.Is(err, storage.ErrTopicNotFound):
+		if err := j.followName(ctx); err != nil {
 			return nil, err
-		case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
-			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
-		case t.UID == deleted: // a broker of an older version reports a cache miss this way
-			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
 		}
-		fresh := make([][]byte, len(req.Batches)) // the old primary may still be replicating these bytes
-		for i, b := range req.Batches {
-			fresh[i] = bytes.Clone(b)
+		if err := j.submit(ctx); err != nil {
+			return nil, err
 		}
-		req.Batches, req.Transcoded = fresh, bytes.Clone(req.Transcoded)
 	}
+}
+
+// report returns the results of a finished call.
+func (j *job) report(ctx context.Context) ([]Result, error) {
+	s, t, req := j.s, j.topic, &j.req
+	missed, err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes)
+	if err != nil {
+		return nil, err
+	}
+	results, err := s.collectResults(t.UID, j.call.writes, j.call.strict, j.began)
+	if err == nil && req.Producer != "" && j.ticket.Zone() != "" {
+		results[0].NextSequence = s.suggestSequence(t, j.ticket.Zone(), deriveID(req.scope+req.Producer), req.Sequence)
+	}
+	if len(results) > 0 {
+		results[0].Warning = cmp.Or(missed, j.warning)
+	}
+	return results, err
+}
+
+// followName prepares to repeat a request whose topic was deleted. The name came from the cache,
+// and may belong to a new topic by now. What went into the deleted one is gone.
+func (j *job) followName(ctx context.Context) error {
+	t, err := j.s.deps.Topics.ReadTopic(ctx, j.topic.Name)
+	switch {
+	case errors.Is(err, storage.ErrTopicNotFound):
+		return err
+	case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
+		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	case t.UID == j.topic.UID: // a broker of an older version reports a cache miss this way
+		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
+	}
+	fresh := make([][]byte, len(j.req.Batches)) // the old primary may still be replicating these bytes
+	for i, b := range j.req.Batches {
+		fresh[i] = bytes.Clone(b)
+	}
+	j.topic, j.req.Batches, j.req.Transcoded = t, fresh, bytes.Clone(j.req.Transcoded)
+	return nil
 }
 
 // prepareWrites validates and charges a request, and returns its writes and a warning, or "".

@@ -73,7 +73,8 @@ type call struct {
 	pending        int                                          // writes and parts without an outcome
 	retries        []*write                                     // to send in the next round
 	retriesChanged bool                                         // some retries may have become ready
-	inFlight       map[storage.RangeID]rangeInFlight
+	inFlight       []rangeInFlight
+	onResult       func() // see job
 
 	topicDeleted bool // a write was rejected for that reason
 
@@ -120,7 +121,7 @@ func newCall(s *Service, t *metadata.Topic, writes []*write, strict bool) *call 
 	}
 	return &call{
 		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, firstRound: first, pending: len(first),
-		resultReady: make(chan struct{}, 1), inFlight: map[storage.RangeID]rangeInFlight{},
+		resultReady: make(chan struct{}, 1),
 	}
 }
 
@@ -131,10 +132,20 @@ func (c *call) waitsForBlocked() bool {
 
 // run gives every write an outcome, at the latest when ctx ends.
 func (c *call) run(ctx context.Context) {
-	for round := c.firstRound; len(round) > 0; round = c.nextRound(ctx) {
-		for _, w := range round { // in order
-			c.sendWrite(ctx, w)
-		}
+	c.sendRound(ctx, c.firstRound)
+	c.finish(ctx)
+}
+
+func (c *call) sendRound(ctx context.Context, round []*write) {
+	for _, w := range round { // in order
+		c.sendWrite(ctx, w)
+	}
+}
+
+// finish is run after the first round.
+func (c *call) finish(ctx context.Context) {
+	for round := c.nextRound(ctx); len(round) > 0; round = c.nextRound(ctx) {
+		c.sendRound(ctx, round)
 	}
 	c.lookups.Wait() // they end with ctx, and report why the range is blocked
 	c.drainResults()
@@ -195,6 +206,9 @@ func (c *call) signalResult() {
 	case c.resultReady <- struct{}{}:
 	default:
 	}
+	if c.onResult != nil {
+		c.onResult()
+	}
 }
 
 // awaitResult waits for results and processes them. It returns false if ctx ends first.
@@ -214,9 +228,7 @@ func (c *call) drainResults() {
 	defer c.mu.Unlock()
 	for _, a := range c.appendResults {
 		r := a.w.segment.ID.Range
-		left := c.inFlight[r]
-		left.writes--
-		c.inFlight[r] = left
+		c.findInFlight(r).writes--
 		switch {
 		case a.err == nil:
 			a.w.base, a.w.appendTime, a.w.duplicate = a.Base, a.AppendTime, a.Duplicate
@@ -251,7 +263,21 @@ func (c *call) resumeWaiting(f lookupResult) {
 // markInFlight records that a write was submitted to a primary.
 func (c *call) markInFlight(w *write, r *metadata.Range) {
 	w.state = submitted
-	c.inFlight[r.ID] = rangeInFlight{c.inFlight[r.ID].writes + 1, w.segment.ID, r.Slice}
+	if f := c.findInFlight(r.ID); f != nil {
+		f.writes, f.to = f.writes+1, w.segment.ID
+	} else {
+		c.inFlight = append(c.inFlight, rangeInFlight{1, w.segment.ID, r.Slice})
+	}
+}
+
+// findInFlight returns nil if no write was submitted to a range.
+func (c *call) findInFlight(id storage.RangeID) *rangeInFlight {
+	for i := range c.inFlight {
+		if c.inFlight[i].to.Range == id {
+			return &c.inFlight[i]
+		}
+	}
+	return nil
 }
 
 // queueRetry schedules a write for the next round.
@@ -311,8 +337,8 @@ func (c *call) replaceWithParts(w *write, parts []*write) {
 // to the same range or a predecessor. Order is guaranteed only among writes to the same segment on
 // this broker.
 func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
-	for id, first := range c.inFlight {
-		switch {
+	for _, first := range c.inFlight {
+		switch id := first.to.Range; {
 		case first.writes == 0:
 		case id != r.ID && first.slice.Overlaps(r.Slice),
 			id == r.ID && (first.to != to.ID || to.Primary() != c.s.deps.Self):

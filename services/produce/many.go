@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"runtime/debug"
-	"sync"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
@@ -58,57 +57,52 @@ func admitMany(ctx context.Context, ticket *admission.Ticket, req *v1.ProduceMan
 	return nil
 }
 
-// appendMany appends the batches concurrently, and sends all results that are ready together.
+// appendMany appends the batches of an admitted request, and sends all results that are ready
+// together.
 func (s *Service) appendMany(
 	ctx context.Context, req *v1.ProduceManyRequest, send func(*v1.ProduceManyResponse) error,
-) error {
-	var appends sync.WaitGroup
-	defer appends.Wait()
+) (failure error) {
+	defer func() {
+		if r := recover(); r != nil {
+			failure = failInternally(fmt.Errorf("panic: %v\n%s", r, debug.Stack()))
+		}
+	}()
 	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
 	defer cancel()
-	n := len(req.GetBatches())
-	ready, internal := make(chan *v1.ProduceResult, n), make(chan error, n)
-	for i := range n {
-		appends.Go(func() {
-			defer func() {
-				if r := recover(); r != nil { // as in Produce, it must end only this call
-					internal <- fmt.Errorf("panic: %v\n%s", r, debug.Stack())
-				}
-			}()
-			if r, err := s.appendOne(ctx, req, i); err != nil {
-				internal <- err
-			} else {
-				ready <- r
-			}
-		})
+	items := make([]Item, len(req.GetBatches()))
+	for i := range items {
+		items[i].Topic, items[i].Batches = req.GetTopics()[i], req.GetBatches()[i:i+1]
 	}
-	for n > 0 {
-		var out v1.ProduceManyResponse
-		for ; len(out.Results) == 0 || len(ready) > 0; n-- {
-			select {
-			case r := <-ready:
-				out.Results = append(out.Results, r)
-			case err := <-internal:
-				return &rpc.Error{Reason: v1.Reason_INTERNAL, Cause: err, OutcomeUnknown: true}
-			}
+	s.AppendEach(ctx, admission.Internal(), items, func(finished []int) {
+		if failure == nil {
+			failure = s.sendResults(items, finished, send)
 		}
-		if err := send(&out); err != nil {
-			return fmt.Errorf("%w: send results: %s", storage.ErrOutcomeUnknown, err.Error())
+		if failure != nil {
+			cancel()
 		}
+	})
+	return failure
+}
+
+// sendResults fails on an internal error, which must end the call to be logged.
+func (s *Service) sendResults(items []Item, finished []int, send func(*v1.ProduceManyResponse) error) error {
+	var out v1.ProduceManyResponse
+	for _, i := range finished {
+		r := Result{Err: items[i].Err}
+		if r.Err == nil {
+			r = items[i].Results[0]
+		} else if _, _, _, known := rpc.Describe(r.Err); !known {
+			return failInternally(r.Err)
+		}
+		r.Index = i
+		out.Results = append(out.Results, s.resultToProto(&r))
+	}
+	if err := send(&out); err != nil {
+		return fmt.Errorf("%w: send results: %s", storage.ErrOutcomeUnknown, err.Error())
 	}
 	return nil
 }
 
-// appendOne appends the i-th batch of an admitted request. It returns only internal errors, which
-// must end the call to be logged.
-func (s *Service) appendOne(ctx context.Context, req *v1.ProduceManyRequest, i int) (*v1.ProduceResult, error) {
-	results, err := s.Append(ctx, admission.Internal(), req.GetTopics()[i], Request{Batches: req.GetBatches()[i : i+1]})
-	if err != nil {
-		if _, _, _, known := rpc.Describe(err); !known {
-			return nil, err
-		}
-		results = []Result{{Err: err}}
-	}
-	results[0].Index = i
-	return s.resultToProto(&results[0]), nil
+func failInternally(cause error) error {
+	return &rpc.Error{Reason: v1.Reason_INTERNAL, Cause: cause, OutcomeUnknown: true}
 }

@@ -1,7 +1,7 @@
 // Package produce appends records to topics. Any broker accepts any request.
 //
 //   - append.go is the entry for all protocols, and handler.go adapts the public ProduceService.
-//   - many.go appends to several topics in one call.
+//   - each.go appends many independent batches with one wait, and many.go adapts ProduceMany.
 //   - conditional.go appends only if a key has not changed.
 //   - request.go validates the request and turns it into batches.
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.

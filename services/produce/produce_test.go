@@ -640,6 +640,7 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 		if c.pending == 0 {
 			t.Fatal("it is over, and a part has no answer")
 		}
+		c.markInFlight(a.w, &metadata.Range{})
 		c.postResult(a)
 		c.drainResults()
 	}

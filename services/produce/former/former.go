@@ -99,18 +99,24 @@ func New(deps Deps) *Loader {
 // change within that window can have moved the request. named says whether any of its records names
 // a partition. Errors wrap storage.ErrUnavailable.
 func (l *Loader) Load(ctx context.Context, t *metadata.Topic, named bool) (Marks, error) {
-	p := l.observe(t)
-	if until := p.lastChange(named).until; until.IsZero() || !l.Now().Before(until) {
+	if !l.HasRecentChange(t, named) {
 		return Marks{}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxLoadTime)
 	defer cancel()
-	marks, err := l.finishLoad(ctx, l.findLoad(t, p))
+	marks, err := l.finishLoad(ctx, l.findLoad(t, l.observe(t)))
 	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) { // the append reports a deletion
 		return Marks{}, fmt.Errorf("the partitions or the partitioner of topic %s have changed, so all its ranges "+
 			"are needed to detect duplicates: %s: %w", t.Name, storage.Text(err), storage.ErrUnavailable)
 	}
 	return marks, nil
+}
+
+// HasRecentChange reports whether Load may have to read producer tables.
+func (l *Loader) HasRecentChange(t *metadata.Topic, named bool) bool {
+	p := l.observe(t)
+	until := p.lastChange(named).until
+	return !until.IsZero() && l.Now().Before(until)
 }
 
 // findLoad returns the load of t's placement, or of a later one, which serves as well. t can be

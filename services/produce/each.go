@@ -1,0 +1,175 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// maxDetached limits the goroutines of one AppendEach.
+const maxDetached = 256
+
+// Item is one of the independent requests of AppendEach. It has a single batch.
+type Item struct {
+	Topic string
+	Request
+	// Results and Err are what Append would return.
+	Results []Result
+	Err     error
+}
+
+// AppendEach is Append for each item, with a ticket that has paid for all. ctx must have a
+// deadline. It calls done on the caller's goroutine with the indexes of the items that have just
+// finished, and returns after the last.
+//
+// The caller's goroutine submits the items and waits for all together. Only an item that needs a
+// lookup or a retry is detached to a goroutine of its own, so that it delays no other.
+func (s *Service) AppendEach(ctx context.Context, ticket *admission.Ticket, items []Item, done func(indexes []int)) {
+	e := &each{
+		items: items, members: make([]member, len(items)),
+		slots: make(chan struct{}, maxDetached), changed: make(chan struct{}, 1),
+	}
+	defer e.detached.Wait()
+	began := time.Now()
+	for i := range items {
+		e.members[i].job = job{s: s, ticket: ticket, req: items[i].Request, began: began}
+		e.start(ctx, i)
+	}
+	for left, expired := len(items), ctx.Done(); left > 0; {
+		if len(e.finished) > 0 {
+			done(e.finished)
+			left, e.finished = left-len(e.finished), e.finished[:0]
+			continue
+		}
+		select {
+		case <-e.changed:
+			e.processPosted(ctx)
+		case <-expired:
+			expired = nil
+			for i := range items {
+				e.advance(ctx, i)
+			}
+		}
+	}
+}
+
+// each is the state of one AppendEach.
+type each struct {
+	items    []Item
+	members  []member
+	finished []int // and not yet passed to done
+	detached sync.WaitGroup
+	slots    chan struct{} // one per detached item
+
+	mu       sync.Mutex
+	posted   []int // items with new results
+	returned []int // detached items that have finished
+	panicked any
+	changed  chan struct{}
+}
+
+// member is the job of an item.
+type member struct {
+	job
+	attached bool // it is submitted, and the caller's goroutine waits for it
+}
+
+func (e *each) start(ctx context.Context, i int) {
+	m, item := &e.members[i], &e.items[i]
+	if m.s.mayWait(item) {
+		e.detach(i, func() ([]Result, error) { return m.s.Append(ctx, m.ticket, item.Topic, item.Request) })
+		return
+	}
+	m.onResult = func() { e.post(&e.posted, i) }
+	if item.Err = m.admit(ctx, item.Topic); item.Err == nil {
+		item.Err = m.submit(ctx)
+	}
+	if m.attached = item.Err == nil; m.attached {
+		e.advance(ctx, i)
+	} else {
+		e.finished = append(e.finished, i)
+	}
+}
+
+// mayWait reports whether an item may need a remote read before it can be submitted or reported.
+func (s *Service) mayWait(item *Item) bool {
+	t, cached := s.deps.Topics.CachedTopic(item.Topic)
+	switch {
+	case !cached:
+		return true
+	case item.Transcoded != nil:
+		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers
+	}
+	return t.Partitions.Count > 0 || s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false) ||
+		slices.ContainsFunc(item.Batches, func(b []byte) bool {
+			h, err := batch.ParseHeader(b)
+			return err == nil && (h.Version > 1 || h.Pinned)
+		})
+}
+
+// advance finishes an attached item if that takes no wait, or detaches it if it needs a retry.
+func (e *each) advance(ctx context.Context, i int) {
+	m := &e.members[i]
+	if !m.attached {
+		return
+	}
+	c := m.call
+	switch c.drainResults(); {
+	case len(c.retries) > 0 || c.topicDeleted:
+		m.attached = false
+		e.detach(i, func() ([]Result, error) { return m.finish(ctx) })
+	case c.pending == 0 || ctx.Err() != nil:
+		m.attached = false
+		e.items[i].Results, e.items[i].Err = m.finish(ctx)
+		e.finished = append(e.finished, i)
+	}
+}
+
+// detach waits for a slot, and completes an item on another goroutine.
+func (e *each) detach(i int, complete func() ([]Result, error)) {
+	e.members[i].ticket = e.members[i].ticket.Prepaid() // a ticket is for one goroutine
+	e.slots <- struct{}{}
+	e.detached.Go(func() {
+		defer func() {
+			if cause := recover(); cause != nil {
+				e.mu.Lock()
+				e.panicked = fmt.Sprintf("%v\n%s", cause, debug.Stack())
+				e.mu.Unlock()
+			}
+			<-e.slots
+			e.post(&e.returned, i)
+		}()
+		e.items[i].Results, e.items[i].Err = complete()
+	})
+}
+
+// post adds an item to one of the lists that mu guards.
+func (e *each) post(list *[]int, i int) {
+	e.mu.Lock()
+	*list = append(*list, i)
+	e.mu.Unlock()
+	tasks.Notify(e.changed)
+}
+
+// processPosted repeats the panic of a detached item, so that it ends only this request.
+func (e *each) processPosted(ctx context.Context) {
+	e.mu.Lock()
+	posted, panicked := e.posted, e.panicked
+	e.finished = append(e.finished, e.returned...)
+	e.posted, e.returned = nil, nil
+	e.mu.Unlock()
+	if panicked != nil {
+		panic(panicked)
+	}
+	for _, i := range posted {
+		e.advance(ctx, i)
+	}
+}

@@ -1,0 +1,81 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
+)
+
+// appendEach starts AppendEach for n batches, and returns the count of finished items.
+func (w *world) appendEach(ctx context.Context, n int) (items []Item, finished *atomic.Int32) {
+	items, finished = make([]Item, n), new(atomic.Int32)
+	for i := range items {
+		items[i].Topic, items[i].Batches = "t", [][]byte{w.batch(fmt.Sprint(i), w.keyIn(i%2))}
+	}
+	go w.service().AppendEach(ctx, admission.Internal(), items, func(some []int) { finished.Add(int32(len(some))) })
+	synctest.Wait()
+	return items, finished
+}
+
+func TestItemsShareOneGoroutineUntilOneNeedsARetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const n = 4 * maxDetached
+		w, at := newWorld(t, 2), make(chan appending, n+1)
+		w.roll(w.rangeAt(0))
+		w.roll(w.rangeAt(1))
+		w.append = func(a appending) error { at <- a; return nil }
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		before := runtime.NumGoroutine()
+		items, finished := w.appendEach(ctx, n)
+		if more := runtime.NumGoroutine() - before; len(at) != n || more > maxDetached/2 {
+			t.Fatalf("%d batches were submitted with %d goroutines", len(at), more)
+		}
+		refused, lost := <-at, <-at
+		w.roll(refused.seg.ID.Range)
+		refused.done(storage.ErrFenced)
+		for range n - 1 { // with the retry
+			(<-at).done(nil)
+		}
+		if synctest.Wait(); finished.Load() != n-1 {
+			t.Errorf("%d of %d items have finished", finished.Load(), n)
+		}
+		synctest.Sleep(time.Second)
+		for i, item := range items {
+			if known := item.Err == nil && item.Results[0].Err == nil; known != (fmt.Sprint(i) != lost.name) {
+				t.Errorf("item %d: %+v, %v", i, item.Results, item.Err)
+			}
+		}
+	})
+}
+
+func TestBlockedItemsTakeALimitedNumberOfGoroutines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const n = 4 * maxDetached
+		w, lookups := newWorld(t, 2), new(atomic.Int32)
+		w.noHead = func(ctx context.Context) error {
+			lookups.Add(1)
+			<-ctx.Done()
+			return storage.ErrUnavailable
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		items, finished := w.appendEach(ctx, n)
+		if got := lookups.Load(); got != maxDetached+1 { // the last waits for a slot
+			t.Errorf("%d lookups are in progress", got)
+		}
+		synctest.Sleep(time.Second)
+		for i, item := range items {
+			if item.Err == nil || finished.Load() != n {
+				t.Fatalf("%d items have finished, and item %d has no error", finished.Load(), i)
+			}
+		}
+	})
+}
