@@ -7,10 +7,8 @@ import (
 	"io"
 	"slices"
 
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -25,40 +23,6 @@ const (
 	// the buffer.
 	frameBufferBytes = 16 << 10
 )
-
-var (
-	appendsField = (&intrav1.ShipRequest{}).ProtoReflect().Descriptor().Fields().ByName("appends").Number()
-	batchesField = (&intrav1.SegmentAppend{}).ProtoReflect().Descriptor().Fields().ByName("batches").Number()
-)
-
-// writeAppends writes a ShipRequest frame without copying its batches into a message first. The
-// stream identifies the sender and orders the requests, so the other fields are omitted.
-func writeAppends(w *bufio.Writer, appends []*intrav1.SegmentAppend) error {
-	sizes, total := make([]int, len(appends)), 0
-	for i, a := range appends {
-		sizes[i] = proto.Size(a)
-		total += protowire.SizeTag(appendsField) + protowire.SizeBytes(sizes[i])
-	}
-	b := binary.LittleEndian.AppendUint32(w.AvailableBuffer(), uint32(total))
-	for i, a := range appends {
-		var err error
-		rest := &intrav1.SegmentAppend{Segment: a.GetSegment(), First: a.GetFirst()}
-		if b, err = (proto.MarshalOptions{}).MarshalAppend(appendPrefix(b, appendsField, sizes[i]), rest); err != nil {
-			return err
-		}
-		for _, data := range a.GetBatches() { // Flush reports write errors
-			_, _ = w.Write(appendPrefix(b, batchesField, len(data)))
-			_, _ = w.Write(data)
-			b = w.AvailableBuffer()
-		}
-	}
-	_, _ = w.Write(b)
-	return w.Flush()
-}
-
-func appendPrefix(b []byte, field protowire.Number, size int) []byte {
-	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(size))
-}
 
 // appendFrame appends the frame of a small message to b.
 func appendFrame(b []byte, m proto.Message) ([]byte, error) {

@@ -23,17 +23,25 @@ func encodeFrame(t testing.TB, appends ...*intrav1.SegmentAppend) []byte {
 }
 
 func TestFrameIsAShipRequest(t *testing.T) {
-	if n := (&intrav1.SegmentAppend{}).ProtoReflect().Descriptor().Fields().Len(); n != 3 {
-		t.Fatalf("SegmentAppend has %d fields: add the new ones to writeAppends", n)
+	for m, want := range map[proto.Message]int{
+		&intrav1.SegmentAppend{}: 3, &intrav1.SegmentKey{}: 2, &intrav1.RangeKey{}: 3,
+	} {
+		if n := m.ProtoReflect().Descriptor().Fields().Len(); n != want {
+			t.Fatalf("%T has %d fields: add the new ones to appends.go", m, n)
+		}
 	}
-	key := &intrav1.SegmentKey{Seq: 3}
+	var reused decoder
 	for size := range 200 {
-		want := &intrav1.ShipRequest{Appends: []*intrav1.SegmentAppend{
-			{Segment: key, First: 7, Batches: [][]byte{bytes.Repeat([]byte{1}, size), []byte("b")}},
+		key := &intrav1.SegmentKey{Seq: uint32(size) << 8, Range: &intrav1.RangeKey{
+			Topic: bytes.Repeat([]byte{2}, size%17), Timeline: uint64(size) << 50, Seq: uint32(size),
+		}}
+		all := []*intrav1.SegmentAppend{
+			{Segment: key, First: 7 << (size % 60), Batches: [][]byte{bytes.Repeat([]byte{1}, size), []byte("b")}},
 			{Segment: key},
 			{Segment: key, Batches: [][]byte{[]byte("c")}},
-			{Segment: key},
-		}}
+			{Segment: &intrav1.SegmentKey{Range: &intrav1.RangeKey{}}},
+		}
+		want := &intrav1.ShipRequest{Appends: all[size%len(all):]}
 		in := bufio.NewReader(bytes.NewReader(encodeFrame(t, want.GetAppends()...)))
 		frame, err := readFrame(in, nil)
 		got := &intrav1.ShipRequest{}
@@ -42,6 +50,16 @@ func TestFrameIsAShipRequest(t *testing.T) {
 		}
 		if _, err := readFrame(in, nil); !errors.Is(err, io.EOF) {
 			t.Fatalf("after the frame: %v", err)
+		}
+		standard, _ := proto.Marshal(&intrav1.ShipRequest{From: 1, Number: 2, Appends: want.GetAppends()})
+		for _, encoded := range [][]byte{frame, standard} {
+			if got, err := reused.decode(encoded); err != nil || !proto.Equal(got, want) {
+				t.Fatalf("decoded %v, want %v: %v", got, want, err)
+			}
+			reused.release()
+			if _, err := new(decoder).decode(encoded[:len(encoded)-1]); !errors.Is(err, storage.ErrCorrupt) {
+				t.Fatalf("a truncated request: %v", err)
+			}
 		}
 	}
 }

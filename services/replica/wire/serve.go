@@ -27,8 +27,8 @@ const (
 
 // Receiver is the follower's end of all links. It is safe for concurrent use.
 type Receiver struct {
-	// Queue queues the batches of a request. The response is complete, and the batches are no
-	// longer in use, once durable is done.
+	// Queue queues the batches of a request. It must not keep the request. The response is
+	// complete, and the batches are no longer in use, once durable is done.
 	Queue func(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse
 
 	held  atomic.Int64
@@ -43,10 +43,7 @@ type accepted struct {
 	durable sync.WaitGroup
 }
 
-var (
-	acceptedPool = sync.Pool{New: func() any { return new(accepted) }}
-	aliasing     = codec.New()
-)
+var acceptedPool = sync.Pool{New: func() any { return new(accepted) }}
 
 // Ship serves a unary call. It returns storage.ErrOverloaded if too much waits for the disk.
 func (s *Receiver) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
@@ -87,14 +84,14 @@ func (s *Receiver) Serve(ctx context.Context, conn net.Conn) {
 	waiting := make(chan *accepted, Window) // a primary's window never fills it
 	defer close(waiting)
 	go s.respond(conn, waiting) // outlives the call only until the disk has completed or failed its writes
-	in := bufio.NewReaderSize(conn, frameBufferBytes)
+	in, requests := bufio.NewReaderSize(conn, frameBufferBytes), new(decoder)
 	for renewed := (time.Time{}); ctx.Err() == nil; {
 		// A running primary closes an idle stream well before the deadline.
 		if time.Since(renewed) > streamIdleTimeout {
 			renewed = time.Now()
 			_ = conn.SetReadDeadline(renewed.Add(3 * streamIdleTimeout)) // the read reports a closed connection
 		}
-		a := s.accept(in)
+		a := s.accept(in, requests)
 		if a == nil {
 			return
 		}
@@ -103,7 +100,7 @@ func (s *Receiver) Serve(ctx context.Context, conn net.Conn) {
 }
 
 // accept reads and queues the next request. It returns nil if the stream must end.
-func (s *Receiver) accept(in *bufio.Reader) (queued *accepted) {
+func (s *Receiver) accept(in *bufio.Reader, requests *decoder) (queued *accepted) {
 	size, err := peekFrameSize(in) // first, so that an idle stream holds no frame buffer
 	if err != nil {
 		return nil
@@ -121,11 +118,15 @@ func (s *Receiver) accept(in *bufio.Reader) (queued *accepted) {
 	if s.held.Add(a.charge) > maxHeldBytes {
 		return nil
 	}
-	var req intrav1.ShipRequest
-	if a.frame, err = readFrame(in, a.frame); err != nil || aliasing.Alias(a.frame, &req) != nil {
+	if a.frame, err = readFrame(in, a.frame); err != nil {
 		return nil
 	}
-	a.res = s.Queue(&req, &a.durable)
+	defer requests.release()
+	req, err := requests.decode(a.frame)
+	if err != nil {
+		return nil
+	}
+	a.res = s.Queue(req, &a.durable)
 	return a
 }
 

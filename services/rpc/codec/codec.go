@@ -68,11 +68,6 @@ func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error
 	return p.decode(data, m)
 }
 
-// Alias decodes data into the empty message m, whose bytes fields then point into data.
-func (c *Codec) Alias(data []byte, m proto.Message) error {
-	return c.planFor(m.ProtoReflect().Descriptor()).decode(data, m)
-}
-
 // plan lists, by number, the fields that are decoded without copying: bytes fields, and messages
 // that contain some. Oneofs and maps are left to the protobuf library.
 type plan map[protowire.Number]step
