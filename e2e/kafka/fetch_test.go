@@ -177,3 +177,39 @@ func TestRunningConsumerContinuesUnderAReusedName(t *testing.T) {
 	}
 	want.wantEqual(t, got)
 }
+
+func TestFetchSessionRepeatsRecordsUntilItsOffsetMoves(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 3)
+	c.send(spread("t", 0, 3, 3)...)
+	w, req := c.dial(0), &kmsg.FetchRequest{Version: 11, MinBytes: 1, MaxBytes: 1 << 20}
+	// fetch moves partitions to offsets, and checks which ones return records.
+	fetch := func(offsets map[int32]int64, want ...int32) {
+		t.Helper()
+		req.Topics, req.MaxWaitMillis = []kmsg.FetchRequestTopic{{Topic: "t"}}, int32(30_000*len(want))
+		for p, at := range offsets {
+			req.Topics[0].Partitions = append(req.Topics[0].Partitions,
+				kmsg.FetchRequestTopicPartition{Partition: p, FetchOffset: at, PartitionMaxBytes: 1 << 20})
+		}
+		res := w.call(req).(*kmsg.FetchResponse)
+		var got []int32
+		for _, topic := range res.Topics {
+			for _, p := range topic.Partitions {
+				if len(p.RecordBatches) > 0 {
+					got = append(got, p.Partition)
+				}
+			}
+		}
+		if slices.Sort(got); !slices.Equal(got, want) || res.SessionID == 0 {
+			t.Fatalf("epoch %d: got records of %v in session %d, want %v", req.SessionEpoch, got, res.SessionID, want)
+		}
+		req.SessionID, req.SessionEpoch = res.SessionID, req.SessionEpoch+1
+	}
+	fetch(map[int32]int64{0: 0, 1: 0, 2: 1}, 0, 1)
+	fetch(map[int32]int64{0: 1}, 1)
+	fetch(map[int32]int64{1: 1})
+	c.send(&kgo.Record{Topic: "t", Partition: 2})
+	fetch(nil, 2)
+	fetch(map[int32]int64{2: 2, 0: 0}, 0)
+}

@@ -54,3 +54,13 @@ func Notify(c chan<- struct{}) {
 	default:
 	}
 }
+
+// Waker is told of changes. It must be comparable. Wake can be called under the lock of what has
+// changed, so it must neither block nor call back.
+type Waker interface{ Wake() }
+
+// Signal is a Waker that notifies a channel.
+type Signal chan<- struct{}
+
+// Wake implements Waker.
+func (s Signal) Wake() { Notify(s) }

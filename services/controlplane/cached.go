@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -75,6 +76,11 @@ func (c TopicCache) collect(vnode uint32, each func(*metadata.View, func(*metada
 // Changed returns a channel that is signaled after each change of the topic, until done is called.
 func (c TopicCache) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
 	return c.core.changes.Wait(uid)
+}
+
+// WatchTopic wakes w after each change of the topic, until done is called.
+func (c TopicCache) WatchTopic(uid storage.TopicUID, w tasks.Waker) (done func()) {
+	return c.core.changes.WatchTopic(uid, w)
 }
 
 // Await waits until the topic is in the cache and satisfies until. It fails if ctx is done or the

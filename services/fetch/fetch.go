@@ -15,6 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/internal/slots"
@@ -77,7 +78,7 @@ type Replicas interface {
 	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
-	Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func())
+	Watch(seg *metadata.Segment, beyond storage.End, c tasks.Waker) (cancel func())
 	// Grown reports, without an RPC, whether a watched open segment may have data at an offset.
 	Grown(seg *metadata.Segment, at storage.Offset) bool
 }
@@ -400,7 +401,7 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 	w.records = make(chan struct{}, 1)
 	for _, p := range f.Positions {
 		if r := t.Range(p.Range); r != nil && r.Open != nil {
-			w.cancels = append(w.cancels, s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), w.records))
+			w.cancels = append(w.cancels, s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), tasks.Signal(w.records)))
 		}
 	}
 }

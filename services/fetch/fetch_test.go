@@ -36,7 +36,7 @@ type fakes struct {
 	written   storage.End
 	readErr   error
 	timeAt    storage.Offset // what copies say of every time
-	watchers  []chan<- struct{}
+	watchers  []tasks.Waker
 	batches   []reader.Batch
 	machine   *metadata.Machine
 	reads     int
@@ -92,7 +92,7 @@ func (f *fakes) Latest(context.Context, *metadata.Segment) (storage.End, error) 
 func (f *fakes) OffsetAt(context.Context, *metadata.Segment, storage.Time) (storage.Offset, error) {
 	return f.timeAt, f.readErr
 }
-func (f *fakes) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) func() {
+func (f *fakes) Watch(_ *metadata.Segment, _ storage.End, c tasks.Waker) func() {
 	f.watchers = append(f.watchers, c)
 	return func() {}
 }
@@ -335,10 +335,7 @@ func TestCommittedButNotWritten(t *testing.T) {
 		}
 		f.written = 4 // the follower has given both, but only the first is committed
 		for _, c := range f.watchers {
-			select {
-			case c <- struct{}{}:
-			default:
-			}
+			c.Wake()
 		}
 		if page := <-got; len(page.GetRecords()) != 2 {
 			t.Errorf("%d records: an uncommitted record was read, or a committed one left out", len(page.GetRecords()))
@@ -547,7 +544,7 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 		synctest.Wait() // it waits for the segment to grow
 		f.add(t, 1)
 		f.committed, f.written, f.quiet = 1, 1, false
-		f.watchers[len(f.watchers)-1] <- struct{}{}
+		f.watchers[len(f.watchers)-1].Wake()
 		<-over
 	})
 }
@@ -650,8 +647,8 @@ func TestFetchStopsAtRequestedEnd(t *testing.T) {
 // grownReplicas signals each watch at once, as for a segment that has records past the position.
 type grownReplicas struct{ *fakes }
 
-func (grownReplicas) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) func() {
-	tasks.Notify(c)
+func (grownReplicas) Watch(_ *metadata.Segment, _ storage.End, c tasks.Waker) func() {
+	c.Wake()
 	return func() {}
 }
 

@@ -65,8 +65,9 @@ type conn struct {
 	peer    string
 	idle    time.Duration // the longest wait for the next request; 0 before the first
 	overlap overlap
-	library library // by its own account
-	advised bool    // it was told to use the classic group protocol
+	library library       // by its own account
+	advised bool          // it was told to use the classic group protocol
+	fetches *fetchSession // may be nil
 	session
 }
 
@@ -93,6 +94,7 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 		err = c.catchPanic(ctx, func() error { return c.serveRequest(ctx) })
 	}
 	c.logEnd(ctx, cmp.Or(c.overlap.awaitAtMost(0), err))
+	c.endFetchSession()
 	// Closing with unread requests resets the connection, which can discard the last response.
 	if half, ok := socket.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
 		_ = socket.SetReadDeadline(time.Now().Add(lingerTimeout))

@@ -18,12 +18,13 @@ import (
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 const (
 	maxFetchBytes = 8 << 20
 	maxFetchWait  = time.Minute
-	// pollInterval bounds a wait, in case a primary cannot be watched.
+	// pollInterval is how often all partitions are read, in case a primary cannot be watched.
 	pollInterval = time.Second
 	// readTimeout is how long a request may read, besides its wait.
 	readTimeout = 10 * time.Second
@@ -35,6 +36,8 @@ const (
 	entryMemory = 512
 	// lastKafkaGoVersion is the highest version that the Reader of kafka-go sends.
 	lastKafkaGoVersion = 10
+	// firstSessionVersion is the first version of Fetch with sessions.
+	firstSessionVersion = 7
 	// topicIDVersion is the first version of Fetch and of Produce that names topics by ID.
 	topicIDVersion = 13
 )
@@ -42,40 +45,44 @@ const (
 // fetchCall is one Fetch request in progress.
 type fetchCall struct {
 	*Call
+	*subscription
 	server    *Server
-	reads     []*read
-	room      int    // bytes that the response can still take
-	taken     int    // bytes that it has
-	markers   bool   // the client skips them
-	zone      string // of the client, or ""
+	reads     []*read // of the slots that were due
+	room      int     // bytes that the response can still take
+	taken     int     // bytes that it has
+	ready     int     // bytes that count towards the client's minimum
+	markers   bool    // the client skips them
+	zone      string  // of the client, or ""
 	primaries primaries
 	rest      pause.Backoff // between polls while a partition is blocked
 }
 
-// source is a topic of a request.
-type source struct {
-	*metadata.Topic
-	name string
-	// confirmed means that Topic is not older than the request.
-	confirmed bool
-}
-
-// read is a partition of a request.
+// read is what a request has read of a slot.
 type read struct {
+	*slot
 	page
-	topic    *source
-	offset   int64 // that the client asked for
-	response *kmsg.FetchResponseTopicPartition
+	response kmsg.FetchResponseTopicPartition
 	atEnd    bool // the last attempt reached the end offset
 	err      error
 }
 
-// fetch serves Fetch, without sessions. All stored records are committed, so both isolation levels
-// are the same.
+// fetch serves Fetch. All stored records are committed, so both isolation levels are the same.
 func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res *kmsg.FetchResponse) error {
-	if req.SessionEpoch > 0 {
-		res.ErrorCode, _ = c.Report(ctx, kerr.FetchSessionIDNotFound)
+	subscribed, session, err := c.subscribe(req)
+	if err != nil {
+		res.ErrorCode, _ = c.Report(ctx, err)
 		return nil
+	}
+	if session == nil {
+		defer subscribed.close()
+	} else {
+		res.SessionID = session.id
+	}
+	memory, incremental := entryMemory*(len(subscribed.topics)+subscribed.size), isIncremental(req)
+	if incremental { // any partition can become due, although the request does not list it
+		if err := c.conn.reserve(ctx, c.Ticket, memory); err != nil {
+			return err
+		}
 	}
 	wait := c.Ticket.LimitWait(min(max(time.Duration(req.MaxWaitMillis)*time.Millisecond, 0), maxFetchWait))
 	ctx, cancel := context.WithTimeout(ctx, wait+readTimeout)
@@ -83,75 +90,60 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	allowance, _ := c.Ticket.Allowance()
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
-		Call: c, server: s, zone: c.Ticket.Zone(),
+		Call: c, subscription: subscribed, server: s, zone: c.Ticket.Zone(),
 		rest: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
 	}
-	f.prepareReads(ctx, req, res)
-	f.primaries.server, f.primaries.patient = s, len(f.reads) == 1
+	entries := f.findSources(ctx, req.Version)
+	f.primaries.server, f.primaries.patient = s, subscribed.size == 1
 	// kafka-go delivers a marker as a record. Other clients need it, or retention can overtake
 	// them.
-	f.markers = req.Version > lastKafkaGoVersion || len(f.reads) > 1 || c.conn.library != nameless
+	f.markers = req.Version > lastKafkaGoVersion || subscribed.size > 1 || c.conn.library != nameless
 	// The entries count too, unless they would leave little room for records.
-	f.room = max(min(int(req.MaxBytes)-min(f.ResponseBytes, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
+	f.room = max(min(int(req.MaxBytes)-min(entries, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
-	c.Ticket.Shrink(entryMemory * (len(res.Topics) + len(f.reads)))
-	f.primaries.prefetch(ctx, f.listRemoteSegments())
-	for deadline := time.Now().Add(wait); len(f.reads) > 0; {
-		if !f.poll(ctx, int(req.MinBytes), deadline) {
-			break
-		}
+	c.Ticket.Shrink(memory)
+	due := f.takeDue()
+	f.primaries.prefetch(ctx, f.listRemoteSegments(due))
+	for deadline := time.Now().Add(wait); subscribed.size > 0 && f.poll(ctx, due, int(req.MinBytes), deadline); {
+		due = f.takeDue()
 	}
 	f.finish(ctx)
+	f.respond(res, incremental)
 	return nil
 }
 
-// prepareReads authorizes the topics, and adds their entries to res.
-func (f *fetchCall) prepareReads(ctx context.Context, req *kmsg.FetchRequest, res *kmsg.FetchResponse) {
-	for _, topic := range req.Topics {
-		from, err := f.findSource(ctx, topic, req.Version)
-		entries := make([]kmsg.FetchResponseTopicPartition, len(topic.Partitions))
-		res.Topics = append(res.Topics,
-			kmsg.FetchResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: entries})
-		f.ResponseBytes += len(topic.Topic) + entryBytes*(1+len(entries))
-		for i, p := range topic.Partitions {
-			entries[i].Default()
-			entries[i].Partition, entries[i].HighWatermark = p.Partition, -1
-			f.reads = append(f.reads, &read{
-				page:  page{ticket: f.Ticket, maxBytes: int(p.PartitionMaxBytes), next: p.FetchOffset, end: -1},
-				topic: from, offset: p.FetchOffset, response: &entries[i], err: err,
-			})
-		}
+// findSources authorizes and finds the topics. It returns the most that their entries can take of
+// the response.
+func (f *fetchCall) findSources(ctx context.Context, version int16) (bytes int) {
+	for _, from := range f.topics {
+		from.adopt(f.findSource(ctx, from, version))
+		bytes += len(from.key.name) + entryBytes*(1+len(from.slots))
 	}
-	// A response can end below the client's limit, so the order of the request could starve some.
-	rand.Shuffle(len(f.reads), func(i, j int) { f.reads[i], f.reads[j] = f.reads[j], f.reads[i] })
+	return bytes
 }
 
-func (f *fetchCall) findSource(ctx context.Context, asked kmsg.FetchRequestTopic, version int16) (*source, error) {
-	from, err := &source{name: asked.Topic}, error(nil)
-	if version >= topicIDVersion {
-		from.name, err = f.NameTopic(ctx, asked.TopicID)
+func (f *fetchCall) findSource(ctx context.Context, from *source, version int16) (_ *metadata.Topic, err error) {
+	if from.name = from.key.name; version >= topicIDVersion {
+		from.name, err = f.NameTopic(ctx, from.key.id)
 	}
 	// The consumer of a deleted topic continues in one that reuses its name, as it does without
 	// IDs.
 	if topics := f.server.deps.ControlPlane; errors.Is(err, kerr.UnknownTopicID) && !f.conn.library.adoptsTopicIDs() {
-		if t, ok := topics.CachedTopic(topics.CachedNameOf(asked.TopicID)); ok {
+		if t, ok := topics.CachedTopic(topics.CachedNameOf(from.key.id)); ok {
 			from.name, err = t.Name, nil
 		}
 	}
-	if err = cmp.Or(f.checkServing(from.name), err); err == nil {
-		from.Topic, err = f.FindTopic(ctx, from.name, access.Read)
+	if err = cmp.Or(f.checkServing(from.name), err); err != nil {
+		return nil, err
 	}
-	return from, err
+	return f.FindTopic(ctx, from.name, access.Read)
 }
 
 // listRemoteSegments returns the open segments whose primary is another broker.
-func (f *fetchCall) listRemoteSegments() (remote []*metadata.Segment) {
-	for _, r := range f.reads {
-		if r.err != nil {
-			continue
-		}
-		if p, err := FindPartition(r.topic.Topic, r.response.Partition); err == nil {
-			if open := p.Head().Open; open != nil && open.Primary() != f.server.cfg.Self {
+func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segment) {
+	for _, l := range slots {
+		if t := l.topic.Topic; t != nil && t.Partitions.Count > 0 && checkNumber(t, l.number) == nil {
+			if open := t.RangeAt(partition.PositionOf(l.number)).Open; open != nil && open.Primary() != f.server.cfg.Self {
 				remote = append(remote, open)
 			}
 		}
@@ -159,46 +151,78 @@ func (f *fetchCall) listRemoteSegments() (remote []*metadata.Segment) {
 	return remote
 }
 
-// poll reads each partition once. Unless the response is then complete, it waits for a change, and
-// reports whether to poll again.
-func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) bool {
-	w := newWatcher(&f.server.deps)
-	defer w.stop()
-	began, bytes, complete, blocked := time.Now(), 0, false, false
-	for _, r := range f.reads {
-		if bytes > 0 && time.Since(began) > slowRead {
+// poll reads the partitions that are due. Unless the response is then complete, it waits for a
+// change, and reports whether to poll again.
+func (f *fetchCall) poll(ctx context.Context, due []*slot, minBytes int, deadline time.Time) bool {
+	// A response can end below the client's limit, so a fixed order could starve some.
+	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] })
+	began, complete, blocked := time.Now(), false, false
+	for _, l := range due {
+		if f.ready > 0 && time.Since(began) > slowRead {
 			f.room = 0 // the other partitions only report their ends
 		}
-		if r.topic.Topic != nil {
-			r.err = f.readConfirmed(ctx, r, w)
-		}
+		r := f.readSlot(ctx, l)
 		if isTransient(r.err) {
 			blocked = true
 		} else if r.err != nil || r.filled || r.response.PreferredReadReplica >= 0 {
 			complete = true
 		}
-		if r.bytes > 0 || r.next > r.offset && f.markers {
-			bytes += max(r.bytes, 1)
+		if r.err != nil || r.next < r.end { // no watch announces that a retry can succeed
+			l.makeDue()
 		}
 	}
-	wait := min(pollInterval, time.Until(deadline))
-	if complete || f.room <= 0 || bytes >= minBytes || wait <= 0 {
+	left := time.Until(deadline)
+	if complete || f.room <= 0 || f.ready >= minBytes || left <= 0 {
 		return false
 	}
+	wait := min(left, pollInterval-time.Since(f.swept))
 	if blocked {
 		wait = min(wait, blockedInterval)
 	}
 	// A watch fires at once while its segment has records that cannot be read.
-	if blocked && len(w.records) > 0 {
+	if blocked && len(f.changed) > 0 {
 		_ = pause.For(ctx, min(f.rest.Next(), wait))
 	}
-	return w.wait(ctx, f.Draining, wait) && time.Now().Before(deadline)
+	select {
+	case <-f.changed:
+	case <-time.After(wait):
+	case <-f.Draining:
+		return false
+	case <-ctx.Done():
+		return false
+	}
+	return time.Now().Before(deadline)
+}
+
+// readSlot starts or continues the read of a slot.
+func (f *fetchCall) readSlot(ctx context.Context, l *slot) *read {
+	r := l.read
+	if r == nil {
+		r = &read{
+			slot: l, page: page{ticket: f.Ticket, maxBytes: int(l.limit), next: l.offset, end: -1}, err: l.topic.err,
+		}
+		r.response.Default()
+		r.response.Partition, r.response.HighWatermark = l.number, -1
+		l.read, f.reads = r, append(f.reads, r)
+	}
+	if l.topic.Topic != nil {
+		f.ready -= f.countReady(r)
+		r.err = f.readConfirmed(ctx, r)
+		f.ready += f.countReady(r)
+	}
+	return r
+}
+
+func (f *fetchCall) countReady(r *read) int {
+	if r.next > r.offset && f.markers {
+		return max(r.bytes, 1)
+	}
+	return r.bytes
 }
 
 // readConfirmed returns a final error only if the metadata is as new as the request (INV-W4).
-func (f *fetchCall) readConfirmed(ctx context.Context, r *read, w *watcher) error {
-	r.topic.Topic = w.watchTopic(r.topic.Topic)
-	err := f.readPartition(ctx, r, w)
+func (f *fetchCall) readConfirmed(ctx context.Context, r *read) error {
+	err := f.readPartition(ctx, r)
 	if err == nil || isTransient(err) || r.topic.confirmed {
 		return err
 	}
@@ -210,13 +234,13 @@ func (f *fetchCall) readConfirmed(ctx context.Context, r *read, w *watcher) erro
 		return kerr.NotLeaderForPartition
 	}
 	r.topic.Topic, r.topic.confirmed = t, true
-	return f.readPartition(ctx, r, w)
+	return f.readPartition(ctx, r)
 }
 
 // readPartition adds what a partition has after the page.
-func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) error {
+func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 	t, deps := r.topic.Topic, &f.server.deps
-	p, err := FindPartition(t, r.response.Partition)
+	p, err := FindPartition(t, r.number)
 	if err != nil {
 		return err
 	}
@@ -226,9 +250,11 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 	if r.response.LogStartOffset = p.Start(); r.next < r.response.LogStartOffset {
 		return kerr.OffsetOutOfRange
 	}
-	if head := p.Head(); head.Open != nil {
-		_, at := metadata.Partition{head}.Locate(r.next)
-		if w.watchSegment(head.Open, at); r.atEnd && r.next >= p.SealedEnd() && !deps.Replicas.Grown(head.Open, at) {
+	if r.head = p.Head(); r.head.Open == nil {
+		r.stopWatching()
+	} else {
+		_, at := metadata.Partition{r.head}.Locate(r.next)
+		if r.watch(r.head.Open, at); r.atEnd && r.next >= p.SealedEnd() && !deps.Replicas.Grown(r.head.Open, at) {
 			return nil
 		}
 	}
@@ -261,7 +287,7 @@ func (f *fetchCall) redirect(r *read) bool {
 		return false
 	}
 	s, t := f.server, r.topic.Topic
-	near, found := s.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.response.Partition,
+	near, found := s.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.number,
 		CountReplicas(s.deps.ControlPlane.CachedState(), t))
 	if found {
 		r.response.PreferredReadReplica, r.next = near, r.offset
@@ -310,7 +336,7 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 func (f *fetchCall) reportJump(ctx context.Context, r *read) {
 	f.server.jumps.Add(1)
 	f.Warn(ctx, "a Kafka consumer skipped offsets whose records have expired or may be lost",
-		"topic", r.topic.name, "partition", r.response.Partition, "fetch_offset", r.offset)
+		"topic", r.topic.name, "partition", r.number, "fetch_offset", r.offset)
 }
 
 // finish converts the pages, and completes the entries of the response.
@@ -345,6 +371,42 @@ func (f *fetchCall) finish(ctx context.Context) {
 			r.response.HighWatermark = r.end
 		}
 		r.response.LastStableOffset = r.response.HighWatermark
+	}
+}
+
+// respond adds the entries to res: all, or for an incremental request those with news. A slot
+// stays due unless its client has reached the end.
+func (f *fetchCall) respond(res *kmsg.FetchResponse, incremental bool) {
+	indexes := map[*source]int{}
+	entriesOf := func(from *source) *[]kmsg.FetchResponseTopicPartition {
+		i, found := indexes[from]
+		if !found {
+			i, indexes[from] = len(res.Topics), len(res.Topics)
+			res.Topics = append(res.Topics, kmsg.FetchResponseTopic{Topic: from.key.name, TopicID: from.key.id})
+			f.ResponseBytes += len(from.key.name) + entryBytes
+		}
+		return &res.Topics[i].Partitions
+	}
+	if !incremental { // in the order of the request
+		f.reads = f.reads[:0]
+		for _, from := range f.topics {
+			*entriesOf(from) = make([]kmsg.FetchResponseTopicPartition, 0, len(from.slots))
+			for _, l := range from.slots {
+				f.reads = append(f.reads, l.read)
+			}
+		}
+	}
+	for _, r := range f.reads {
+		p := &r.response
+		if !incremental || len(p.RecordBatches) > 0 || p.ErrorCode != 0 || p.PreferredReadReplica >= 0 ||
+			p.HighWatermark != r.toldEnd || p.LogStartOffset != r.toldStart {
+			entries := entriesOf(r.topic)
+			*entries, f.ResponseBytes = append(*entries, *p), f.ResponseBytes+entryBytes
+		}
+		r.read, r.toldStart, r.toldEnd = nil, p.LogStartOffset, p.HighWatermark
+		if !r.atEnd || r.next != r.offset {
+			r.makeDue()
+		}
 	}
 }
 

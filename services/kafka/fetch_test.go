@@ -25,7 +25,7 @@ func (c staleCache) CachedTopic(string) (*metadata.Topic, bool) { return c.cache
 func (c staleCache) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
 	return c.cached, nil
 }
-func (staleCache) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil, func() {} }
+func (staleCache) WatchTopic(storage.TopicUID, tasks.Waker) func() { return func() {} }
 func (c staleCache) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	if c.fresh == nil {
 		return nil, storage.ErrUnavailable
@@ -36,7 +36,7 @@ func (c staleCache) ReadTopic(context.Context, string) (*metadata.Topic, error) 
 // deposed is a primary that has an empty segment, and no quorum.
 type deposed struct{ fetch.Replicas }
 
-func (deposed) Watch(*metadata.Segment, storage.End, chan<- struct{}) func() { return func() {} }
+func (deposed) Watch(*metadata.Segment, storage.End, tasks.Waker) func() { return func() {} }
 func (deposed) Latest(context.Context, *metadata.Segment) (storage.End, error) {
 	return 0, storage.ErrFenced
 }
@@ -121,8 +121,8 @@ type unreadable struct {
 	calls int
 }
 
-func (*unreadable) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) func() {
-	tasks.Notify(c)
+func (*unreadable) Watch(_ *metadata.Segment, _ storage.End, c tasks.Waker) func() {
+	c.Wake()
 	return func() {}
 }
 

@@ -8,6 +8,8 @@
 //   - unsupported.go refuses transactions and the calls without a handler.
 //   - partitions.go resolves partitions, fetch.go reads them, offsets.go finds their offsets, and
 //     search.go searches them by time.
+//   - subscription.go finds the partitions that a fetch must read, and sessions.go keeps them
+//     between its requests.
 //   - errors.go assigns Kafka's error codes.
 //
 // Run owns one goroutine per connection, one per Produce request, and those that ask primaries for
@@ -27,6 +29,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -54,6 +57,7 @@ type ControlPlane interface {
 	CachedNameOf(storage.TopicUID) string
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	CountContacts() (kept, lost int)
+	WatchTopic(storage.TopicUID, tasks.Waker) (done func())
 	fetch.Topics
 }
 
@@ -85,7 +89,8 @@ type Server struct {
 	warnings    pause.Limiter
 	latencies   sync.Map       // *latency by storage.BrokerID
 	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
-	blocked     sync.Map       // the set of pipeline.Partition that writes do not wait for
+	sessions    sessionBudget
+	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
 	startDrain context.CancelFunc

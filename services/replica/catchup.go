@@ -8,7 +8,6 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/replication/catchup"
@@ -55,7 +54,7 @@ func (sh *shipper) catchUpLoop(ctx context.Context) {
 func (sh *shipper) probe(ctx context.Context, feeds []*feed) {
 	appends := make([]*intrav1.SegmentAppend, len(feeds))
 	for i, f := range feeds {
-		appends[i] = &intrav1.SegmentAppend{Segment: rpc.SegmentKey(f.p.id)}
+		appends[i] = &intrav1.SegmentAppend{Segment: f.p.key}
 	}
 	answers, err := sh.link.Call(ctx, wire.ShipTimeout, appends...)
 	for i, f := range feeds {

@@ -7,9 +7,11 @@ import (
 	"sync"
 	"time"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/condition"
@@ -28,6 +30,7 @@ const maxWaiterAge = time.Minute
 type primary struct {
 	s      *Service
 	id     storage.SegmentID
+	key    *intrav1.SegmentKey // id on the wire
 	slice  storage.Slice
 	base   storage.Offset
 	quorum int
@@ -50,7 +53,7 @@ type primary struct {
 	fenced          bool      // nothing is appended or shipped any more
 	sealRequested   bool      // a failover was requested and nothing has committed since
 	sealRequestedAt time.Time
-	watchers        map[chan<- struct{}]struct{}
+	watchers        map[tasks.Waker]struct{}
 	contact         contact
 	// drainUntil rejects appends ahead of a seal. It expires in case no fence follows.
 	drainUntil time.Time
@@ -87,6 +90,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 	p := &primary{
 		s:       s,
 		id:      h.ID,
+		key:     rpc.SegmentKey(h.ID),
 		slice:   h.Slice,
 		base:    h.Base,
 		opened:  now,
@@ -382,7 +386,9 @@ func (p *primary) onLocalSync(end storage.End, err error) {
 		p.maybeRequestSeal()
 		return
 	}
-	p.trimTailCache()
+	if p.tailCache.bytes > smallTailCacheBytes {
+		p.trimTailCache()
+	}
 	p.stalledSince = p.s.deps.Now()
 	if end == storage.EndBefore(p.machine.Next()) {
 		p.stalledSince = time.Time{}
@@ -443,7 +449,7 @@ func (p *primary) unlockAndNotify(ready []waiter) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c := range p.watchers {
-		tasks.Notify(c)
+		c.Wake()
 	}
 }
 
@@ -462,7 +468,7 @@ func (p *primary) stopAppends() (waiting bool, table *history.Table) {
 		f.leaveBacklog()
 	}
 	for c := range p.watchers {
-		tasks.Notify(c)
+		c.Wake()
 	}
 	return len(p.waiters) > 0, p.captureTable()
 }

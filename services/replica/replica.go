@@ -150,9 +150,9 @@ type Service struct {
 	pullers     map[storage.BrokerID]*wire.Puller
 	opening     map[storage.SegmentID]bool // being created, with this broker as their primary
 	rejoining   map[storage.SegmentID]bool
-	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // watchers of segments that are not open yet
-	busy        map[storage.RangeID]bool                           // see Traffic
-	pastTraffic map[storage.RangeID]traffic.Volume                 // of segments that are not served any more
+	expected    map[storage.SegmentID]map[tasks.Waker]struct{} // watchers of segments that are not open yet
+	busy        map[storage.RangeID]bool                       // see Traffic
+	pastTraffic map[storage.RangeID]traffic.Volume             // of segments that are not served any more
 }
 
 // New returns the service. It does no I/O.
@@ -183,7 +183,7 @@ func New(cfg Config, deps Deps) *Service {
 		shippers:            map[storage.BrokerID]*shipper{},
 		pullers:             map[storage.BrokerID]*wire.Puller{},
 		rejoining:           map[storage.SegmentID]bool{},
-		expected:            map[storage.SegmentID]map[chan<- struct{}]struct{}{},
+		expected:            map[storage.SegmentID]map[tasks.Waker]struct{}{},
 		followerBufferBytes: cfg.MaxLag,
 		pastTraffic:         map[storage.RangeID]traffic.Volume{},
 		opening:             map[storage.SegmentID]bool{},

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -263,7 +264,7 @@ func (s *Service) readWritten(
 	ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, most int,
 ) ([]reader.Batch, error) {
 	wake := make(chan struct{}, 1)
-	defer s.deps.Store.Watch(id, wake)()
+	defer s.deps.Store.Watch(id, tasks.Signal(wake))()
 	for {
 		got, err := s.deps.Store.Read(id, from, limit, most, nil)
 		if err != nil || len(got) > 0 || !limit.Holds(from) {

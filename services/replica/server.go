@@ -9,6 +9,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -49,76 +50,76 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 
 // queueAppends is wire.Receiver.Queue.
 func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
-	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
+	answers := make([]intrav1.SegmentAnswer, len(req.GetAppends()))
+	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(answers))}
+	var mu sync.Mutex // of answers
+	done := func(err error) {
+		defer durable.Done()
+		if err != nil { // the storage has failed, for all segments
+			mu.Lock()
+			defer mu.Unlock()
+			for i := range answers {
+				wire.Refuse(&answers[i], err, 0)
+			}
+		}
+	}
 	for i, a := range req.GetAppends() {
-		out.Answers[i] = &intrav1.SegmentAnswer{}
-		s.appendAsFollower(a, out.Answers[i], durable)
+		end, err := s.appendAsFollower(a, durable, done)
+		mu.Lock()
+		if out.Answers[i] = &answers[i]; err != nil {
+			wire.Refuse(&answers[i], err, end)
+		} else if answers[i].Refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
+			answers[i].End = uint64(end)
+		}
+		mu.Unlock()
 	}
 	return out
 }
 
-// appendAsFollower queues the batches of one segment. answer is valid once durable is done.
-func (s *Service) appendAsFollower(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer, durable *sync.WaitGroup) {
+// appendAsFollower queues the batches of one segment, adds them to durable, and returns the end to
+// report. done receives the result of each.
+func (s *Service) appendAsFollower(
+	a *intrav1.SegmentAppend, durable *sync.WaitGroup, done func(error),
+) (end storage.End, _ error) {
 	id, err := rpc.ParseSegmentKey(a.GetSegment())
 	if err != nil {
-		wire.Refuse(answer, err, 0)
-		return
+		return 0, err
 	}
 	if len(a.GetBatches()) == 0 {
-		s.handleContact(id, answer)
-		return
+		return 0, s.checkFollowing(id)
 	}
-	var mu sync.Mutex // the callbacks of one segment come one after another, but not on this goroutine
-	end := storage.End(0)
 	for _, b := range a.GetBatches() {
 		h, err := batch.ParseHeader(b)
 		if err == nil {
 			durable.Add(1)
-			err = s.deps.Store.Append(id, &h, b, func(err error) {
-				mu.Lock()
-				defer durable.Done()
-				defer mu.Unlock()
-				if err != nil {
-					wire.Refuse(answer, err, 0)
-				}
-			})
-			if err != nil {
+			if err = s.deps.Store.Append(id, &h, b, done); err != nil {
 				durable.Done()
 			}
 		}
 		if err != nil {
-			mu.Lock()
-			wire.Refuse(answer, err, s.endForRejection(id, err))
-			mu.Unlock()
-			return
+			return s.endForRejection(id, err), err
 		}
 		end = h.End()
 	}
-	mu.Lock()
-	defer mu.Unlock()
-	if answer.Refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
-		answer.End = uint64(end)
-	}
+	return end, nil
 }
 
-// handleContact fills in whether the replica would accept an append now.
-func (s *Service) handleContact(id storage.SegmentID, answer *intrav1.SegmentAnswer) {
-	err := s.deps.Store.Failed()
-	if err == nil {
-		info, ierr := s.deps.Store.Info(id)
-		switch err = ierr; {
-		case err != nil:
-		case info.Damaged != nil:
-			err = storage.ErrDamaged
-		case info.State == "fenced":
-			err = storage.ErrFenced
-		case info.State == "sealed":
-			err = storage.ErrSealed
-		}
+// checkFollowing returns nil if the replica would accept an append now.
+func (s *Service) checkFollowing(id storage.SegmentID) error {
+	if err := s.deps.Store.Failed(); err != nil {
+		return err
 	}
-	if err != nil {
-		wire.Refuse(answer, err, 0)
+	switch info, err := s.deps.Store.Info(id); {
+	case err != nil:
+		return err
+	case info.Damaged != nil:
+		return storage.ErrDamaged
+	case info.State == "fenced":
+		return storage.ErrFenced
+	case info.State == "sealed":
+		return storage.ErrSealed
 	}
+	return nil
 }
 
 // endForRejection returns the end to report with a rejection. A fenced or sealed replica never
@@ -300,7 +301,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 		}
 	}
 	wake := make(chan struct{}, 1)
-	defer v.s.Watch(id, wake)()
+	defer v.s.Watch(id, tasks.Signal(wake))()
 	wait := time.NewTimer(min(time.Duration(req.GetWaitMs())*time.Millisecond, wire.MaxTailWait))
 	defer wait.Stop()
 	for {

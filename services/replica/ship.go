@@ -10,7 +10,6 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/replication/catchup"
@@ -91,17 +90,19 @@ func (sh *shipper) canSend() bool { return len(sh.queue) > 0 && sh.inFlight < wi
 
 // part is one segment's share of a request.
 type part struct {
-	f    *feed
-	call replication.Call
-	req  *intrav1.SegmentAppend
-	size int
-	last bool // it includes the newest batch
+	f       *feed
+	call    replication.Call
+	from    storage.Offset
+	batches [][]byte
+	size    int
+	last    bool // it includes the newest batch
 }
 
 func appendsOf(parts []part) []*intrav1.SegmentAppend {
-	appends := make([]*intrav1.SegmentAppend, len(parts))
+	messages, appends := make([]intrav1.SegmentAppend, len(parts)), make([]*intrav1.SegmentAppend, len(parts))
 	for i := range parts {
-		appends[i] = parts[i].req
+		p, a := &parts[i], &messages[i]
+		a.Segment, a.First, a.Batches, appends[i] = p.f.p.key, uint64(p.from), p.batches, a
 	}
 	return appends
 }
@@ -159,6 +160,9 @@ func (sh *shipper) collectRequest() (parts []part) {
 			sh.mu.Unlock()
 			break
 		}
+		if parts == nil {
+			parts = make([]part, 0, len(sh.queue))
+		}
 		f := sh.queue[0]
 		sh.queue[0] = nil
 		if sh.queue = sh.queue[1:]; len(sh.queue) == 0 {
@@ -214,9 +218,7 @@ func (f *feed) takeBuffered(from storage.Offset, room int) (_ part, ok bool) {
 // newPart records that the batches in [from, end) are in flight. The caller must hold the primary's
 // mu.
 func (f *feed) newPart(from storage.Offset, end storage.End, batches [][]byte) part {
-	out := part{f: f, call: f.Sent(from, end), req: &intrav1.SegmentAppend{
-		Segment: rpc.SegmentKey(f.p.id), First: uint64(from), Batches: batches,
-	}}
+	out := part{f: f, call: f.Sent(from, end), from: from, batches: batches}
 	for _, b := range batches {
 		out.size += len(b)
 	}

@@ -14,6 +14,9 @@ import (
 // maxTailCacheBytes limits the tail cache of one segment.
 const maxTailCacheBytes = 4 << 20
 
+// smallTailCacheBytes is the size up to which only the maintenance trims a tail cache.
+const smallTailCacheBytes = 16 << 10
+
 // tailCache holds the newest batches of a segment, which may not be in its file yet. Consumers can
 // read them as soon as they commit, however busy the disk is.
 type tailCache struct {

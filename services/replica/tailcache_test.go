@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
@@ -51,11 +52,11 @@ func TestTailIsReadableBeforeSegmentFileIsWritten(t *testing.T) {
 func TestWaitingReaderWakesWhenSegmentOpens(t *testing.T) {
 	c := newCluster(t, 1, Config{})
 	wake := make(chan struct{}, 1)
-	early := c.brokers[0].Watch(id, wake)
+	early := c.brokers[0].Watch(id, tasks.Signal(wake))
 	seg := c.open(1, 1)
 	<-wake
 	early()
-	defer c.brokers[0].Watch(id, wake)()
+	defer c.brokers[0].Watch(id, tasks.Signal(wake))()
 	c.must(c.brokers[0], seg, "0")
 	<-wake
 	if len(c.brokers[0].expected) != 0 {

@@ -7,7 +7,7 @@ import (
 
 // Watch signals c when a segment commits or writes more data or changes state. The segment need not
 // be open yet.
-func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
+func (s *Service) Watch(id storage.SegmentID, c tasks.Waker) (cancel func()) {
 	stop := s.deps.Store.Watch(id, c)
 	p := s.findPrimary(id)
 	if p == nil {
@@ -25,7 +25,7 @@ func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func())
 	}
 	p.mu.Lock()
 	if p.watchers == nil {
-		p.watchers = map[chan<- struct{}]struct{}{}
+		p.watchers = map[tasks.Waker]struct{}{}
 	}
 	p.watchers[c] = struct{}{}
 	p.mu.Unlock()
@@ -39,14 +39,14 @@ func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func())
 
 // watchForOpen registers c for the opening of a segment. If it is already open, it returns the
 // primary instead.
-func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary {
+func (s *Service) watchForOpen(id storage.SegmentID, c tasks.Waker) *primary {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p := s.primaries[id]; p != nil {
 		return p
 	}
 	if s.expected[id] == nil {
-		s.expected[id] = map[chan<- struct{}]struct{}{}
+		s.expected[id] = map[tasks.Waker]struct{}{}
 	}
 	s.expected[id][c] = struct{}{}
 	return nil
@@ -55,7 +55,7 @@ func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary
 // notifyOpened wakes the watchers of a newly opened segment. The caller must hold mu.
 func (s *Service) notifyOpened(id storage.SegmentID) {
 	for c := range s.expected[id] {
-		tasks.Notify(c)
+		c.Wake()
 	}
 	delete(s.expected, id)
 }

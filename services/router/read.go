@@ -9,6 +9,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -292,9 +293,9 @@ func (r *Router) offsetAt(
 	return there.OffsetAt(ctx, seg.ID, at)
 }
 
-// Watch signals c whenever an open segment may have readable data after beyond, until cancel is
-// called.
-func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
+// Watch wakes c when an open segment may have readable data after beyond, unless cancel is called
+// first. A caller that was woken must watch again.
+func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c tasks.Waker) (cancel func()) {
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Watch(seg.ID, c)
 	}

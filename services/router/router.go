@@ -45,7 +45,7 @@ type Local interface {
 	ControlOffsets(storage.SegmentID) []storage.Offset
 	Contact(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
-	Watch(storage.SegmentID, chan<- struct{}) (cancel func())
+	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
 // Store reads this broker's replicas.

@@ -35,19 +35,19 @@ type tails struct {
 }
 
 type tail struct {
-	waiting map[chan<- struct{}]storage.End // the end that each watcher has seen
+	waiting map[tasks.Waker]storage.End // the end that each watcher has seen
 	end     storage.End
 	known   bool // the last poll succeeded and returned end
 }
 
-// watchSegment signals c when the segment grows past beyond or polling fails, until cancel is
-// called.
-func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
+// watchSegment wakes c whenever polling fails, and once when the segment grows past beyond, unless
+// cancel is called first.
+func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c tasks.Waker) (cancel func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.bySegment[seg.ID]
 	if t == nil {
-		t = &tail{waiting: map[chan<- struct{}]storage.End{}}
+		t = &tail{waiting: map[tasks.Waker]storage.End{}}
 		if !s.start(func(ctx context.Context) { s.pollLoop(ctx, seg, t) }) {
 			return func() {}
 		}
@@ -55,7 +55,7 @@ func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<-
 	}
 	t.waiting[c] = beyond
 	if t.known && t.end > beyond {
-		tasks.Notify(c)
+		c.Wake()
 	}
 	return func() {
 		s.mu.Lock()
@@ -95,16 +95,19 @@ func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, end storage.End, err error) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	lost := t.known && err != nil
+	lost, watched := t.known && err != nil, len(t.waiting) > 0
 	t.end, t.known = end, err == nil
 	for c, beyond := range t.waiting {
 		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise
 		// spin.
 		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
-			tasks.Notify(c)
+			c.Wake()
+		}
+		if t.known && end > beyond { // or an idle fetch session would cause a poll for every commit
+			delete(t.waiting, c)
 		}
 	}
-	if len(t.waiting) > 0 && ctx.Err() == nil {
+	if watched && ctx.Err() == nil {
 		return true
 	}
 	if s.bySegment[id] == t {

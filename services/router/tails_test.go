@@ -70,7 +70,7 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 			for range readers {
 				all.Go(func() {
 					c := make(chan struct{}, 1)
-					defer s.watchSegment(seg, 7, c)()
+					defer s.watchSegment(seg, 7, tasks.Signal(c))()
 					select {
 					case <-c:
 						mu.Lock()

@@ -8,6 +8,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -104,7 +105,7 @@ func (r *Router) readFollower(ctx context.Context, read followerRead) []reader.B
 func (r *Router) awaitFollower(ctx context.Context, read followerRead) []reader.Batch {
 	written := make(chan struct{}, 1)
 	if read.broker == r.cfg.Self {
-		defer r.deps.Local.Watch(read.id, written)()
+		defer r.deps.Local.Watch(read.id, tasks.Signal(written))()
 	}
 	rest := pause.Backoff{First: time.Millisecond, Most: lagWait / 5}
 	for began := time.Now(); ; {

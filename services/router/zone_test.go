@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -42,7 +43,7 @@ type emptyReplica struct {
 	onRead func()
 }
 
-func (*emptyReplica) Watch(storage.SegmentID, chan<- struct{}) func() { return func() {} }
+func (*emptyReplica) Watch(storage.SegmentID, tasks.Waker) func() { return func() {} }
 
 func (e *emptyReplica) Read(
 	storage.SegmentID, storage.Offset, storage.End, int, func(int) []byte,

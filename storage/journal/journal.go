@@ -4,7 +4,7 @@
 //
 // Append is safe for concurrent use and does no I/O. Run owns two goroutines: the writer, which
 // alone accesses the current file, and one that preallocates files. A single consumer receives
-// durable groups in order from Next.
+// durable groups in order from Await and TryNext.
 //
 // After a crash, the journal holds every entry whose Done was called with nil, in append order, and
 // possibly some later entries. Of large appends it holds only the edges and the location; see
@@ -104,11 +104,11 @@ type Entry struct {
 	Done func(error)
 }
 
-// Group is a durable commit group, as returned by Next.
+// Group is a durable commit group, as returned by TryNext.
 type Group struct {
 	Number  uint64
 	Entries []Entry
-	bytes   int64
+	Bytes   int64  // of the entries' data
 	lent    *group // owns the entries' buffer; nil if the data was copied
 }
 
@@ -155,7 +155,9 @@ type Journal struct {
 	queue        []*group // the last one is filled by Append
 	spare        []*group
 	lent         int     // buffers that the consumer holds
-	durable      []Group // for Next
+	durable      []Group // for the consumer
+	gathered     int64   // bytes in durable
+	needed       uint64  // the consumer must not delay the groups up to this one
 	pending      int64
 	failed       error
 	closed       bool
@@ -433,7 +435,6 @@ func (j *Journal) WriteGroup() (bool, error) {
 	j.mu.Unlock()
 	g.runCallbacks(nil) // before the consumer takes ownership of the entries
 	j.publishGroup(g, number, lend)
-	j.signal(j.ready)
 	return true, nil
 }
 
@@ -543,16 +544,22 @@ func (g *group) pointEntriesAt(buf []byte) {
 
 // publishGroup passes a durable group to the consumer, lending it the write buffer or a copy.
 func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
-	out := Group{Number: number, Entries: g.entries, bytes: g.bytes}
+	out, small := Group{Number: number, Entries: g.entries, Bytes: g.bytes}, g.hasOnlySmallAppends()
 	if lend {
 		out.lent = g
 	} else {
 		g.pointEntriesAt(bytes.Clone(g.buf[:g.n]))
+		out.Entries = slices.Clone(g.entries)
 	}
-	g.entries = nil
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.durable = append(j.durable, out)
+	j.durable, j.gathered = append(j.durable, out), j.gathered+out.Bytes
+	if !small || j.gathered >= GatherBytes {
+		j.needed = number
+	}
+	if len(j.durable) == 1 || j.isNeeded() {
+		j.signal(j.ready)
+	}
 	if !lend {
 		j.recycleBuffer(g)
 	}
@@ -561,50 +568,10 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 // recycleBuffer keeps a group's buffer for reuse. Several are kept, so that filling, writing and
 // consuming can overlap. Called with mu held.
 func (j *Journal) recycleBuffer(g *group) {
-	*g = group{buf: g.buf, n: groupHeaderSize}
+	clear(g.entries)
+	*g = group{buf: g.buf, n: groupHeaderSize, entries: g.entries[:0]}
 	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
 		j.spare = append(j.spare, g)
-	}
-}
-
-// Next returns the oldest durable group that was not taken yet, waiting for one. It returns ctx's
-// error, or the storage failure once every durable group was taken. One consumer only.
-func (j *Journal) Next(ctx context.Context) (Group, error) {
-	for {
-		g, ok, err := j.TryNext()
-		if ok || err != nil {
-			return g, err
-		}
-		select {
-		case <-j.ready:
-		case <-ctx.Done():
-			return Group{}, ctx.Err()
-		}
-	}
-}
-
-// TryNext is Next without waiting.
-func (j *Journal) TryNext() (Group, bool, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if len(j.durable) > 0 {
-		g := j.durable[0]
-		j.durable[0] = Group{}
-		j.durable = j.durable[1:]
-		return g, true, nil
-	}
-	j.durable = nil
-	return Group{}, false, j.failed
-}
-
-// Applied releases a group whose data the consumer no longer needs. Call it once per group.
-func (j *Journal) Applied(g Group) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.pending -= g.bytes
-	if g.lent != nil {
-		j.lent--
-		j.recycleBuffer(g.lent)
 	}
 }
 

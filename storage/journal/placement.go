@@ -12,7 +12,7 @@ import (
 type Run struct {
 	Extent
 	Segment storage.SegmentID
-	Entries []Entry
+	Entries []*Entry
 }
 
 // Placer writes the bodies of runs to their segment files, and returns the runs whose body and file
@@ -29,7 +29,8 @@ func findRuns(g *group, minBytes int64) (runs []*Run) {
 		return nil
 	}
 	bySegment := map[storage.SegmentID]*Run{}
-	for _, e := range g.entries {
+	for i := range g.entries {
+		e := &g.entries[i]
 		if e.Extent.Len() == 0 {
 			continue
 		}

@@ -6,17 +6,14 @@ import (
 	"fmt"
 	"iter"
 	"math"
-	"path"
-	"sort"
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/segment"
-	"github.com/malachilog/malachi/storage/vfs"
-	"github.com/malachilog/malachi/storage/vfs/openfiles"
 )
 
 const (
@@ -24,6 +21,8 @@ const (
 	joinBytes = 256 << 10
 	// largeBytes is the size from which copying a batch costs more than a write of its own.
 	largeBytes = 32 << 10
+	// gatherDelay is how long small appends stay only in the journal, unless a reader needs them.
+	gatherDelay = 500 * time.Millisecond
 )
 
 // Run applies durable commit groups to the segment files and takes checkpoints until ctx is done.
@@ -57,20 +56,14 @@ func (s *Store) Run(ctx context.Context) error {
 
 // applyLoop applies durable commit groups until ctx is done or the journal fails.
 func (s *Store) applyLoop(ctx context.Context, due chan<- struct{}) {
-	for {
-		g, err := s.j.Next(ctx)
-		if err != nil {
-			return // ctx, or the failure that Run returns
-		}
-		if err := s.applyEntries(g); err != nil {
-			s.fail(err)
+	s.applying.Store(true)
+	defer s.applying.Store(false)
+	for s.j.Await(ctx, gatherDelay) == nil { // Run returns a failure
+		if _, err := s.applyGroups(journal.GatherBytes); err != nil {
 			return
 		}
 		if s.j.CheckpointDue() {
-			select {
-			case due <- struct{}{}:
-			default:
-			}
+			tasks.Notify(due)
 		}
 	}
 }
@@ -78,7 +71,7 @@ func (s *Store) applyLoop(ctx context.Context, due chan<- struct{}) {
 // applyAll applies what is durable by now, without waiting.
 func (s *Store) applyAll() error {
 	for {
-		ok, err := s.ApplyGroup()
+		ok, err := s.applyGroups(journal.GatherBytes)
 		if err != nil || !ok {
 			return err
 		}
@@ -87,67 +80,89 @@ func (s *Store) applyAll() error {
 
 // ApplyGroup applies the next durable commit group and reports whether there was one. Only Run, or
 // a test in its place, may call it.
-func (s *Store) ApplyGroup() (bool, error) {
-	g, ok, err := s.j.TryNext()
-	if err != nil || !ok {
-		return false, err
+func (s *Store) ApplyGroup() (bool, error) { return s.applyGroups(0) }
+
+// applyGroups applies durable commit groups together, until they exceed limit bytes. It reports
+// whether there was one.
+func (s *Store) applyGroups(limit int64) (bool, error) {
+	var groups []journal.Group
+	for size := int64(-1); size < limit; {
+		g, ok, err := s.j.TryNext()
+		if !ok && groups == nil {
+			return false, err
+		}
+		if !ok {
+			break
+		}
+		groups, size = append(groups, g), max(size, 0)+g.Bytes
 	}
-	if err := s.applyEntries(g); err != nil {
+	if err := s.applyEntries(groups); err != nil {
 		s.fail(err)
 		return false, err
 	}
 	return true, nil
 }
 
-// applyEntries applies one commit group to the segment files, coalescing small appends.
-func (s *Store) applyEntries(g journal.Group) error {
+// applyEntries applies commit groups to the segment files, with one write for the consecutive small
+// appends of each segment.
+func (s *Store) applyEntries(groups []journal.Group) error {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	var touched []*replica
-	runs := map[*replica][]journal.Entry{}
-	for _, e := range g.Entries {
-		if e.Kind == journal.KindCheckpoint {
-			continue
-		}
-		s.changedSinceCheckpoint = true
-		r := s.lookup(e.Segment)
-		if r == nil && e.Kind == journal.KindDropped {
-			continue // a sealed segment or an orphaned file
-		}
-		if r == nil {
-			return fmt.Errorf("journal refers to unknown segment %s: %w", e.Segment, storage.ErrCorrupt)
-		}
-		switch e.Kind {
-		case journal.KindAppend, journal.KindRecovered:
-			if len(runs[r]) == 0 {
-				touched = append(touched, r)
-			}
-			runs[r] = append(runs[r], e)
-		default:
-			if err := s.applyBatches(r, runs[r]); err != nil {
-				return err
-			}
-			runs[r] = nil
-			if err := s.applyControlEntry(r, e); err != nil {
+	for _, g := range groups {
+		for i := range g.Entries {
+			if err := s.applyEntry(&g.Entries[i], &touched); err != nil {
 				return err
 			}
 		}
 	}
 	for _, r := range touched {
-		if err := s.applyBatches(r, runs[r]); err != nil {
+		if err := s.applyBatches(r); err != nil {
 			return err
 		}
-		runs[r] = nil
 	}
-	s.applied = g.Number
-	s.j.Applied(g)
+	for _, g := range groups {
+		s.applied = g.Number
+		s.j.Applied(g)
+	}
 	return nil
 }
 
-// applyBatches writes a replica's consecutive batches of one group, and makes them readable.
-func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
+// applyEntry applies a control entry, or gathers an append and adds its replica to touched.
+func (s *Store) applyEntry(e *journal.Entry, touched *[]*replica) error {
+	if e.Kind == journal.KindCheckpoint {
+		return nil
+	}
+	s.changedSinceCheckpoint = true
+	r := s.lookup(e.Segment)
+	if r == nil && e.Kind == journal.KindDropped {
+		return nil // a sealed segment or an orphaned file
+	}
+	if r == nil {
+		return fmt.Errorf("journal refers to unknown segment %s: %w", e.Segment, storage.ErrCorrupt)
+	}
+	isAppend := e.Kind == journal.KindAppend || e.Kind == journal.KindRecovered
+	if n := len(r.gathered); n > 0 && (!isAppend || r.gathered[n-1].Placed != e.Placed) {
+		if err := s.applyBatches(r); err != nil {
+			return err
+		}
+	}
+	if !isAppend {
+		return s.applyControlEntry(r, *e)
+	}
+	if len(r.gathered) == 0 {
+		*touched = append(*touched, r)
+	}
+	r.gathered = append(r.gathered, e)
+	return nil
+}
+
+// applyBatches writes a replica's gathered batches, and makes them readable.
+func (s *Store) applyBatches(r *replica) error {
+	entries := r.gathered
+	r.gathered = nil
 	for data := range s.joinEntries(entries) {
-		if err := s.applyBytes(r, data, entries[len(entries)-1].Placed); err != nil {
+		if err := s.applyBytes(r, data, entries[0].Placed); err != nil {
 			return err
 		}
 	}
@@ -155,7 +170,7 @@ func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
 }
 
 // joinEntries yields the entries' data. Small entries are coalesced; large ones are not copied.
-func (s *Store) joinEntries(entries []journal.Entry) iter.Seq[[]byte] {
+func (s *Store) joinEntries(entries []*journal.Entry) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		buf := s.joinBuffers.Get().(*[]byte)
 		defer s.joinBuffers.Put(buf)
@@ -324,222 +339,4 @@ func (r *replica) truncateFile(t *segment.Tally) error {
 	r.tally, r.dirty = *t, true
 	r.reserved.Store(t.Pos) // truncation gave the reservation back
 	return nil
-}
-
-// checkpointLoop takes checkpoints when they are due, or when CheckpointEvery has passed.
-func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
-	tick := time.NewTicker(time.Second)
-	defer tick.Stop()
-	last := time.Now()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-due:
-		case <-tick.C:
-			s.CheckSpace()
-			if time.Since(last) < s.cfg.CheckpointEvery && !s.j.CheckpointDue() {
-				continue
-			}
-		}
-		last = time.Now()
-		done := make(chan error, 1)
-		if ok, err := s.Checkpoint(func(err error) { done <- err }); err != nil {
-			if !errors.Is(err, storage.ErrStorageFailed) && !errors.Is(err, storage.ErrClosed) {
-				s.log.Warn("checkpoint failed", "error", err)
-			}
-			continue
-		} else if !ok {
-			continue
-		}
-		select {
-		case <-done: //nolint:errcheck // a failure is final: Run returns it
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
-// Checkpoint fsyncs the applied data and queues a checkpoint, without blocking appends. done is
-// called when it is durable. It returns false, without calling done, if nothing changed or another
-// checkpoint is in progress. Errors: storage.ErrStorageFailed; ErrDiskFull and ErrOverloaded if the
-// journal is full, which are retryable.
-func (s *Store) Checkpoint(done func(error)) (bool, error) {
-	if err := s.Failed(); err != nil { // an fsync after a failed one cannot be trusted (INV-D8)
-		return false, err
-	}
-	if n, most := s.liveCount(), s.j.MaxCheckpointSegments(); n > most { // fail before the expensive fsyncs
-		return false, fmt.Errorf("checkpoint of %d open segments, limit %d: %w", n, most, storage.ErrTooLarge)
-	}
-	if s.checkpointing.Swap(true) {
-		return false, nil
-	}
-	note, work := s.captureCheckpoint()
-	if work == nil {
-		s.checkpointing.Store(false)
-		return false, nil
-	}
-	err := s.syncWork(work)
-	if err != nil && isOutOfDescriptors(err) {
-		s.requeueUnsynced(work)
-		s.checkpointing.Store(false)
-		return false, fmt.Errorf("checkpoint: %w", err)
-	}
-	if err != nil {
-		s.checkpointing.Store(false)
-		s.fail(err)
-		return false, fmt.Errorf("checkpoint: %w: %w", storage.ErrStorageFailed, err)
-	}
-	err = s.j.Checkpoint(note, func(err error) {
-		s.checkpointing.Store(false)
-		if done != nil {
-			done(err)
-		}
-	})
-	if err != nil {
-		s.checkpointing.Store(false)
-		s.applyMu.Lock()
-		s.changedSinceCheckpoint = true
-		s.applyMu.Unlock()
-		return false, fmt.Errorf("checkpoint: %w", err)
-	}
-	return true, nil
-}
-
-func (s *Store) liveCount() int {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return len(s.replicas)
-}
-
-// unsynced lists the files and directories that a checkpoint must fsync.
-type unsynced struct {
-	files []*replica
-	dirs  []string
-}
-
-// captureCheckpoint snapshots all live segments as of commit group s.applied. The second result is
-// nil if nothing changed.
-func (s *Store) captureCheckpoint() (journal.Checkpoint, *unsynced) {
-	s.applyMu.Lock()
-	defer s.applyMu.Unlock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	note := journal.Checkpoint{From: s.applied + 1}
-	if !s.changedSinceCheckpoint {
-		return note, nil
-	}
-	s.changedSinceCheckpoint = false
-	work := &unsynced{}
-	for _, r := range s.replicas {
-		r.mu.Lock()
-		if r.live {
-			note.Segments = append(note.Segments, r.checkpointState())
-		}
-		if r.dirty {
-			r.dirty = false
-			work.files = append(work.files, r)
-		}
-		r.mu.Unlock()
-	}
-	for d := range s.unsyncedDirs {
-		work.dirs = append(work.dirs, d)
-	}
-	clear(s.unsyncedDirs)
-	sortCheckpointSegments(note.Segments)
-	sort.Slice(work.files, func(a, b int) bool { return work.files[a].name < work.files[b].name })
-	sort.Strings(work.dirs)
-	return note, work
-}
-
-// requeueUnsynced defers the fsyncs of a failed checkpoint to the next one.
-func (s *Store) requeueUnsynced(w *unsynced) {
-	s.applyMu.Lock()
-	defer s.applyMu.Unlock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.changedSinceCheckpoint = true
-	for _, d := range w.dirs {
-		s.unsyncedDirs[d] = struct{}{}
-	}
-	for _, r := range w.files {
-		r.mu.Lock()
-		r.dirty = true
-		r.mu.Unlock()
-	}
-}
-
-// checkpointState returns the replica's checkpoint entry. Called with mu held.
-func (r *replica) checkpointState() journal.SegmentCheckpoint {
-	return journal.SegmentCheckpoint{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
-		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
-}
-
-// syncWork fsyncs the files and directories in w. A failed fsync is permanent: nothing written
-// since the last successful one can be trusted.
-func (s *Store) syncWork(w *unsynced) error {
-	if len(w.files)+len(w.dirs) > openfiles.SyncEach {
-		changes := make([]uint64, len(w.files))
-		for i, r := range w.files {
-			changes[i] = r.liveFile().Changes()
-		}
-		err := s.fs.SyncFS(".")
-		if err == nil {
-			for i, r := range w.files {
-				r.liveFile().MarkDurable(changes[i])
-			}
-			return nil
-		}
-		if !errors.Is(err, errors.ErrUnsupported) { // if unsupported, the now cheap per-file fsyncs report errors
-			return fmt.Errorf("sync file system: %w", err)
-		}
-	}
-	for _, r := range w.files {
-		if err := r.sync(); err != nil {
-			return fmt.Errorf("sync %s: %w", r.name, err)
-		}
-	}
-	for _, d := range w.dirs {
-		if err := s.syncDir(d); err != nil && !vfs.IsNotExist(err) { // dropped since
-			return err
-		}
-	}
-	return nil
-}
-
-// liveFile returns the replica's file, or nil after closeReplica.
-func (r *replica) liveFile() *openfiles.File {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	f, _ := r.file.(*openfiles.File)
-	return f
-}
-
-// sync fsyncs the file unless it is closed, in which case it was already synced or removed.
-func (r *replica) sync() error {
-	r.ioMu.RLock()
-	defer r.ioMu.RUnlock()
-	if r.file == nil {
-		return nil
-	}
-	return r.file.Sync()
-}
-
-func (s *Store) syncDir(d string) error {
-	if err := s.fs.SyncDir(d); err != nil {
-		return fmt.Errorf("sync directory %s: %w", d, err)
-	}
-	return nil
-}
-
-// syncParentDirs fsyncs every directory from the file's parent up to the store's root.
-func (s *Store) syncParentDirs(name string) error {
-	for d := path.Dir(name); ; d = path.Dir(d) {
-		if err := s.syncDir(d); err != nil {
-			return err
-		}
-		if d == "." {
-			return nil
-		}
-	}
 }

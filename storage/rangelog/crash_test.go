@@ -153,8 +153,11 @@ func (c *script) flush() {
 		if !c.check(err) {
 			return
 		}
-		gave, err := c.s.ApplyGroup()
-		if !c.check(err) || !wrote && !gave {
+		if wrote {
+			continue
+		}
+		gave, err := c.s.applyGroups(journal.GatherBytes)
+		if !c.check(err) || !gave {
 			break
 		}
 	}

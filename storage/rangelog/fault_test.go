@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
@@ -404,7 +405,7 @@ func TestAppendsContinueDuringCheckpoint(t *testing.T) {
 		return nil
 	})
 	wake := make(chan struct{}, 1)
-	cancel := s.Watch(segA, wake)
+	cancel := s.Watch(segA, tasks.Signal(wake))
 	for {
 		if i, err := s.Info(segA); err != nil || i.Written == 2 {
 			break
@@ -448,7 +449,7 @@ func waitWritten(t testing.TB, s *Store, id storage.SegmentID, end storage.End) 
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	wake := make(chan struct{}, 1)
-	defer s.Watch(id, wake)()
+	defer s.Watch(id, tasks.Signal(wake))()
 	for {
 		i, err := s.Info(id)
 		if err != nil {

@@ -1,8 +1,11 @@
 package rangelog
 
 import (
+	"context"
 	"fmt"
+	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
@@ -24,6 +27,7 @@ func (s *Store) Read(
 	if r == nil {
 		return s.readSealed(id, from, limit, maxBytes, alloc)
 	}
+	s.awaitWritten(r, from)
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
 	r.mu.Lock()
@@ -43,6 +47,25 @@ func (s *Store) Read(
 		return s.readSealed(id, from, limit, maxBytes, alloc)
 	}
 	return r.hints.Read(id, src, from, limit, maxBytes, alloc)
+}
+
+// maxWrittenWait limits how long a read waits for the applier, which a slow disk can hold up.
+const maxWrittenWait = 100 * time.Millisecond
+
+// awaitWritten has the applier write the replica's durable batches, unless the file holds from.
+func (s *Store) awaitWritten(r *replica, from storage.Offset) {
+	r.mu.Lock()
+	durable := r.m.Durable()
+	written := func() bool { return r.tally.End >= durable || r.tally.End.Holds(from) || r.m.Damaged() != nil }
+	ready := written()
+	r.mu.Unlock()
+	if ready || !s.applying.Load() {
+		return
+	}
+	s.j.Hurry()
+	ctx, cancel := context.WithTimeout(context.Background(), maxWrittenWait)
+	defer cancel()
+	_ = s.waitFor(ctx, r, written) // the read returns what the file has
 }
 
 func (s *Store) readSealed(
@@ -68,6 +91,7 @@ func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset,
 		defer f.Release()
 		return f.OffsetAt(at)
 	}
+	s.awaitWritten(r, storage.MaxOffset)
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
 	r.mu.Lock()
@@ -79,10 +103,9 @@ func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset,
 	return src.OffsetAt(at)
 }
 
-// Watch sends on c, without blocking, whenever more of the segment becomes readable or its state
-// changes, until the returned function is called. A sealed segment never changes: watching it does
-// nothing.
-func (s *Store) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
+// Watch wakes c whenever more of the segment becomes readable or its state changes, until the
+// returned function is called. A sealed segment never changes: watching it does nothing.
+func (s *Store) Watch(id storage.SegmentID, c tasks.Waker) (cancel func()) {
 	r := s.lookup(id)
 	if r == nil {
 		return func() {}
@@ -90,11 +113,11 @@ func (s *Store) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 	return s.watch(r, c)
 }
 
-func (s *Store) watch(r *replica, c chan<- struct{}) (cancel func()) {
+func (s *Store) watch(r *replica, c tasks.Waker) (cancel func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.watchers == nil {
-		r.watchers = map[chan<- struct{}]int{}
+		r.watchers = map[tasks.Waker]int{}
 	}
 	r.watchers[c]++
 	return func() {
@@ -109,9 +132,6 @@ func (s *Store) watch(r *replica, c chan<- struct{}) (cancel func()) {
 // notifyWatchers signals all watchers without blocking. Called with mu held.
 func (r *replica) notifyWatchers() {
 	for c := range r.watchers {
-		select {
-		case c <- struct{}{}:
-		default:
-		}
+		c.Wake()
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"path"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
@@ -139,7 +140,7 @@ func (s *Store) await(ctx context.Context, queue func(done func(error)) error) e
 // early when the storage fails.
 func (s *Store) waitFor(ctx context.Context, r *replica, cond func() bool) error {
 	wake := make(chan struct{}, 1)
-	defer s.watch(r, wake)()
+	defer s.watch(r, tasks.Signal(wake))()
 	for {
 		r.mu.Lock()
 		ok := cond()

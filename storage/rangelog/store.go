@@ -3,14 +3,15 @@
 // append, fence, seal, drop, read, verify and rebuild index.
 //
 // An append is acknowledged once it is durable in the journal. The applier goroutine then writes it
-// to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files
-// and lets the journal recycle its own. Large appends are placed instead: the journal's writer
-// fsyncs their whole blocks in the segment file, and journals only the rest.
+// to the segment file without fsync, which makes it readable. It delays small appends to write them
+// together, until a reader or any other entry needs them. A checkpoint fsyncs the segment files and
+// lets the journal recycle its own. Large appends are placed instead: the journal's writer fsyncs
+// their whole blocks in the segment file, and journals only the rest.
 //
 // Run owns the journal's writer and scrubber, the applier and the checkpointer. All methods are
 // safe for concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu,
-// then the journal's lock. Only admin (one verification, seal or drop per replica), applyMu (one
-// commit group), dirMu and ioMu are held during I/O.
+// then the journal's lock. Only admin (one verification, seal or drop per replica), applyMu (some
+// commit groups), dirMu and ioMu are held during I/O.
 //
 // After a crash, an open segment holds exactly its checkpointed data plus the journal's entries.
 // Acknowledged fences, truncations, seals and drops persist. Sealed files are immutable.
@@ -27,6 +28,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
@@ -85,7 +87,7 @@ type Store struct {
 	busy         map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
 	unsyncedDirs map[string]struct{}            // directories with entries that no SyncDir has made durable yet
 
-	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a
+	// applyMu is held while commit groups are applied and while a checkpoint is captured, so a
 	// checkpoint never reflects part of a group.
 	applyMu                sync.Mutex
 	applied                uint64 // newest group that was applied
@@ -96,7 +98,8 @@ type Store struct {
 	placeWorkers int         // 1 in tests that need a fixed order of file operations
 	joinBuffers  sync.Pool   // of *[]byte
 
-	dirMu         sync.Mutex // making and removing of directories
+	dirMu         sync.Mutex  // making and removing of directories
+	applying      atomic.Bool // the applier is running
 	checkpointing atomic.Bool
 	diskFull      atomic.Bool
 	refusedBytes  atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
@@ -125,6 +128,8 @@ type replica struct {
 
 	nameDurable bool // the file's directories are fsynced; owned by the journal's writer
 
+	gathered []*journal.Entry // appends that are about to be written; guarded by Store.applyMu
+
 	reserved atomic.Int64
 	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
 
@@ -149,7 +154,7 @@ type replica struct {
 	missing  error          // during replay: the file is shorter than the checkpoint says
 	size     int64          // during recovery: the file's initial size
 	waiters  []waiter
-	watchers map[chan<- struct{}]int
+	watchers map[tasks.Waker]int
 	hints    reader.Hints
 }
 

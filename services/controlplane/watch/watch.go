@@ -37,7 +37,7 @@ type Watcher struct {
 type Hub struct {
 	mu      sync.Mutex
 	loops   map[*Watcher]struct{}
-	waiters map[storage.TopicUID]map[chan struct{}]struct{}
+	waiters map[storage.TopicUID]map[tasks.Waker]struct{}
 }
 
 // Watch starts collecting changes. The first Take reports All. The caller must close the Watcher.
@@ -103,8 +103,8 @@ func (h *Hub) Publish(uids []storage.TopicUID) {
 		w.add(uids, false)
 	}
 	for _, u := range uids {
-		for ch := range h.waiters[u] {
-			tasks.Notify(ch)
+		for w := range h.waiters[u] {
+			w.Wake()
 		}
 	}
 }
@@ -116,9 +116,9 @@ func (h *Hub) PublishAll() {
 	for w := range h.loops {
 		w.add(nil, true)
 	}
-	for _, chans := range h.waiters {
-		for ch := range chans {
-			tasks.Notify(ch)
+	for _, wakers := range h.waiters {
+		for w := range wakers {
+			w.Wake()
 		}
 	}
 }
@@ -126,19 +126,24 @@ func (h *Hub) PublishAll() {
 // Wait returns a channel that receives after each change of the topic, until done is called.
 func (h *Hub) Wait(uid storage.TopicUID) (ch chan struct{}, done func()) {
 	ch = make(chan struct{}, 1)
+	return ch, h.WatchTopic(uid, tasks.Signal(ch))
+}
+
+// WatchTopic wakes w after each change of the topic, until done is called.
+func (h *Hub) WatchTopic(uid storage.TopicUID, w tasks.Waker) (done func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.waiters == nil {
-		h.waiters = map[storage.TopicUID]map[chan struct{}]struct{}{}
+		h.waiters = map[storage.TopicUID]map[tasks.Waker]struct{}{}
 	}
 	if h.waiters[uid] == nil {
-		h.waiters[uid] = map[chan struct{}]struct{}{}
+		h.waiters[uid] = map[tasks.Waker]struct{}{}
 	}
-	h.waiters[uid][ch] = struct{}{}
-	return ch, func() {
+	h.waiters[uid][w] = struct{}{}
+	return func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		delete(h.waiters[uid], ch)
+		delete(h.waiters[uid], w)
 		if len(h.waiters[uid]) == 0 {
 			delete(h.waiters, uid)
 		}

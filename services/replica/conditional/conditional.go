@@ -12,6 +12,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -37,7 +38,7 @@ type Primaries interface {
 	) ([]reader.Batch, storage.End, error)
 	Committed(storage.SegmentID) (storage.End, error)
 	Contact(context.Context, storage.SegmentID) error
-	Watch(storage.SegmentID, chan<- struct{}) (cancel func())
+	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
 // Deps are a Service's collaborators.
@@ -188,7 +189,7 @@ func (a *attempt) search(ctx context.Context) error {
 func (a *attempt) awaitChange(ctx context.Context) error {
 	if a.changed == nil {
 		a.changed = make(chan struct{}, 1)
-		a.unwatch = a.deps.Primaries.Watch(a.id, a.changed)
+		a.unwatch = a.deps.Primaries.Watch(a.id, tasks.Signal(a.changed))
 		return nil
 	}
 	select {
