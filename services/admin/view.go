@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-	"golang.org/x/sync/errgroup"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
@@ -52,8 +51,8 @@ type ViewDeps struct {
 	Peers        *rpc.Peers
 	// LivePeers returns the other brokers that are online.
 	LivePeers func() []storage.BrokerID
-	// Committed asks the primary of an open segment for its committed end.
-	Committed func(context.Context, *metadata.Segment) (storage.End, error)
+	// ReadEnds asks the primaries of open segments for their committed ends.
+	ReadEnds func(context.Context, []*metadata.Segment) wire.Ends
 	// Survey surveys the cached metadata.
 	Survey func() *redundancy.Survey
 	// Behind counts the open segments that are under-replicated only because a follower is behind.
@@ -98,30 +97,19 @@ func (cv *ClusterView) Replace(ctx context.Context, ids ...storage.RangeID) ([]s
 // Blocked implements Local.
 func (cv *ClusterView) Blocked(id storage.RangeID) string { return cv.deps.Coordinator.Blocked(id) }
 
-// Limits for querying the primaries of open segments.
-const (
-	committedTimeout     = time.Second
-	committedConcurrency = 32
-)
+// committedTimeout limits the wait for the primaries of open segments.
+const committedTimeout = time.Second
 
 // Committed asks the primaries of open segments.
 func (cv *ClusterView) Committed(ctx context.Context, open []*metadata.Segment) map[storage.SegmentID]storage.End {
 	ctx, cancel := context.WithTimeout(ctx, committedTimeout)
 	defer cancel()
-	out, mu := make(map[storage.SegmentID]storage.End, len(open)), sync.Mutex{}
-	var group errgroup.Group
-	group.SetLimit(committedConcurrency)
-	for _, seg := range open {
-		group.Go(func() error {
-			if end, err := cv.deps.Committed(ctx, seg); err == nil {
-				mu.Lock()
-				defer mu.Unlock()
-				out[seg.ID] = end
-			}
-			return nil
-		})
+	out := make(map[storage.SegmentID]storage.End, len(open))
+	for id, end := range cv.deps.ReadEnds(ctx, open) {
+		if end.Err == nil {
+			out[id] = end.Committed
+		}
 	}
-	_ = group.Wait()
 	return out
 }
 

@@ -26,7 +26,7 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 		Peers:        b.net.peers,
 		Logger:       b.log,
 		LivePeers:    b.listLivePeers,
-		Committed:    b.router.Committed,
+		ReadEnds:     b.router.ReadEnds,
 		State:        b.storageState,
 		ClearFailed:  b.replicas.ClearFailed,
 		Absent:       b.offlineFor,
@@ -37,12 +37,12 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 	})
 }
 
-func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
+func (b *Broker) newStats() *stats.Service {
 	return stats.New(stats.Deps{
 		Self: b.self, ReadTopic: b.cp.ReadTopic, Segment: b.store.Info,
 		Others: b.listPeers, Offline: b.isAbsent, Peers: b.net.peers, KeyIndex: b.keyIndex,
-		CountSealed: func(ctx context.Context, r *metadata.Range) uint64 {
-			return pages.CountBacklog(ctx, r, r.Start, false).Records
+		CountSealed: func(_ context.Context, r *metadata.Range) uint64 {
+			return fetch.CountBacklog(r, r.Start, nil).Records
 		},
 		Flow: func(topic storage.TopicUID) (produced, fetched stats.Rate) {
 			w, r := b.telemetry.Flow(topic)

@@ -164,7 +164,7 @@ func (b *Broker) wireAPI() {
 	})
 	view := b.newClusterView()
 	b.examiner = b.newExaminer(view)
-	b.stats = b.newStats(pages)
+	b.stats = b.newStats()
 	b.former = b.newFormer()
 	appender := produce.New(produce.Deps{
 		Self:        b.self,

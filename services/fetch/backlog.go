@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -15,9 +16,25 @@ type Backlog struct {
 	Incomplete bool
 }
 
-// CountBacklog counts a range's records from an offset on. It asks the primary
-// of the open segment for its end only if askPrimary is set.
-func (s *Service) CountBacklog(ctx context.Context, r *metadata.Range, from storage.Offset, askPrimary bool) Backlog {
+// ReadEnds asks the primaries of topics for the ends of their open segments.
+func (s *Service) ReadEnds(ctx context.Context, topics ...*metadata.Topic) wire.Ends {
+	var open []*metadata.Segment
+	for _, t := range topics {
+		for _, r := range t.Ranges() {
+			if r.Open != nil {
+				open = append(open, r.Open)
+			}
+		}
+	}
+	if len(open) == 0 {
+		return nil
+	}
+	return s.deps.Replicas.ReadEnds(ctx, open)
+}
+
+// CountBacklog counts a range's records from an offset on. Those of its open segment count only if
+// ends has its end.
+func CountBacklog(r *metadata.Range, from storage.Offset, ends wire.Ends) Backlog {
 	b := Backlog{Expired: dropUnusedOffsets(countOffsets(from, r.Start))}
 	from = max(from, r.Start)
 	b.Records = countOffsets(from, r.SealedEnd.Next())
@@ -35,26 +52,25 @@ func (s *Service) CountBacklog(ctx context.Context, r *metadata.Range, from stor
 			b.Records -= seg.CountControls()
 		}
 	}
-	b.Incomplete = r.Open != nil
-	if r.Open != nil && askPrimary {
-		if n, err := s.countOpen(ctx, r.Open, from); err == nil {
-			b.Records += n
-			b.Incomplete = false
-		}
+	if r.Open == nil {
+		return b
+	}
+	end, found := ends[r.Open.ID]
+	if b.Incomplete = !found || end.Err != nil; !b.Incomplete {
+		b.Records += countOpen(end, max(from, r.Open.Base))
 	}
 	return b
 }
 
-// countOpen counts the committed records of an open segment from an offset on.
-func (s *Service) countOpen(ctx context.Context, seg *metadata.Segment, from storage.Offset) (n uint64, err error) {
-	end, controls, err := s.deps.Replicas.CommittedControls(ctx, seg)
-	n = countOffsets(max(from, seg.Base), end.Next())
-	for _, o := range controls {
-		if o >= from && end.Holds(o) {
+// countOpen counts the committed records of an open segment from one of its offsets on.
+func countOpen(end wire.End, from storage.Offset) uint64 {
+	n := countOffsets(from, end.Committed.Next())
+	for _, o := range end.Controls {
+		if o >= from && end.Committed.Holds(o) {
 			n--
 		}
 	}
-	return n, err
+	return n
 }
 
 func countOffsets(from, to storage.Offset) uint64 { return uint64(max(from, to) - from) }

@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/internal/slots"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -73,8 +74,8 @@ type Replicas interface {
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error)
-	// CommittedControls is Committed with the offsets of the control batches.
-	CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error)
+	// ReadEnds is Committed for many segments, with one call to each primary.
+	ReadEnds(ctx context.Context, open []*metadata.Segment) wire.Ends
 	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)

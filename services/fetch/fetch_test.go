@@ -23,6 +23,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/tiering/coldread"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -82,9 +83,13 @@ func (f *fakes) Committed(context.Context, *metadata.Segment) (storage.End, erro
 	return f.committed, f.broken
 }
 
-func (f *fakes) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
-	end, err := f.Committed(ctx, seg)
-	return end, nil, err
+func (f *fakes) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.Ends {
+	end, err := f.Committed(ctx, open[0])
+	ends := wire.Ends{}
+	for _, seg := range open {
+		ends[seg.ID] = wire.End{Committed: end, Err: err}
+	}
+	return ends
 }
 func (f *fakes) Latest(context.Context, *metadata.Segment) (storage.End, error) {
 	return f.committed, f.broken

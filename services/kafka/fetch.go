@@ -102,10 +102,10 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	f.room = max(min(int(req.MaxBytes)-min(entries, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
 	c.Ticket.Shrink(memory)
-	due := f.takeDue()
-	f.primaries.prefetch(ctx, f.listRemoteSegments(due))
-	for deadline := time.Now().Add(wait); subscribed.size > 0 && f.poll(ctx, due, int(req.MinBytes), deadline); {
-		due = f.takeDue()
+	for deadline := time.Now().Add(wait); subscribed.size > 0; {
+		if !f.poll(ctx, int(req.MinBytes), deadline) {
+			break
+		}
 	}
 	f.finish(ctx)
 	f.respond(res, incremental)
@@ -139,13 +139,15 @@ func (f *fetchCall) findSource(ctx context.Context, from *source, version int16)
 	return f.FindTopic(ctx, from.name, access.Read)
 }
 
-// listRemoteSegments returns the open segments whose primary is another broker.
+// listRemoteSegments returns the open segments whose ends must be read from other brokers.
 func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segment) {
 	for _, l := range slots {
-		if t := l.topic.Topic; t != nil && t.Partitions.Count > 0 && checkNumber(t, l.number) == nil {
-			if open := t.RangeAt(partition.PositionOf(l.number)).Open; open != nil && open.Primary() != f.server.cfg.Self {
-				remote = append(remote, open)
-			}
+		t := l.topic.Topic
+		if t == nil || t.Partitions.Count == 0 || checkNumber(t, l.number) != nil || l.read != nil && l.read.atEnd {
+			continue
+		}
+		if open := t.RangeAt(partition.PositionOf(l.number)).Open; open != nil && open.Primary() != f.server.cfg.Self {
+			remote = append(remote, open)
 		}
 	}
 	return remote
@@ -153,7 +155,9 @@ func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segmen
 
 // poll reads the partitions that are due. Unless the response is then complete, it waits for a
 // change, and reports whether to poll again.
-func (f *fetchCall) poll(ctx context.Context, due []*slot, minBytes int, deadline time.Time) bool {
+func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) bool {
+	due := f.takeDue()
+	f.primaries.prefetch(f.listRemoteSegments(due))
 	// A response can end below the client's limit, so a fixed order could starve some.
 	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] })
 	began, complete, blocked := time.Now(), false, false

@@ -3,12 +3,14 @@ package kafka
 import (
 	"context"
 	"fmt"
-	"sync"
+	"maps"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/each"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -28,49 +30,65 @@ type primaries struct {
 	server *Server
 	// patient means that the request has no other partition to serve in the meantime.
 	patient    bool
-	prefetched sync.Map // storage.End by storage.SegmentID
+	prefetched wire.Ends
 }
 
-// prefetch reads the ends concurrently, so that their round trips do not add up. Each result
+// prefetch reads the ends of remote segments, with one concurrent call to each primary. Each result
 // answers the next readEnd of its segment.
-func (p *primaries) prefetch(ctx context.Context, segments []*metadata.Segment) {
-	each.Run(len(segments), maxConcurrentLookups, func(i int) {
-		if end, err := p.readEnd(ctx, segments[i]); err == nil {
-			p.prefetched.Store(segments[i].ID, end)
-		}
-	})
+func (p *primaries) prefetch(segments []*metadata.Segment) {
+	if p.prefetched = nil; len(segments) < 2 {
+		return
+	}
+	byPrimary := map[storage.BrokerID][]*metadata.Segment{}
+	for _, seg := range segments {
+		byPrimary[seg.Primary()] = append(byPrimary[seg.Primary()], seg)
+	}
+	lists := slices.Collect(maps.Values(byPrimary))
+	results := make([]wire.Ends, len(lists))
+	each.Run(len(lists), maxConcurrentLookups, func(i int) { results[i] = p.askPrimary(lists[i]) })
+	p.prefetched = make(wire.Ends, len(segments))
+	for _, ends := range results {
+		maps.Copy(p.prefetched, ends)
+	}
 }
 
-// readEnd returns the committed end of a segment. It waits for a primary only twice as long as that
-// took before, and not at all while an earlier call is overdue. A frozen primary thus delays other
-// partitions by minPatience for each call that times out, and a slow one is still read.
+// readEnd returns the committed end of a segment.
 func (p *primaries) readEnd(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
+	end, found := p.prefetched[seg.ID]
+	switch {
+	case found:
+		delete(p.prefetched, seg.ID)
+	case p.patient || seg.Primary() == p.server.cfg.Self:
+		return p.server.deps.Replicas.Committed(ctx, seg)
+	default:
+		end = p.askPrimary([]*metadata.Segment{seg})[seg.ID]
+	}
+	return end.Committed, end.Err
+}
+
+// askPrimary returns the ends of segments with the same primary. It waits only twice as long as
+// that took before, and not at all while an earlier call is overdue. A frozen primary thus delays
+// other partitions by minPatience for each call that times out, and a slow one is still read.
+func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 	s := p.server
-	if end, found := p.prefetched.LoadAndDelete(seg.ID); found {
-		return end.(storage.End), nil
-	}
-	if p.patient || seg.Primary() == s.cfg.Self {
-		return s.deps.Replicas.Committed(ctx, seg)
-	}
-	found, _ := s.latencies.LoadOrStore(seg.Primary(), new(latency))
+	found, _ := s.latencies.LoadOrStore(segments[0].Primary(), new(latency))
 	known := found.(*latency)
 	if known.overdue.Load() > 0 {
-		return 0, errOverdue
+		return markOverdue(segments)
 	}
-	var end storage.End
-	var err error
-	done, began := make(chan struct{}), time.Now()
+	done, began := make(chan wire.Ends, 1), time.Now()
 	s.asking.Go(func() {
 		ctx, cancel := context.WithTimeout(s.draining, readTimeout)
 		defer cancel()
-		defer close(done)
-		if end, err = s.deps.Replicas.Committed(ctx, seg); err == nil {
+		ends := s.deps.Replicas.ReadEnds(ctx, segments)
+		if ends[segments[0].ID].Err == nil {
 			known.last.Store(int64(time.Since(began)))
 		}
+		done <- ends
 	})
 	select {
-	case <-done:
-		return end, err
+	case ends := <-done:
+		return ends
 	case <-time.After(max(minPatience, 2*time.Duration(known.last.Load()))):
 	}
 	known.overdue.Add(1)
@@ -78,5 +96,13 @@ func (p *primaries) readEnd(ctx context.Context, seg *metadata.Segment) (storage
 		<-done
 		known.overdue.Add(-1)
 	})
-	return 0, errOverdue
+	return markOverdue(segments)
+}
+
+func markOverdue(segments []*metadata.Segment) wire.Ends {
+	ends := make(wire.Ends, len(segments))
+	for _, seg := range segments {
+		ends[seg.ID] = wire.End{Err: errOverdue}
+	}
+	return ends
 }

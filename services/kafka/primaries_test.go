@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"context"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,28 +10,35 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
 // slowPrimaries respond after a delay for each broker. Broker B then fails.
 type slowPrimaries struct {
 	fetch.Replicas
+	calls  *atomic.Int32
 	delays map[storage.BrokerID]time.Duration
 }
 
-func (s slowPrimaries) Committed(_ context.Context, seg *metadata.Segment) (storage.End, error) {
-	if <-time.After(s.delays[seg.Primary()]); seg.Primary() == fakecluster.BrokerB {
-		return 0, storage.ErrUnavailable
+func (s slowPrimaries) ReadEnds(_ context.Context, open []*metadata.Segment) wire.Ends {
+	s.calls.Add(1)
+	<-time.After(s.delays[open[0].Primary()])
+	ends := wire.Ends{}
+	for _, seg := range open {
+		if ends[seg.ID] = (wire.End{Committed: storage.EndBefore(seg.Base)}); seg.Primary() == fakecluster.BrokerB {
+			ends[seg.ID] = wire.End{Err: storage.ErrUnavailable}
+		}
 	}
-	return storage.EndBefore(seg.Base), nil
+	return ends
 }
 
 func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const frozen, healthy, slow = fakecluster.BrokerB, fakecluster.BrokerC, storage.BrokerID(77)
-		s := newServer()
+		s, calls := newServer(), new(atomic.Int32)
 		defer s.asking.Wait()
-		s.deps.Replicas = slowPrimaries{delays: map[storage.BrokerID]time.Duration{
+		s.deps.Replicas = slowPrimaries{calls: calls, delays: map[storage.BrokerID]time.Duration{
 			frozen: time.Hour, healthy: time.Millisecond, slow: time.Second,
 		}}
 		readAll := func(count int, other storage.BrokerID) (found int, took time.Duration) {
@@ -42,7 +50,7 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 				}
 			}
 			p, began := &primaries{server: s}, time.Now()
-			p.prefetch(t.Context(), segments)
+			p.prefetch(segments)
 			for _, seg := range segments {
 				if end, err := p.readEnd(t.Context(), seg); err == nil && end.Next() == seg.Base {
 					found++
@@ -54,6 +62,9 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 			if found, took := readAll(100, frozen); found != 10 || took > limit {
 				t.Errorf("request %d found %d ends in %v of simulated time", i, found, took)
 			}
+		}
+		if n := calls.Load(); n != 3 {
+			t.Errorf("%d calls, want one for each request and primary that is not overdue", n)
 		}
 		readAll(12, slow)
 		<-time.After(2 * time.Second)

@@ -310,11 +310,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 			return nil, err
 		}
 		if req.GetWaitMs() == 0 {
-			out := &intrav1.TailResponse{Committed: uint64(end)}
-			for _, o := range v.s.ControlOffsets(id) {
-				out.Controls = append(out.Controls, uint64(o))
-			}
-			return out, nil
+			return &intrav1.TailResponse{Committed: uint64(end), Controls: v.listControls(id)}, nil
 		}
 		if uint64(end) > req.GetBeyond() {
 			return &intrav1.TailResponse{Committed: uint64(end)}, nil
@@ -329,6 +325,31 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 			return nil, ctx.Err()
 		}
 	}
+}
+
+// Ends returns the committed ends of segments.
+func (v *Server) Ends(_ context.Context, req *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
+	if n := len(req.GetSegments()); n > wire.MaxEnds {
+		return nil, fmt.Errorf("%d segments exceed the limit of %d: %w", n, wire.MaxEnds, storage.ErrTooLarge)
+	}
+	out := &intrav1.EndsResponse{}
+	for _, key := range req.GetSegments() {
+		id, err := rpc.ParseSegmentKey(key)
+		if err != nil {
+			return nil, err
+		}
+		end, err := v.s.Committed(id)
+		out.Ends = append(out.Ends,
+			&intrav1.SegmentEnd{Committed: uint64(end), Controls: v.listControls(id), Error: rpc.PeerError(err)})
+	}
+	return out, nil
+}
+
+func (v *Server) listControls(id storage.SegmentID) (out []uint64) {
+	for _, o := range v.s.ControlOffsets(id) {
+		out = append(out, uint64(o))
+	}
+	return out
 }
 
 // OffsetAt calls Service.OffsetAt.

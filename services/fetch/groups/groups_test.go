@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
@@ -273,9 +274,13 @@ func (stuck) Committed(ctx context.Context, _ *metadata.Segment) (storage.End, e
 	return 0, storage.ErrUnavailable
 }
 
-func (s stuck) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
-	end, err := s.Committed(ctx, seg)
-	return end, nil, err
+func (s stuck) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.Ends {
+	end, err := s.Committed(ctx, open[0])
+	ends := wire.Ends{}
+	for _, seg := range open {
+		ends[seg.ID] = wire.End{Committed: end, Err: err}
+	}
+	return ends
 }
 
 // TestStuckBrokerIsAskedOnce: a broker hangs that is the primary of many ranges. A group is

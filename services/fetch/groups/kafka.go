@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -98,14 +99,14 @@ func presentKafka(t *metadata.Topic, g *group.Group, record classic.Record, cons
 
 // measureGroup measures the lag of a result of present. In a Kafka group, the range of a position
 // stands for its whole partition.
-func (s *Service) measureGroup(ctx context.Context, t *metadata.Topic, g *group.Group) *lagReport {
+func measureGroup(t *metadata.Topic, g *group.Group, ends wire.Ends) *lagReport {
 	if !g.IsKafka() {
-		return s.measureLag(ctx, t, committedFrontier(t, g))
+		return measureLag(t, committedFrontier(t, g), ends)
 	}
 	if t.Partitions.Count == 0 { // the offsets have no meaning in an elastic topic
 		return &lagReport{total: fetch.Backlog{Incomplete: true}}
 	}
-	lag := s.measureRanges(ctx, t, func(r *metadata.Range) (storage.Offset, bool) {
+	lag := measureRanges(t, ends, func(r *metadata.Range) (storage.Offset, bool) {
 		return t.FindUncommitted(r, g.Offsets)
 	})
 	lag.at = committedFrontier(t, g)
@@ -140,7 +141,8 @@ func (s *Service) planKafkaReset(
 		return change, nil, group.ErrOtherKind
 	}
 	change = group.Change{Kind: group.Store, Offsets: t.OffsetsAt(f)}
-	if lag = s.measureGroup(ctx, t, &group.Group{Offsets: change.Offsets}); !req.GetDryRun() {
+	lag = measureGroup(t, &group.Group{Offsets: change.Offsets}, s.deps.Fetch.ReadEnds(ctx, t))
+	if !req.GetDryRun() {
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
 	}
 	return change, lag, err
@@ -179,7 +181,8 @@ func (s *Service) resetPartition(
 		return nil, err
 	}
 	record := s.deps.Records.CachedKafkaGroup(req.GetGroup())
-	lag := s.measureGroup(ctx, t, presentKafka(t, g, record, record.ListConsumers(t.Name))).total
+	shown := presentKafka(t, g, record, record.ListConsumers(t.Name))
+	lag := measureGroup(t, shown, s.deps.Fetch.ReadEnds(ctx, t)).total
 	out := &v1.ResetGroupResponse{Cursor: to.String(), Lag: encodeLag(lag), Expired: lag.Expired}
 	return out, s.applyReset(ctx, t, req, change)
 }

@@ -92,11 +92,12 @@ func (s *Service) measureAllLags(
 			all = append(all, g)
 		}
 	}
+	ends := s.deps.Fetch.ReadEnds(ctx, listTopics(all)...)
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
 	for i, shown := range s.present(all) {
 		g := all[i]
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
-		lag := s.measureGroup(ctx, g.Topic, shown)
+		lag := measureGroup(g.Topic, shown, ends)
 		if lag.total.Incomplete || seen[id] != nil { // a deletion can put a group in both lists
 			continue
 		}
@@ -111,4 +112,15 @@ func (s *Service) measureAllLags(
 		s.lags.latest.Store(&out)
 	}
 	return seen
+}
+
+// listTopics returns the topics of groups, without repeating one.
+func listTopics(groups []controlplane.NamedGroup) (topics []*metadata.Topic) {
+	listed := map[*metadata.Topic]bool{}
+	for _, g := range groups {
+		if !listed[g.Topic] {
+			listed[g.Topic], topics = true, append(topics, g.Topic)
+		}
+	}
+	return topics
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	rangereader "github.com/malachilog/malachi/storage/rangelog/reader"
@@ -50,9 +51,13 @@ func (w *written) Committed(context.Context, *metadata.Segment) (storage.End, er
 	return storage.EndBefore(storage.Offset(len(w.batches))), nil
 }
 
-func (w *written) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
-	end, err := w.Committed(ctx, seg)
-	return end, nil, err
+func (w *written) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.Ends {
+	end, err := w.Committed(ctx, open[0])
+	ends := wire.Ends{}
+	for _, seg := range open {
+		ends[seg.ID] = wire.End{Committed: end, Err: err}
+	}
+	return ends
 }
 
 func (w *written) Read(

@@ -153,7 +153,7 @@ func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup,
 	all.SetLimit(listLagConcurrency)
 	for i, g := range groups {
 		all.Go(func() error {
-			lag := s.measureGroup(ctx, g.Topic, g.Group)
+			lag := measureGroup(g.Topic, g.Group, s.deps.Fetch.ReadEnds(ctx, g.Topic))
 			if summaries[i].Lag = encodeLag(lag.total); lag.total.Incomplete {
 				return nil
 			}

@@ -66,7 +66,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 			return nil, err
 		}
 	}
-	lag := s.measureGroup(ctx, t, g)
+	lag := measureGroup(t, g, s.deps.Fetch.ReadEnds(ctx, t))
 	out.Lag = encodeLag(lag.total)
 	out.Expired = lag.total.Expired
 	if !lag.total.Incomplete {
@@ -176,7 +176,8 @@ func (s *Service) planReset(
 			return group.Change{}, nil, err
 		}
 	}
-	return group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()}, s.measureLag(ctx, t, f), nil
+	lag := measureLag(t, f, s.deps.Fetch.ReadEnds(ctx, t))
+	return group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()}, lag, nil
 }
 
 // DeleteGroup deletes a group and its position.

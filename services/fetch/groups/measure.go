@@ -7,12 +7,10 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 )
-
-// unresponsiveAfter is how long a broker may take to fail before it counts as unresponsive.
-const unresponsiveAfter = 500 * time.Millisecond
 
 // lagReport is the backlog after a position. The API, the CLI and the metrics
 // all take their figures from it.
@@ -28,10 +26,10 @@ type lagReport struct {
 }
 
 // measureLag counts the records after f, including those of later ranges.
-func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.Frontier) *lagReport {
+func measureLag(t *metadata.Topic, f frontier.Frontier, ends wire.Ends) *lagReport {
 	lineage := metadata.Lineage{Topic: t}
 	f.Recover(lineage) // as the group does when it starts at f
-	out := s.measureRanges(ctx, t, func(r *metadata.Range) (storage.Offset, bool) {
+	out := measureRanges(t, ends, func(r *metadata.Range) (storage.Offset, bool) {
 		from := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, lineage)
 		return from, from <= storage.MaxOffset // otherwise the group has read all of it
 	})
@@ -40,21 +38,16 @@ func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.
 }
 
 // measureRanges counts the records of each range for which findStart returns an offset.
-func (s *Service) measureRanges(
-	ctx context.Context, t *metadata.Topic, findStart func(*metadata.Range) (storage.Offset, bool),
+func measureRanges(
+	t *metadata.Topic, ends wire.Ends, findStart func(*metadata.Range) (storage.Offset, bool),
 ) *lagReport {
 	out := &lagReport{ranges: map[storage.RangeID]fetch.Backlog{}}
-	silent := map[storage.BrokerID]bool{} // each is waited for once, not once per range
 	for _, r := range t.Ranges() {
 		from, ok := findStart(r)
 		if !ok {
 			continue
 		}
-		began := time.Now()
-		b := s.deps.Fetch.CountBacklog(ctx, r, from, r.Open != nil && !silent[r.Open.Primary()])
-		if b.Incomplete && time.Since(began) >= unresponsiveAfter {
-			silent[r.Open.Primary()] = true
-		}
+		b := fetch.CountBacklog(r, from, ends)
 		out.ranges[r.ID] = b
 		addBacklog(&out.total, b)
 	}

@@ -103,8 +103,8 @@ func TestLagFromRangeLostInRestore(t *testing.T) {
 	c.apply(&metadata.FinishImport{TopicName: "restored", Topic: uid, Nonce: metadata.Nonce{1}})
 	c.openSegment(next, 0, 0)
 	lost := frontier.Frontier{Topic: uid, Positions: []frontier.Position{{Range: storage.RangeID{Topic: uid, Seq: 5}}}}
-	if got := s.measureLag(t.Context(), c.machine.View().TopicByUID(uid),
-		lost).total; got != (fetch.Backlog{Records: 3}) {
+	restored := c.machine.View().TopicByUID(uid)
+	if got := measureLag(restored, lost, s.deps.Fetch.ReadEnds(t.Context(), restored)).total; got != (fetch.Backlog{Records: 3}) {
 		t.Errorf("%+v, want the 3 records written after the restore", got)
 	}
 }

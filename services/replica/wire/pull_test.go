@@ -29,7 +29,6 @@ type slowHolder struct {
 	file          []byte
 	rate          atomic.Int64 // bytes per second
 	sent, reading atomic.Int64
-	conns         chan net.Conn
 }
 
 func (h *slowHolder) ReadRaw(ctx context.Context, req *intrav1.ReadRawRequest) (*intrav1.ReadRawResponse, error) {
@@ -46,32 +45,40 @@ func (h *slowHolder) ReadRaw(ctx context.Context, req *intrav1.ReadRawRequest) (
 	return &intrav1.ReadRawResponse{Data: data, Total: int64(len(h.file))}, nil
 }
 
-// Accept, Close and Addr make it the listener of its in-memory connections.
-func (h *slowHolder) Accept() (net.Conn, error) {
-	if c, ok := <-h.conns; ok {
+// pipes is a listener of in-memory connections.
+type pipes chan net.Conn
+
+func (p pipes) Accept() (net.Conn, error) {
+	if c, ok := <-p; ok {
 		return c, nil
 	}
 	return nil, net.ErrClosed
 }
-func (h *slowHolder) Close() error   { close(h.conns); return nil }
-func (h *slowHolder) Addr() net.Addr { return &net.TCPAddr{} }
+func (p pipes) Close() error   { close(p); return nil }
+func (p pipes) Addr() net.Addr { return &net.TCPAddr{} }
 
 func startHolder(t *testing.T, rate int64) (*slowHolder, *Puller) {
-	h := &slowHolder{file: bytes.Repeat([]byte("0123456"), 200_000), conns: make(chan net.Conn)}
+	h := &slowHolder{file: bytes.Repeat([]byte("0123456"), 200_000)}
 	h.rate.Store(rate)
+	return h, NewPuller(servePeer(t, h), 1)
+}
+
+// servePeer serves a handler as broker 1.
+func servePeer(t *testing.T, h intrav1connect.ReplicaServiceHandler) *rpc.Peers {
+	conns := make(pipes)
 	server := &http.Server{Handler: rpc.PeerHandler(slog.New(slog.DiscardHandler), 1, func(s *connect.Server) {
 		intrav1connect.RegisterReplicaServiceHandler(s, h)
 	})}
-	go func() { _ = server.Serve(h) }()
+	go func() { _ = server.Serve(conns) }()
 	peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "127.0.0.1:1", true }, &http.Transport{
 		DialContext: func(context.Context, string, string) (net.Conn, error) {
 			near, far := net.Pipe()
-			h.conns <- far
+			conns <- far
 			return near, nil
 		},
 	})
 	t.Cleanup(func() { _ = server.Close(); peers.Close() })
-	return h, NewPuller(peers, 1)
+	return peers
 }
 
 // pullConcurrently reads the whole file n times, and returns the errors.

@@ -166,18 +166,6 @@ func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.En
 	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
 }
 
-// ReadEnd returns the committed end without waiting, and replica.Service.ControlOffsets. With
-// contact, the primary first contacts a quorum.
-func (r *Remote) ReadEnd(
-	ctx context.Context, id storage.SegmentID, contact bool,
-) (end storage.End, controls []storage.Offset, err error) {
-	res, err := r.client.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(id), Contact: contact})
-	for _, o := range res.GetControls() {
-		controls = append(controls, storage.Offset(o))
-	}
-	return storage.End(res.GetCommitted()), controls, r.wrapError(ctx, err)
-}
-
 // OffsetAt calls replica.Service.OffsetAt.
 func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), Time: int64(at)})

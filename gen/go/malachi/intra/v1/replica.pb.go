@@ -1650,6 +1650,156 @@ func (x *TailResponse) GetControls() []uint64 {
 	return nil
 }
 
+type EndsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Segments      []*SegmentKey          `protobuf:"bytes,1,rep,name=segments,proto3" json:"segments,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndsRequest) Reset() {
+	*x = EndsRequest{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndsRequest) ProtoMessage() {}
+
+func (x *EndsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndsRequest.ProtoReflect.Descriptor instead.
+func (*EndsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *EndsRequest) GetSegments() []*SegmentKey {
+	if x != nil {
+		return x.Segments
+	}
+	return nil
+}
+
+type EndsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One per segment of the request, in its order.
+	Ends          []*SegmentEnd `protobuf:"bytes,1,rep,name=ends,proto3" json:"ends,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndsResponse) Reset() {
+	*x = EndsResponse{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndsResponse) ProtoMessage() {}
+
+func (x *EndsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndsResponse.ProtoReflect.Descriptor instead.
+func (*EndsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *EndsResponse) GetEnds() []*SegmentEnd {
+	if x != nil {
+		return x.Ends
+	}
+	return nil
+}
+
+// SegmentEnd is a TailResponse, or an error.
+type SegmentEnd struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Committed     uint64                 `protobuf:"varint,1,opt,name=committed,proto3" json:"committed,omitempty"`
+	Controls      []uint64               `protobuf:"varint,2,rep,packed,name=controls,proto3" json:"controls,omitempty"`
+	Error         *PeerError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SegmentEnd) Reset() {
+	*x = SegmentEnd{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SegmentEnd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SegmentEnd) ProtoMessage() {}
+
+func (x *SegmentEnd) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SegmentEnd.ProtoReflect.Descriptor instead.
+func (*SegmentEnd) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SegmentEnd) GetCommitted() uint64 {
+	if x != nil {
+		return x.Committed
+	}
+	return 0
+}
+
+func (x *SegmentEnd) GetControls() []uint64 {
+	if x != nil {
+		return x.Controls
+	}
+	return nil
+}
+
+func (x *SegmentEnd) GetError() *PeerError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
 type OffsetAtRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Segment       *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
@@ -1660,7 +1810,7 @@ type OffsetAtRequest struct {
 
 func (x *OffsetAtRequest) Reset() {
 	*x = OffsetAtRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1672,7 +1822,7 @@ func (x *OffsetAtRequest) String() string {
 func (*OffsetAtRequest) ProtoMessage() {}
 
 func (x *OffsetAtRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1685,7 +1835,7 @@ func (x *OffsetAtRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetAtRequest.ProtoReflect.Descriptor instead.
 func (*OffsetAtRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OffsetAtRequest) GetSegment() *SegmentKey {
@@ -1711,7 +1861,7 @@ type OffsetAtResponse struct {
 
 func (x *OffsetAtResponse) Reset() {
 	*x = OffsetAtResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +1873,7 @@ func (x *OffsetAtResponse) String() string {
 func (*OffsetAtResponse) ProtoMessage() {}
 
 func (x *OffsetAtResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +1886,7 @@ func (x *OffsetAtResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetAtResponse.ProtoReflect.Descriptor instead.
 func (*OffsetAtResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *OffsetAtResponse) GetOffset() uint64 {
@@ -1755,7 +1905,7 @@ type CopyRequest struct {
 
 func (x *CopyRequest) Reset() {
 	*x = CopyRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1767,7 +1917,7 @@ func (x *CopyRequest) String() string {
 func (*CopyRequest) ProtoMessage() {}
 
 func (x *CopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1780,7 +1930,7 @@ func (x *CopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRequest.ProtoReflect.Descriptor instead.
 func (*CopyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CopyRequest) GetSegment() *SegmentKey {
@@ -1804,7 +1954,7 @@ type CopyResponse struct {
 
 func (x *CopyResponse) Reset() {
 	*x = CopyResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1816,7 +1966,7 @@ func (x *CopyResponse) String() string {
 func (*CopyResponse) ProtoMessage() {}
 
 func (x *CopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1979,7 @@ func (x *CopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyResponse.ProtoReflect.Descriptor instead.
 func (*CopyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CopyResponse) GetState() string {
@@ -1878,7 +2028,7 @@ type ReadRawRequest struct {
 
 func (x *ReadRawRequest) Reset() {
 	*x = ReadRawRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1890,7 +2040,7 @@ func (x *ReadRawRequest) String() string {
 func (*ReadRawRequest) ProtoMessage() {}
 
 func (x *ReadRawRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1903,7 +2053,7 @@ func (x *ReadRawRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRawRequest.ProtoReflect.Descriptor instead.
 func (*ReadRawRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReadRawRequest) GetSegment() *SegmentKey {
@@ -1938,7 +2088,7 @@ type ReadRawResponse struct {
 
 func (x *ReadRawResponse) Reset() {
 	*x = ReadRawResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2100,7 @@ func (x *ReadRawResponse) String() string {
 func (*ReadRawResponse) ProtoMessage() {}
 
 func (x *ReadRawResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2113,7 @@ func (x *ReadRawResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRawResponse.ProtoReflect.Descriptor instead.
 func (*ReadRawResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReadRawResponse) GetData() []byte {
@@ -1990,7 +2140,7 @@ type ProducersRequest struct {
 
 func (x *ProducersRequest) Reset() {
 	*x = ProducersRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2152,7 @@ func (x *ProducersRequest) String() string {
 func (*ProducersRequest) ProtoMessage() {}
 
 func (x *ProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2165,7 @@ func (x *ProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducersRequest.ProtoReflect.Descriptor instead.
 func (*ProducersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ProducersRequest) GetSegment() *SegmentKey {
@@ -2042,7 +2192,7 @@ type ProducersResponse struct {
 
 func (x *ProducersResponse) Reset() {
 	*x = ProducersResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2054,7 +2204,7 @@ func (x *ProducersResponse) String() string {
 func (*ProducersResponse) ProtoMessage() {}
 
 func (x *ProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2067,7 +2217,7 @@ func (x *ProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducersResponse.ProtoReflect.Descriptor instead.
 func (*ProducersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ProducersResponse) GetTable() []byte {
@@ -2088,7 +2238,7 @@ type PrefixRequest struct {
 
 func (x *PrefixRequest) Reset() {
 	*x = PrefixRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2250,7 @@ func (x *PrefixRequest) String() string {
 func (*PrefixRequest) ProtoMessage() {}
 
 func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2263,7 @@ func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixRequest.ProtoReflect.Descriptor instead.
 func (*PrefixRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PrefixRequest) GetSegment() *SegmentKey {
@@ -2145,7 +2295,7 @@ type PrefixResponse struct {
 
 func (x *PrefixResponse) Reset() {
 	*x = PrefixResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2307,7 @@ func (x *PrefixResponse) String() string {
 func (*PrefixResponse) ProtoMessage() {}
 
 func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2320,7 @@ func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixResponse.ProtoReflect.Descriptor instead.
 func (*PrefixResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PrefixResponse) GetFound() bool {
@@ -2221,7 +2371,7 @@ type SeeObjectRequest struct {
 
 func (x *SeeObjectRequest) Reset() {
 	*x = SeeObjectRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2233,7 +2383,7 @@ func (x *SeeObjectRequest) String() string {
 func (*SeeObjectRequest) ProtoMessage() {}
 
 func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2246,7 +2396,7 @@ func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectRequest.ProtoReflect.Descriptor instead.
 func (*SeeObjectRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SeeObjectRequest) GetSegment() *SegmentKey {
@@ -2279,7 +2429,7 @@ type SeeObjectResponse struct {
 
 func (x *SeeObjectResponse) Reset() {
 	*x = SeeObjectResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2291,7 +2441,7 @@ func (x *SeeObjectResponse) String() string {
 func (*SeeObjectResponse) ProtoMessage() {}
 
 func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2304,7 +2454,7 @@ func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectResponse.ProtoReflect.Descriptor instead.
 func (*SeeObjectResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SeeObjectResponse) GetSeen() bool {
@@ -2322,7 +2472,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2334,7 +2484,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2347,7 +2497,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{42}
 }
 
 type ClearFailedResponse struct {
@@ -2358,7 +2508,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2370,7 +2520,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2383,7 +2533,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{43}
 }
 
 var File_malachi_internal_v1_replica_proto protoreflect.FileDescriptor
@@ -2485,7 +2635,16 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\acontact\x18\x04 \x01(\bR\acontact\"H\n" +
 	"\fTailResponse\x12\x1c\n" +
 	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
-	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\"`\n" +
+	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\"J\n" +
+	"\vEndsRequest\x12;\n" +
+	"\bsegments\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\bsegments\"C\n" +
+	"\fEndsResponse\x123\n" +
+	"\x04ends\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentEndR\x04ends\"|\n" +
+	"\n" +
+	"SegmentEnd\x12\x1c\n" +
+	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
+	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\x124\n" +
+	"\x05error\x18\x03 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\"`\n" +
 	"\x0fOffsetAtRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x10R\x04time\"*\n" +
@@ -2555,7 +2714,7 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x19REFUSAL_POLICY_UNRESOLVED\x10\x16\x12\x1a\n" +
 	"\x16REFUSAL_STALE_SEQUENCE\x10\x17\x12\x1b\n" +
 	"\x17REFUSAL_FENCED_PRODUCER\x10\x18\x12\x13\n" +
-	"\x0fREFUSAL_RESPLIT\x10\x192\xef\v\n" +
+	"\x0fREFUSAL_RESPLIT\x10\x192\xbc\f\n" +
 	"\x0eReplicaService\x12K\n" +
 	"\x04Ship\x12 .malachi.internal.v1.ShipRequest\x1a!.malachi.internal.v1.ShipResponse\x12T\n" +
 	"\aForward\x12#.malachi.internal.v1.ForwardRequest\x1a$.malachi.internal.v1.ForwardResponse\x12`\n" +
@@ -2567,7 +2726,8 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x04Seal\x12 .malachi.internal.v1.SealRequest\x1a!.malachi.internal.v1.SealResponse\x12K\n" +
 	"\x04Drop\x12 .malachi.internal.v1.DropRequest\x1a!.malachi.internal.v1.DropResponse\x12K\n" +
 	"\x04Read\x12 .malachi.internal.v1.ReadRequest\x1a!.malachi.internal.v1.ReadResponse\x12K\n" +
-	"\x04Tail\x12 .malachi.internal.v1.TailRequest\x1a!.malachi.internal.v1.TailResponse\x12W\n" +
+	"\x04Tail\x12 .malachi.internal.v1.TailRequest\x1a!.malachi.internal.v1.TailResponse\x12K\n" +
+	"\x04Ends\x12 .malachi.internal.v1.EndsRequest\x1a!.malachi.internal.v1.EndsResponse\x12W\n" +
 	"\bOffsetAt\x12$.malachi.internal.v1.OffsetAtRequest\x1a%.malachi.internal.v1.OffsetAtResponse\x12K\n" +
 	"\x04Copy\x12 .malachi.internal.v1.CopyRequest\x1a!.malachi.internal.v1.CopyResponse\x12T\n" +
 	"\aReadRaw\x12#.malachi.internal.v1.ReadRawRequest\x1a$.malachi.internal.v1.ReadRawResponse\x12Q\n" +
@@ -2589,7 +2749,7 @@ func file_malachi_internal_v1_replica_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_replica_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(Refusal)(0),                // 0: malachi.internal.v1.Refusal
 	(*PeerError)(nil),           // 1: malachi.internal.v1.PeerError
@@ -2619,89 +2779,97 @@ var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(*ReadResponse)(nil),        // 25: malachi.internal.v1.ReadResponse
 	(*TailRequest)(nil),         // 26: malachi.internal.v1.TailRequest
 	(*TailResponse)(nil),        // 27: malachi.internal.v1.TailResponse
-	(*OffsetAtRequest)(nil),     // 28: malachi.internal.v1.OffsetAtRequest
-	(*OffsetAtResponse)(nil),    // 29: malachi.internal.v1.OffsetAtResponse
-	(*CopyRequest)(nil),         // 30: malachi.internal.v1.CopyRequest
-	(*CopyResponse)(nil),        // 31: malachi.internal.v1.CopyResponse
-	(*ReadRawRequest)(nil),      // 32: malachi.internal.v1.ReadRawRequest
-	(*ReadRawResponse)(nil),     // 33: malachi.internal.v1.ReadRawResponse
-	(*ProducersRequest)(nil),    // 34: malachi.internal.v1.ProducersRequest
-	(*ProducersResponse)(nil),   // 35: malachi.internal.v1.ProducersResponse
-	(*PrefixRequest)(nil),       // 36: malachi.internal.v1.PrefixRequest
-	(*PrefixResponse)(nil),      // 37: malachi.internal.v1.PrefixResponse
-	(*SeeObjectRequest)(nil),    // 38: malachi.internal.v1.SeeObjectRequest
-	(*SeeObjectResponse)(nil),   // 39: malachi.internal.v1.SeeObjectResponse
-	(*ClearFailedRequest)(nil),  // 40: malachi.internal.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil), // 41: malachi.internal.v1.ClearFailedResponse
-	(*SegmentKey)(nil),          // 42: malachi.internal.v1.SegmentKey
-	(*RangeKey)(nil),            // 43: malachi.internal.v1.RangeKey
+	(*EndsRequest)(nil),         // 28: malachi.internal.v1.EndsRequest
+	(*EndsResponse)(nil),        // 29: malachi.internal.v1.EndsResponse
+	(*SegmentEnd)(nil),          // 30: malachi.internal.v1.SegmentEnd
+	(*OffsetAtRequest)(nil),     // 31: malachi.internal.v1.OffsetAtRequest
+	(*OffsetAtResponse)(nil),    // 32: malachi.internal.v1.OffsetAtResponse
+	(*CopyRequest)(nil),         // 33: malachi.internal.v1.CopyRequest
+	(*CopyResponse)(nil),        // 34: malachi.internal.v1.CopyResponse
+	(*ReadRawRequest)(nil),      // 35: malachi.internal.v1.ReadRawRequest
+	(*ReadRawResponse)(nil),     // 36: malachi.internal.v1.ReadRawResponse
+	(*ProducersRequest)(nil),    // 37: malachi.internal.v1.ProducersRequest
+	(*ProducersResponse)(nil),   // 38: malachi.internal.v1.ProducersResponse
+	(*PrefixRequest)(nil),       // 39: malachi.internal.v1.PrefixRequest
+	(*PrefixResponse)(nil),      // 40: malachi.internal.v1.PrefixResponse
+	(*SeeObjectRequest)(nil),    // 41: malachi.internal.v1.SeeObjectRequest
+	(*SeeObjectResponse)(nil),   // 42: malachi.internal.v1.SeeObjectResponse
+	(*ClearFailedRequest)(nil),  // 43: malachi.internal.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil), // 44: malachi.internal.v1.ClearFailedResponse
+	(*SegmentKey)(nil),          // 45: malachi.internal.v1.SegmentKey
+	(*RangeKey)(nil),            // 46: malachi.internal.v1.RangeKey
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
 	3,  // 1: malachi.internal.v1.ShipRequest.appends:type_name -> malachi.internal.v1.SegmentAppend
-	42, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
 	5,  // 3: malachi.internal.v1.ShipResponse.answers:type_name -> malachi.internal.v1.SegmentAnswer
 	0,  // 4: malachi.internal.v1.SegmentAnswer.refusal:type_name -> malachi.internal.v1.Refusal
 	7,  // 5: malachi.internal.v1.ForwardRequest.batches:type_name -> malachi.internal.v1.ForwardedBatch
-	42, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
 	9,  // 7: malachi.internal.v1.ForwardResponse.answers:type_name -> malachi.internal.v1.ForwardAnswer
 	1,  // 8: malachi.internal.v1.ForwardAnswer.error:type_name -> malachi.internal.v1.PeerError
-	43, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
-	42, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 18: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 19: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 20: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 21: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 22: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 23: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 24: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	6,  // 25: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 26: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 27: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 28: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 29: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 30: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 31: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 32: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 33: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 34: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 35: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	30, // 36: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	32, // 37: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	36, // 38: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	34, // 39: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
-	38, // 40: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	40, // 41: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 42: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	8,  // 43: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 44: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 45: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 46: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 47: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 48: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 49: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 50: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 51: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 52: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 53: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	31, // 54: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	33, // 55: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	37, // 56: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	35, // 57: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
-	39, // 58: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	41, // 59: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	42, // [42:60] is the sub-list for method output_type
-	24, // [24:42] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	46, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
+	45, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 18: malachi.internal.v1.EndsRequest.segments:type_name -> malachi.internal.v1.SegmentKey
+	30, // 19: malachi.internal.v1.EndsResponse.ends:type_name -> malachi.internal.v1.SegmentEnd
+	1,  // 20: malachi.internal.v1.SegmentEnd.error:type_name -> malachi.internal.v1.PeerError
+	45, // 21: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 22: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 23: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 24: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 25: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 26: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 27: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	6,  // 28: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 29: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 30: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 31: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 32: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 33: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 34: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 35: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 36: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 37: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 38: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
+	31, // 39: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	33, // 40: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	35, // 41: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	39, // 42: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	37, // 43: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	41, // 44: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	43, // 45: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 46: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	8,  // 47: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 48: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 49: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 50: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 51: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 52: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 53: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 54: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 55: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 56: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	29, // 57: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
+	32, // 58: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	34, // 59: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	36, // 60: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	40, // 61: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	38, // 62: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	42, // 63: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	44, // 64: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	46, // [46:65] is the sub-list for method output_type
+	27, // [27:46] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }
@@ -2716,7 +2884,7 @@ func file_malachi_internal_v1_replica_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_replica_proto_rawDesc), len(file_malachi_internal_v1_replica_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   41,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,6 +46,8 @@ const (
 	ReplicaServiceReadProcedure = "/malachi.internal.v1.ReplicaService/Read"
 	// ReplicaServiceTailProcedure is the procedure name of the ReplicaService's Tail RPC.
 	ReplicaServiceTailProcedure = "/malachi.internal.v1.ReplicaService/Tail"
+	// ReplicaServiceEndsProcedure is the procedure name of the ReplicaService's Ends RPC.
+	ReplicaServiceEndsProcedure = "/malachi.internal.v1.ReplicaService/Ends"
 	// ReplicaServiceOffsetAtProcedure is the procedure name of the ReplicaService's OffsetAt RPC.
 	ReplicaServiceOffsetAtProcedure = "/malachi.internal.v1.ReplicaService/OffsetAt"
 	// ReplicaServiceCopyProcedure is the procedure name of the ReplicaService's Copy RPC.
@@ -140,6 +142,13 @@ var (
 			Procedure:  ReplicaServiceTailProcedure,
 		}
 	})
+	replicaServiceEndsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_internal_v1_replica_proto.Services().ByName("ReplicaService").Methods().ByName("Ends"),
+			Procedure:  ReplicaServiceEndsProcedure,
+		}
+	})
 	replicaServiceOffsetAtSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType: connect.StreamTypeUnary,
@@ -217,6 +226,8 @@ type ReplicaServiceClient interface {
 	Read(context.Context, *v1.ReadRequest) (*v1.ReadResponse, error)
 	// Tail waits until the committed end passes an offset, or the broker stops serving the segment.
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
+	// Ends returns the committed ends of many segments without waiting.
+	Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error)
 	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
 	// Copy returns the state of the broker's replica.
@@ -267,6 +278,8 @@ type ReplicaServiceHandler interface {
 	Read(context.Context, *v1.ReadRequest) (*v1.ReadResponse, error)
 	// Tail waits until the committed end passes an offset, or the broker stops serving the segment.
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
+	// Ends returns the committed ends of many segments without waiting.
+	Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error)
 	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
 	// Copy returns the state of the broker's replica.
@@ -301,6 +314,7 @@ func RegisterReplicaServiceHandler(server *connect.Server, svc ReplicaServiceHan
 		connect.Method{Spec: replicaServiceDropSpec(), Handler: adapter.drop},
 		connect.Method{Spec: replicaServiceReadSpec(), Handler: adapter.read},
 		connect.Method{Spec: replicaServiceTailSpec(), Handler: adapter.tail},
+		connect.Method{Spec: replicaServiceEndsSpec(), Handler: adapter.ends},
 		connect.Method{Spec: replicaServiceOffsetAtSpec(), Handler: adapter.offsetAt},
 		connect.Method{Spec: replicaServiceCopySpec(), Handler: adapter.copy},
 		connect.Method{Spec: replicaServiceReadRawSpec(), Handler: adapter.readRaw},
@@ -356,6 +370,10 @@ func (UnimplementedReplicaServiceHandler) Read(context.Context, *v1.ReadRequest)
 
 func (UnimplementedReplicaServiceHandler) Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Tail is not implemented")
+}
+
+func (UnimplementedReplicaServiceHandler) Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Ends is not implemented")
 }
 
 func (UnimplementedReplicaServiceHandler) OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error) {
@@ -473,6 +491,14 @@ func (c *replicaServiceClient) Read(ctx context.Context, req *v1.ReadRequest) (*
 func (c *replicaServiceClient) Tail(ctx context.Context, req *v1.TailRequest) (*v1.TailResponse, error) {
 	var res v1.TailResponse
 	if err := c.client.CallUnary(ctx, replicaServiceTailSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *replicaServiceClient) Ends(ctx context.Context, req *v1.EndsRequest) (*v1.EndsResponse, error) {
+	var res v1.EndsResponse
+	if err := c.client.CallUnary(ctx, replicaServiceEndsSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -662,6 +688,18 @@ func (h replicaServiceHandler) tail(ctx context.Context, _ connect.Spec, stream 
 		return err
 	}
 	res, err := h.svc.Tail(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h replicaServiceHandler) ends(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.EndsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Ends(ctx, &req)
 	if err != nil {
 		return err
 	}

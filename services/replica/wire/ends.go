@@ -1,0 +1,89 @@
+package wire
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"connectrpc.com/connect/v2"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// MaxEnds limits the segments of one Ends request.
+const MaxEnds = 4096
+
+// End is the committed end of an open segment, or why it is unknown.
+type End struct {
+	Committed storage.End
+	// Controls are the offsets of the control batches. They are read-only, and can be past the end.
+	Controls []storage.Offset
+	Err      error
+}
+
+// Ends holds the ends of open segments.
+type Ends map[storage.SegmentID]End
+
+// ReadEnds returns the end of each segment. Once the primary has not responded, it is not asked
+// again.
+func (r *Remote) ReadEnds(ctx context.Context, ids []storage.SegmentID) []End {
+	ends := make([]End, 0, len(ids))
+	for some := range slices.Chunk(ids, MaxEnds) {
+		got, err := r.callEnds(ctx, some)
+		if connect.CodeOf(err) == connect.CodeUnimplemented { // an earlier version
+			got, err = r.readEachEnd(ctx, some)
+		} else {
+			err = r.wrapError(ctx, err)
+		}
+		if ends = append(ends, got...); err != nil {
+			return append(ends, slices.Repeat([]End{{Err: err}}, len(ids)-len(ends))...)
+		}
+	}
+	return ends
+}
+
+func (r *Remote) callEnds(ctx context.Context, ids []storage.SegmentID) ([]End, error) {
+	req := &intrav1.EndsRequest{Segments: make([]*intrav1.SegmentKey, len(ids))}
+	for i, id := range ids {
+		req.Segments[i] = rpc.SegmentKey(id)
+	}
+	res, err := r.client.Ends(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	if len(res.GetEnds()) != len(ids) {
+		return nil, fmt.Errorf("got %d ends for %d segments", len(res.GetEnds()), len(ids))
+	}
+	ends := make([]End, len(ids))
+	for i, e := range res.GetEnds() {
+		ends[i] = End{storage.End(e.GetCommitted()), toOffsets(e.GetControls()), rpc.FromPeer(r.broker, e.GetError())}
+	}
+	return ends, nil
+}
+
+func (r *Remote) readEachEnd(ctx context.Context, ids []storage.SegmentID) (ends []End, _ error) {
+	for _, id := range ids {
+		end := r.ReadEnd(ctx, id, false)
+		if errors.Is(end.Err, storage.ErrUnavailable) {
+			return ends, end.Err
+		}
+		ends = append(ends, end)
+	}
+	return ends, nil
+}
+
+// ReadEnd returns the end of one segment. With contact, the primary first contacts a quorum.
+func (r *Remote) ReadEnd(ctx context.Context, id storage.SegmentID, contact bool) End {
+	res, err := r.client.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(id), Contact: contact})
+	return End{storage.End(res.GetCommitted()), toOffsets(res.GetControls()), r.wrapError(ctx, err)}
+}
+
+func toOffsets(numbers []uint64) (out []storage.Offset) {
+	for _, n := range numbers {
+		out = append(out, storage.Offset(n))
+	}
+	return out
+}
