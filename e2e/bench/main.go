@@ -24,7 +24,7 @@ const usage = `Usage: benchpeers [FLAGS] [WORKLOADS:TARGETS ...]
        benchpeers -report FILE [-svg FILE]
 
 Runs each workload on its targets, and prints a Markdown report. Without
-arguments, it runs all but failover for about 45 minutes. Example:
+arguments, it runs all but failover and ranges for about 50 minutes. Example:
 
   benchpeers -rounds 5 w1,w2:malachi,malachi=HEAD~1,loop w2:kafka@1
 
@@ -40,6 +40,8 @@ Workloads:
   mixed     -rate records/s to three groups, while -backlog is read from the bucket
   topics    -rate records/s to -topics topics
   failover  the longest write after the leader is killed
+  keyed     100 B keyed records to -partitions Kafka partitions, with a consumer group
+  ranges    the time until -ranges Kafka partitions take writes after a server is killed
 
 Targets (append @N to run one in only the last N rounds):
   malachi, malachi=FILE, malachi=COMMIT
@@ -68,6 +70,8 @@ func parseFlags() (o options, _ error) {
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "longest wait for an idle machine before a run")
 	flag.DurationVar(&o.IdleAfter, "idle-after", 15*time.Second, "wait before idle servers are measured")
 	flag.IntVar(&o.Topics, "topics", 1000, "number of topics")
+	flag.IntVar(&o.Partitions, "partitions", 1000, "number of partitions of a topic")
+	flag.IntVar(&o.Ranges, "ranges", 20_000, "number of partitions of all topics")
 	flag.IntVar(&o.Rate, "rate", 1000, "records per second")
 	flag.Int64Var(&o.BacklogBytes, "backlog", 1<<30, "size of the backlog in bytes")
 	flag.StringVar(&o.malachi, "malachi", "bin/malachi", "binary of the malachi targets")
@@ -84,7 +88,7 @@ func parseFlags() (o options, _ error) {
 	flag.Parse()
 	for name, positive := range map[string]bool{
 		"rounds": o.rounds > 0, "duration": o.Duration > 0, "topics": o.Topics > 0, "rate": o.Rate > 0,
-		"backlog": o.BacklogBytes > 0,
+		"backlog": o.BacklogBytes > 0, "partitions": o.Partitions > 0, "ranges": o.Ranges > 0,
 	} {
 		if !positive {
 			return o, fmt.Errorf("-%s %s: use a positive value", name, flag.Lookup(name).Value)

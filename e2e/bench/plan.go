@@ -13,7 +13,7 @@ import (
 
 // defaultPlan measures the project's targets in every round, and other comparisons once.
 const defaultPlan = "w1,w2,w3,w4,backlog,rate:malachi w1,w2,backlog:malachi-kafka " +
-	"w1:loop,nats-fsync w2,w3:loop,kafka,nats w2:malachi-tls w4:loop " +
+	"w1:loop,nats-fsync w2,w3:loop,kafka,nats w2:malachi-tls w4:loop keyed:malachi-kafka,kafka " +
 	"w1,w2,w3,w4:kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1 " +
 	"steady,idle,mixed,topics:malachi@1 backlog,rate,topics:nats-fsync@1"
 
@@ -116,6 +116,8 @@ func parseEntry(workloadName, text string, rounds int) (entry, error) {
 		return e, fmt.Errorf("target %q: only the malachi targets take a build", text)
 	case w.Tiers && (!e.isMalachi() || e.kind == report.MalachiKafka):
 		return e, fmt.Errorf("target %q: only malachi and malachi-tls can run %s", text, w.Name)
+	case w.Partitions && !strings.Contains(e.kind, report.Kafka):
+		return e, fmt.Errorf("target %q: only malachi-kafka, kafka and kafka-fsync can run %s", text, w.Name)
 	case w.Reads && e.kind == report.Loop:
 		return e, fmt.Errorf("target %q cannot run %s: use it with w1 to w4", text, w.Name)
 	}

@@ -33,6 +33,7 @@ func TestPlanErrorsNameTheFix(t *testing.T) {
 		"w1:malachi@0":               "positive number",
 		"w1:nats=x":                  "take a build",
 		"steady:nats":                "only malachi",
+		"keyed:malachi":              "only malachi-kafka",
 		"idle:loop":                  "w1 to w4",
 		"w1:loop,loop@1":             "listed twice",
 		"w1:malachi=a/x,malachi=b/x": "same file name",

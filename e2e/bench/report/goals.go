@@ -24,16 +24,17 @@ const (
 
 func goals() []goal {
 	return []goal{
-		{"p50 against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.6},
+		{"p50 against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.3},
 		{"p99 against the bare loop", "w1", P99, Malachi, Loop, atMost, 2.5},
 		{"p50 against NATS with fsync", "w1", P50, Malachi, NATSFsync, atMost, 0.7},
 		{"against the bare loop", "w2", Megabytes, Malachi, Loop, atLeast, 0.7},
-		{"against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, atLeast, 1.2},
+		{"against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, atLeast, 1.3},
 		{"against NATS without fsync", "w2", Megabytes, Malachi, NATS, above, 1},
 		{"against the bare loop", "w3", Megabytes, Malachi, Loop, atLeast, 0.6},
-		{"against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, atLeast, 1.1},
+		{"against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, atLeast, 1.2},
 		{"against NATS without fsync", "w3", Megabytes, Malachi, NATS, above, 1},
-		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.65},
+		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.8},
+		{"device bytes per payload byte", "w4", Amplification, Malachi, "", atMost, 4.5},
 		{"p50 against one record at a time", "rate", P50, Malachi, "w1:" + Malachi, atMost, 1.4},
 		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
 		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
@@ -42,6 +43,9 @@ func goals() []goal {
 		{"Kafka client against the Go SDK", "w2", Megabytes, MalachiKafka, Malachi, atLeast, 0.8},
 		{"Kafka client against Kafka with fsync", "w2", Megabytes, MalachiKafka, KafkaFsync, above, 1},
 		{"Kafka client against the Go SDK", "backlog", ColdRead, MalachiKafka, Malachi, atLeast, 0.8},
+		{"against Kafka without fsync", "keyed", Records, MalachiKafka, Kafka, atLeast, 1},
+		{"seconds until all are writable", "ranges", Seconds, MalachiKafka, "", atMost, 15},
+		{"CPU per failed partition, ms", "ranges", CPUPerRange, MalachiKafka, "", atMost, 2},
 		{"resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
 		{"cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
 	}

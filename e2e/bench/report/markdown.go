@@ -118,6 +118,11 @@ func (rs Results) Markdown() string {
 			{"cold read, MB/s", "backlog", ColdRead}, {"warm read, MB/s", "backlog", WarmRead},
 			{"longest write after the leader is killed, s", "failover", PauseSeconds},
 		}),
+		figures("Many partitions", []column{
+			{"keyed records/s", "keyed", Records}, {"acknowledgement p99, ms", "keyed", P99},
+			{"CPU per record, µs", "keyed", CPUPerRecord}, {"until the group has caught up, s", "keyed", BehindSeconds},
+			{"failover, s", "ranges", Seconds}, {"CPU per failed partition, ms", "ranges", CPUPerRange},
+		}),
 		figures("Cores used by the kernel's threads and unrelated processes", writeColumns(OtherCores)),
 		figures("Cores used by the JIT compiler", writeColumns(JITCores)),
 		rs.failureTable(),

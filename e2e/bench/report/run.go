@@ -34,6 +34,8 @@ const (
 	ColdRead      = "cold_read_mb_per_s"
 	WarmRead      = "warm_read_mb_per_s"
 	PauseSeconds  = "longest_write_s"
+	BehindSeconds = "group_behind_s"
+	CPUPerRange   = "server_cpu_ms_per_range"
 
 	UndisturbedP99 = "undisturbed_delivery_p99_ms"
 	Slowdown       = "delivery_p99_slowdown"

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"golang.org/x/sync/errgroup"
 )
 
@@ -114,17 +115,28 @@ func (k *Kafka) Stop() {
 
 // CreateTopic implements Cluster.
 func (k *Kafka) CreateTopic(ctx context.Context, topic string) error {
-	config := map[string]*string{}
-	if k.Fsync {
-		config["flush.messages"] = new("1")
-	}
-	if _, err := k.admin.CreateTopic(ctx, 1, replicas, config, topic); err != nil {
+	if err := k.CreatePartitioned(ctx, topic, 1); err != nil {
 		return err
 	}
 	return Retry(ctx, func(ctx context.Context) error { // the leader learns of the topic later
 		_, err := k.readEndOffset(ctx, topic)
 		return err
 	})
+}
+
+// CreatePartitioned implements Partitioned.
+func (k *Kafka) CreatePartitioned(ctx context.Context, topic string, partitions int32) error {
+	config := map[string]*string{}
+	if k.Fsync {
+		config["flush.messages"] = new("1")
+	}
+	_, err := k.admin.CreateTopic(ctx, partitions, replicas, config, topic)
+	return err
+}
+
+// Connect implements Partitioned.
+func (*Kafka) Connect(options ...kgo.Opt) (*kgo.Client, error) {
+	return newKafkaClient(kafkaPort, options...)
 }
 
 // Clear implements Reusable.

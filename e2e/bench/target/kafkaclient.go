@@ -7,7 +7,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// newKafkaClient connects to brokers on consecutive ports.
+// newKafkaClient connects to brokers on consecutive ports. Like Malachi's, its producer is
+// idempotent and does not linger: batches form while earlier requests are in flight.
 func newKafkaClient(firstPort int, options ...kgo.Opt) (*kgo.Client, error) {
 	var seeds []string
 	for i := range replicas {
@@ -16,7 +17,8 @@ func newKafkaClient(firstPort int, options ...kgo.Opt) (*kgo.Client, error) {
 	// Short delays keep the first write to a new topic from using up the warm-up.
 	const delay = 50 * time.Millisecond
 	return kgo.NewClient(append(options, kgo.SeedBrokers(seeds...), kgo.MetadataMinAge(delay),
-		kgo.RetryBackoffFn(func(int) time.Duration { return delay }))...)
+		kgo.RetryBackoffFn(func(int) time.Duration { return delay }), kgo.RequiredAcks(kgo.AllISRAcks()),
+		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))...)
 }
 
 func consumeKafka(ctx context.Context, firstPort int, topic string, f func([]byte) bool) error {
@@ -38,11 +40,8 @@ func consumeKafka(ctx context.Context, firstPort int, topic string, f func([]byt
 	}
 }
 
-// newKafkaProducer returns a producer that, like Malachi's, is idempotent and does not linger:
-// batches form while earlier requests are in flight.
 func newKafkaProducer(firstPort int) (Producer, error) {
-	c, err := newKafkaClient(firstPort, kgo.RequiredAcks(kgo.AllISRAcks()),
-		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
+	c, err := newKafkaClient(firstPort)
 	return kafkaProducer{c}, err
 }
 

@@ -3,6 +3,8 @@ package target
 import (
 	"context"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -21,8 +23,18 @@ func (l KafkaListener) Start(ctx context.Context, dir string) error {
 
 // CreateTopic implements Cluster.
 func (l KafkaListener) CreateTopic(ctx context.Context, topic string) error {
-	_, err := l.admin.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: 1})
+	return l.CreatePartitioned(ctx, topic, 1)
+}
+
+// CreatePartitioned implements Partitioned.
+func (l KafkaListener) CreatePartitioned(ctx context.Context, topic string, partitions int32) error {
+	_, err := l.admin.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: partitions})
 	return err
+}
+
+// Connect implements Partitioned.
+func (KafkaListener) Connect(options ...kgo.Opt) (*kgo.Client, error) {
+	return newKafkaClient(listenerPort, options...)
 }
 
 // NewProducer implements Cluster.

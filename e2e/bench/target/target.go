@@ -7,6 +7,8 @@ import (
 	"net"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/internal/pause"
 )
 
@@ -39,6 +41,15 @@ type Store interface {
 	Consume(ctx context.Context, topic string, f func(value []byte) bool) error
 	// Leader returns the node that accepts the topic's writes.
 	Leader(ctx context.Context, topic string) (*Process, error)
+}
+
+// Partitioned is a cluster that Kafka clients can use with many partitions.
+type Partitioned interface {
+	Cluster
+	// CreatePartitioned creates a topic. Its partitions may not accept writes at once.
+	CreatePartitioned(ctx context.Context, topic string, partitions int32) error
+	// Connect returns a client whose producer is like that of NewProducer.
+	Connect(options ...kgo.Opt) (*kgo.Client, error)
 }
 
 // Reusable is a cluster that is expensive to start, and is kept between runs.

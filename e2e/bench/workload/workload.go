@@ -31,6 +31,10 @@ type Config struct {
 	IdleAfter time.Duration
 	// Topics is the number of topics in the workloads that have many.
 	Topics int
+	// Partitions is the number of partitions of a topic in the workloads that have many.
+	Partitions int
+	// Ranges is the number of partitions of all topics in a mass failover.
+	Ranges int
 	// Rate is the records per second in the workloads that have a fixed rate.
 	Rate int
 	// BacklogBytes is the size of the backlog that is read.
@@ -44,6 +48,8 @@ type Workload struct {
 	Reads bool
 	// Tiers is true if the cluster must be a *target.Malachi with a bucket.
 	Tiers bool
+	// Partitions is true if the cluster must be a target.Partitioned.
+	Partitions bool
 	// Restarts is true if servers are restarted, which undoes their warm-up.
 	Restarts bool
 	// Run creates its own topics. It returns no metrics if any write fails.
@@ -64,14 +70,21 @@ func All() []Workload {
 		{Name: "mixed", Reads: true, Tiers: true, Run: measureMixed},
 		{Name: "topics", Reads: true, Run: measureManyTopics},
 		{Name: "failover", Reads: true, Restarts: true, Run: measureFailover},
+		{Name: "keyed", Partitions: true, Run: measureKeyed},
+		{Name: "ranges", Partitions: true, Restarts: true, Run: measureMassFailover},
 	}
 }
 
-func createTopics(ctx context.Context, c target.Cluster, n int) ([]string, error) {
+func nameTopics(n int) []string {
 	prefix, topics := target.TopicPrefix+strings.ToLower(rand.Text()[:8]), make([]string, n)
 	for i := range topics {
 		topics[i] = fmt.Sprintf("%s-%d", prefix, i)
 	}
+	return topics
+}
+
+func createTopics(ctx context.Context, c target.Cluster, n int) ([]string, error) {
+	topics := nameTopics(n)
 	return topics, forEach(topics, func(_ int, topic string) error { return c.CreateTopic(ctx, topic) })
 }
 
