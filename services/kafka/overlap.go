@@ -101,6 +101,13 @@ type batchOrder struct {
 	waited    time.Duration // for earlier requests
 }
 
+// IsReady implements produce.Order.
+func (b *batchOrder) IsReady(segment storage.SegmentID) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.state.Err() == nil && b.state.MaySend(b.request, b.partition, segment)
+}
+
 // Await implements produce.Order.
 func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error {
 	began := time.Now()

@@ -21,7 +21,7 @@ var errOverdue = fmt.Errorf("the primary has not responded yet: %w", storage.Err
 
 // latency is what all requests know of a primary's responses.
 type latency struct {
-	last    atomic.Int64 // the duration of the last successful call
+	last    atomic.Int64 // the duration of the slowest recent successful call
 	overdue atomic.Int32 // calls that continue after their request has stopped waiting
 }
 
@@ -82,7 +82,7 @@ func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 		defer cancel()
 		ends := s.deps.Replicas.ReadEnds(ctx, segments)
 		if ends[segments[0].ID].Err == nil {
-			known.last.Store(int64(time.Since(began)))
+			known.last.Store(max(int64(time.Since(began)), known.last.Load()/8*7))
 		}
 		done <- ends
 	})

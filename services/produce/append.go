@@ -58,6 +58,8 @@ type Request struct {
 
 // Order lets a caller overlap calls whose batches must stay in order.
 type Order interface {
+	// IsReady reports whether Await would return nil at once.
+	IsReady(storage.SegmentID) bool
 	// Await returns when the batch, or a part of it, may be sent to a segment. An error rejects it.
 	Await(context.Context, storage.SegmentID) error
 	// Appended may be called when the whole batch has its offsets in a segment, before the commit.
@@ -155,7 +157,9 @@ func (j *job) submit(ctx context.Context) (err error) {
 	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
 	c.placedBy, c.named, c.onResult = req.placedBy, req.named != nil, j.onResult
 	j.call, j.warning = c, warning
+	c.sharesGoroutine = j.onResult != nil
 	c.sendRound(ctx, c.firstRound)
+	c.sharesGoroutine = false
 	return nil
 }
 

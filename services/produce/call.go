@@ -76,7 +76,8 @@ type call struct {
 	inFlight       []rangeInFlight
 	onResult       func() // see job
 
-	topicDeleted bool // a write was rejected for that reason
+	sharesGoroutine bool // with other calls, which a wait would delay
+	topicDeleted    bool // a write was rejected for that reason
 
 	lookingUp   map[storage.RangeID]bool // ranges with a segment lookup in progress
 	lookups     sync.WaitGroup

@@ -79,3 +79,32 @@ func TestBlockedItemsTakeALimitedNumberOfGoroutines(t *testing.T) {
 		}
 	})
 }
+
+// closedOrder holds a batch back until its channel is closed.
+type closedOrder chan struct{}
+
+func (closedOrder) IsReady(storage.SegmentID) bool                   { return false }
+func (closedOrder) Appended(storage.SegmentID)                       {}
+func (o closedOrder) Await(context.Context, storage.SegmentID) error { <-o; return nil }
+
+func TestItemThatAwaitsItsTurnDelaysNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, turn := newWorld(t, 1), make(closedOrder)
+		w.roll(w.rangeAt(0))
+		w.append = func(a appending) error { a.done(nil); return nil }
+		s := w.service()
+		s.deps.IsUncommitted = func(storage.SegmentID, []byte) bool { return false }
+		items := []Item{
+			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("held", "k")}, Order: turn}},
+			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("free", "k")}}},
+		}
+		s.AppendEach(t.Context(), admission.Internal(), items, func(some []int) {
+			if some[0] == 1 {
+				close(turn)
+			}
+		})
+		if items[0].Err != nil || items[1].Err != nil {
+			t.Errorf("got %+v", items)
+		}
+	})
+}

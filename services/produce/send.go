@@ -67,7 +67,11 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
-	if c.order != nil {
+	if c.order != nil && !c.order.IsReady(head.ID) {
+		if c.sharesGoroutine {
+			c.queueRetry(w)
+			return
+		}
 		if err := c.order.Await(ctx, head.ID); err != nil {
 			c.rejectWrite(w, wrapBlocked(err))
 			return

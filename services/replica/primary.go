@@ -158,7 +158,7 @@ func (s *Service) BeginCheck(id storage.SegmentID, cond condition.Condition) (_ 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	seg := condition.Segment{Base: p.base, Next: p.machine.Next()}
-	for _, b := range p.tailCache.batches {
+	for _, b := range p.tailCache.listFrom(p.machine.Committed()) { // the key index covers the rest for less
 		seg.Tail = append(seg.Tail, b.data)
 	}
 	check := p.checks.Begin(cond, seg)
@@ -414,7 +414,9 @@ func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []
 
 // takeWaiters removes and returns the first n waiters. The caller must hold mu.
 func (p *primary) takeWaiters(n int) (taken []waiter) {
-	taken, p.waiters = p.waiters[:n:n], p.waiters[n:]
+	if taken, p.waiters = p.waiters[:n:n], p.waiters[n:]; len(p.waiters) == 0 {
+		p.waiters = nil // or an idle segment would keep the request of its last append
+	}
 	size := int64(0)
 	for i := range taken {
 		size += int64(len(taken[i].data))

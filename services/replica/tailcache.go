@@ -47,6 +47,11 @@ func (f *tailCache) dropWritten(end storage.End) {
 	f.dropOldest(sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > end }))
 }
 
+// listFrom returns the batches that reach end or lie beyond it.
+func (f *tailCache) listFrom(end storage.End) []shipped {
+	return f.batches[sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end >= end }):]
+}
+
 // read returns the cached batches between from and limit, or nil on a miss. The first batch may
 // exceed maxBytes.
 func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (out []reader.Batch) {

@@ -40,8 +40,8 @@ type tail struct {
 	known   bool // the last poll succeeded and returned end
 }
 
-// watchSegment wakes c whenever polling fails, and once when the segment grows past beyond, unless
-// cancel is called first.
+// watchSegment wakes c when the segment grows past beyond or polling fails, unless cancel is
+// called first.
 func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c tasks.Waker) (cancel func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -102,9 +102,7 @@ func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, e
 		// spin.
 		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
 			c.Wake()
-		}
-		if t.known && end > beyond { // or an idle fetch session would cause a poll for every commit
-			delete(t.waiting, c)
+			delete(t.waiting, c) // or the polls would continue for an idle fetch session
 		}
 	}
 	if watched && ctx.Err() == nil {

@@ -132,3 +132,19 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 }
 
 var id = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
+
+func TestPollingEndsForAWatcherThatDoesNotReturn(t *testing.T) {
+	for _, err := range []error{nil, storage.ErrStaleRoute} {
+		synctest.Test(t, func(t *testing.T) {
+			f, work := &remotePrimary{end: 7, grown: make(chan struct{})}, tasks.NewGroup()
+			defer work.Stop()
+			s := &tails{poll: f.ask, start: work.Start, bySegment: map[storage.SegmentID]*tail{}}
+			s.watchSegment(&metadata.Segment{ID: id}, 7, tasks.Signal(make(chan struct{}, 1)))
+			synctest.Wait()
+			f.set(8, err)
+			if synctest.Sleep(time.Minute); len(s.bySegment) > 0 {
+				t.Errorf("after %v, the segment is still polled", err)
+			}
+		})
+	}
+}

@@ -290,12 +290,12 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 				return nil, err
 			}
 			info, err := s.deps.Segment(id)
-			switch share.SegmentBytes = append(share.SegmentBytes, uint64(info.Bytes)); {
+			switch share.SegmentBytes = append(share.SegmentBytes, uint64(info.Queued)); {
 			case err == nil:
 				offsets := uint64(info.End.Next() - info.Base)
 				share.Offsets += offsets
 				share.Controls += min(info.Controls, offsets)
-				share.Bytes += uint64(info.Bytes)
+				share.Bytes += uint64(info.Queued)
 			case !errors.Is(err, storage.ErrUnknownSegment): // that one is not opened yet, and empty
 				share.Incomplete = true
 			}

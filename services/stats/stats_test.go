@@ -59,7 +59,7 @@ func newBroker(id storage.BrokerID) Deps {
 	return Deps{
 		Self: id,
 		Segment: func(storage.SegmentID) (rangelog.Info, error) {
-			return rangelog.Info{End: storage.End(10 * id), Bytes: int64(100 * id)}, nil
+			return rangelog.Info{End: storage.End(10 * id), Queued: int64(100 * id)}, nil
 		},
 		Flow: func(storage.TopicUID) (produced, fetched Rate) {
 			return Rate{float64(id), 2 * float64(id)}, Rate{3 * float64(id), 4 * float64(id)}

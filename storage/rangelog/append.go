@@ -362,6 +362,10 @@ func (r *replica) markDurable(end storage.End, err error) {
 	r.mu.Lock()
 	if err == nil {
 		r.m.Barrier(end)
+		if r.awaited {
+			r.awaited = false
+			r.notifyWatchers()
+		}
 	}
 	var ready []waiter
 	keep := r.waiters[:0]
@@ -384,10 +388,12 @@ type reservation struct {
 	began time.Time
 	done  chan struct{}
 	err   error // once done is closed
+	late  bool  // it counts in Store.lateReservations; guarded by the replica's mu
 }
 
 // awaitReservation preallocates up to need, or waits for the preallocation in progress. It returns
-// storage.ErrOverloaded once that has taken ReserveTimeout.
+// storage.ErrOverloaded once that has taken ReserveTimeout. While another one is that late, it
+// waits only briefly, so that the waits of a request with many segments do not add up.
 func (s *Store) awaitReservation(r *replica, need int64) error {
 	r.mu.Lock()
 	g := r.reservation
@@ -397,21 +403,33 @@ func (s *Store) awaitReservation(r *replica, need int64) error {
 		go func() { // outlives the call only if the disk hangs, which cannot be canceled
 			g.err = s.reserveUpTo(r, need)
 			r.mu.Lock()
-			r.reservation = nil
+			if r.reservation = nil; g.late {
+				s.lateReservations.Add(-1)
+			}
 			r.mu.Unlock()
 			close(g.done)
 		}()
 	}
 	r.mu.Unlock()
 	patience := cmp.Or(s.cfg.ReserveTimeout, 2*time.Second)
+	hung := s.lateReservations.Load() > 0
+	if hung {
+		patience /= 200
+	}
 	late := time.NewTimer(time.Until(g.began.Add(patience)))
 	defer late.Stop()
 	select {
 	case <-g.done:
 		return g.err
 	case <-late.C:
-		return fmt.Errorf("disk space allocation timed out after %v: %w", patience, storage.ErrOverloaded)
 	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.reservation == g && !g.late && !hung {
+		g.late = true
+		s.lateReservations.Add(1)
+	}
+	return fmt.Errorf("disk space allocation timed out after %v: %w", patience, storage.ErrOverloaded)
 }
 
 // reserveUpTo preallocates at least need bytes, in doubling steps, so that a full disk fails here

@@ -1,25 +1,39 @@
 package rangelog
 
 import (
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
 func TestSmallAppendsAreWrittenTogetherUnlessTheyAreNeeded(t *testing.T) {
-	const rounds = 10
-	end := storage.EndBefore(rounds)
+	const rounds, idleClose = 10, 50 * time.Millisecond
+	end, other := storage.EndBefore(rounds), testID(9, 9)
 	for name, c := range map[string]struct {
 		need  func(*testing.T, *Store)
 		takes time.Duration
 	}{
-		"nobody":   {func(*testing.T, *Store) { time.Sleep(gatherDelay) }, gatherDelay},
+		"idleness": {func(*testing.T, *Store) { time.Sleep(idleClose) }, idleClose},
+		"time": {func(t *testing.T, s *Store) {
+			for base := range storage.Offset(2 * gatherDelay / idleClose) {
+				appendBatch(t, s, other, base, 1)
+				time.Sleep(idleClose / 2)
+			}
+		}, gatherDelay},
+		"a reader that is ahead": {func(t *testing.T, s *Store) {
+			woken := make(chan struct{}, 1)
+			defer s.Watch(other, tasks.Signal(woken))()
+			_, _ = s.Read(other, 0, end, 1, nil)
+			appendBatch(t, s, other, 0, 1)
+			<-woken
+			readAllRecords(t, s, other, 0, 1)
+		}, 0},
 		"a reader": {func(t *testing.T, s *Store) { readAllRecords(t, s, segA, 0, end) }, 0},
 		"a search": {func(t *testing.T, s *Store) {
 			if at, err := s.OffsetAt(segA, rounds); at != rounds-1 || err != nil {
@@ -34,10 +48,11 @@ func TestSmallAppendsAreWrittenTogetherUnlessTheyAreNeeded(t *testing.T) {
 			defer run(t, s)()
 			create(t, s, segA, 0)
 			create(t, s, segB, 0)
+			create(t, s, other, 0)
 			synctest.Wait()
 			var writes atomic.Int32
 			fs.OnOp(func(op memfs.Op) {
-				if op.Kind == memfs.OpWrite && strings.HasPrefix(op.Name, layout.SegmentsDir) {
+				if op.Kind == memfs.OpWrite && (op.Name == layout.FileName(segA) || op.Name == layout.FileName(segB)) {
 					writes.Add(1)
 				}
 			})

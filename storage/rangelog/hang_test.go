@@ -59,6 +59,9 @@ func TestHangingReservation(t *testing.T) {
 		if d := took(add) + took(func() error { return s.MakeRoom(segA, len(b)) }); d != 0 {
 			t.Errorf("those behind it wait %v", d)
 		}
+		if d := took(func() error { return s.MakeRoom(segB, len(b)) }); d != 10*time.Millisecond {
+			t.Errorf("another segment waits %v", d)
+		}
 		if err := s.AppendInRoom(segB, h, b, nil); !errors.Is(err, ErrNoRoom) {
 			t.Errorf("without room: %v", err)
 		}

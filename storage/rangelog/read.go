@@ -56,6 +56,7 @@ const maxWrittenWait = 100 * time.Millisecond
 func (s *Store) awaitWritten(r *replica, from storage.Offset) {
 	r.mu.Lock()
 	durable := r.m.Durable()
+	r.awaited = r.awaited || !durable.Holds(from)
 	written := func() bool { return r.tally.End >= durable || r.tally.End.Holds(from) || r.m.Damaged() != nil }
 	ready := written()
 	r.mu.Unlock()

@@ -98,16 +98,17 @@ type Store struct {
 	placeWorkers int         // 1 in tests that need a fixed order of file operations
 	joinBuffers  sync.Pool   // of *[]byte
 
-	dirMu         sync.Mutex  // making and removing of directories
-	applying      atomic.Bool // the applier is running
-	checkpointing atomic.Bool
-	diskFull      atomic.Bool
-	refusedBytes  atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
-	reserving     atomic.Int64 // bytes being preallocated for client appends
-	failOnce      sync.Once
-	failedSignal  chan struct{} // closed by fail
-	sealed        reader.Cache
-	recovered     RecoveryReport
+	dirMu            sync.Mutex  // making and removing of directories
+	applying         atomic.Bool // the applier is running
+	checkpointing    atomic.Bool
+	diskFull         atomic.Bool
+	refusedBytes     atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
+	reserving        atomic.Int64 // bytes being preallocated for client appends
+	lateReservations atomic.Int32 // preallocations that continue after their timeout
+	failOnce         sync.Once
+	failedSignal     chan struct{} // closed by fail
+	sealed           reader.Cache
+	recovered        RecoveryReport
 }
 
 // RecoveryReport says what Open found and did.
@@ -148,6 +149,7 @@ type replica struct {
 	fenceApplied bool
 	live         bool // opened and not sealed or dropped, as applied; included in checkpoints
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
+	awaited      bool // a reader was ahead of the durable end, so the next barrier wakes the watchers
 	dirty        bool // the file has bytes that no sync has covered
 
 	cutTo    *segment.Tally // verified state after the queued truncation; nil once applied
@@ -337,6 +339,7 @@ type Info struct {
 	End     storage.End  // durable
 	Written storage.End  // readable
 	Bytes   int64        // header and batches
+	Queued  int64        // Bytes, and those that have not reached the file yet
 	First   storage.Time // append time of its first batch; 0: it has none
 	Damaged error
 	// Controls counts the offsets without a record. It can include a batch that is not durable yet.
@@ -352,7 +355,8 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 			return Info{}, fmt.Errorf("segment %s: %w", id, storage.ErrUnknownSegment)
 		}
 		return Info{ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.tally.End,
-			Bytes: r.tally.Pos, First: r.tally.FirstAppend, Damaged: r.m.Damaged(), Controls: r.controls}, nil
+			Bytes: r.tally.Pos, Queued: r.queuedPos, First: r.tally.FirstAppend, Damaged: r.m.Damaged(),
+			Controls: r.controls}, nil
 	}
 	sf, err := s.sealed.Get(s.fs, id)
 	if err != nil {
@@ -361,8 +365,8 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	defer sf.Release()
 	t := sf.Tally
 	return Info{
-		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, First: t.FirstAppend,
-		Controls: countControls(&t),
+		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, Queued: t.Pos,
+		First: t.FirstAppend, Controls: countControls(&t),
 	}, nil
 }
 

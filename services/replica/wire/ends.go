@@ -1,12 +1,14 @@
 package wire
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 
 	"connectrpc.com/connect/v2"
+	"golang.org/x/sync/errgroup"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/rpc"
@@ -15,6 +17,9 @@ import (
 
 // MaxEnds limits the segments of one Ends request.
 const MaxEnds = 4096
+
+// maxEndCalls limits the concurrent calls to a primary that does not know Ends.
+const maxEndCalls = 16
 
 // End is the committed end of an open segment, or why it is unknown.
 type End struct {
@@ -64,13 +69,21 @@ func (r *Remote) callEnds(ctx context.Context, ids []storage.SegmentID) ([]End, 
 	return ends, nil
 }
 
-func (r *Remote) readEachEnd(ctx context.Context, ids []storage.SegmentID) (ends []End, _ error) {
-	for _, id := range ids {
-		end := r.ReadEnd(ctx, id, false)
-		if errors.Is(end.Err, storage.ErrUnavailable) {
-			return ends, end.Err
-		}
-		ends = append(ends, end)
+// readEachEnd makes a call for each segment, until the primary does not respond to one.
+func (r *Remote) readEachEnd(ctx context.Context, ids []storage.SegmentID) ([]End, error) {
+	ends := make([]End, len(ids))
+	calls, failed := errgroup.WithContext(ctx)
+	calls.SetLimit(maxEndCalls)
+	for i := 0; i < len(ids) && failed.Err() == nil; i++ {
+		calls.Go(func() error {
+			if ends[i] = r.ReadEnd(ctx, ids[i], false); errors.Is(ends[i].Err, storage.ErrUnavailable) {
+				return ends[i].Err
+			}
+			return nil
+		})
+	}
+	if err := cmp.Or(calls.Wait(), ctx.Err()); err != nil {
+		return nil, err
 	}
 	return ends, nil
 }

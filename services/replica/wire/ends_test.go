@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -15,11 +16,11 @@ import (
 // oldPrimary knows only Tail. A segment ends at its sequence number, and the first is not served.
 type oldPrimary struct {
 	intrav1connect.UnimplementedReplicaServiceHandler
-	calls int
+	calls atomic.Int32
 }
 
 func (p *oldPrimary) Tail(_ context.Context, req *intrav1.TailRequest) (*intrav1.TailResponse, error) {
-	p.calls++
+	p.calls.Add(1)
 	if seq := uint64(req.GetSegment().GetSeq()); seq > 0 {
 		return &intrav1.TailResponse{Committed: seq, Controls: []uint64{seq - 1}}, nil
 	}
@@ -29,7 +30,7 @@ func (p *oldPrimary) Tail(_ context.Context, req *intrav1.TailRequest) (*intrav1
 type newPrimary struct{ *oldPrimary }
 
 func (p newPrimary) Ends(ctx context.Context, req *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
-	p.calls++
+	p.calls.Add(1)
 	out := &intrav1.EndsResponse{}
 	for _, key := range req.GetSegments() {
 		res, err := new(oldPrimary).Tail(ctx, &intrav1.TailRequest{Segment: key})
@@ -44,7 +45,7 @@ func TestEndsShareCallsIfThePrimaryKnowsHow(t *testing.T) {
 	for _, c := range []struct {
 		handler         intrav1connect.ReplicaServiceHandler
 		segments, calls int
-		counted         *int
+		counted         *atomic.Int32
 	}{{old, 3, 3, &old.calls}, {newPrimary{current}, MaxEnds + 1, 2, &current.calls}} {
 		ids := make([]storage.SegmentID, c.segments)
 		for i := range ids {
@@ -52,8 +53,8 @@ func TestEndsShareCallsIfThePrimaryKnowsHow(t *testing.T) {
 		}
 		r, _ := NewRemote(servePeer(t, c.handler), 1)
 		ends := r.ReadEnds(t.Context(), ids)
-		if len(ends) != len(ids) || *c.counted != c.calls || !errors.Is(ends[0].Err, storage.ErrStaleRoute) {
-			t.Fatalf("%d ends after %d calls, and the first is %+v", len(ends), *c.counted, ends[0])
+		if len(ends) != len(ids) || int(c.counted.Load()) != c.calls || !errors.Is(ends[0].Err, storage.ErrStaleRoute) {
+			t.Fatalf("%d ends after %d calls, and the first is %+v", len(ends), c.counted.Load(), ends[0])
 		}
 		for i, end := range ends[1:] {
 			controls := []storage.Offset{storage.Offset(i)}

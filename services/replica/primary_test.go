@@ -1,0 +1,39 @@
+package replica
+
+import (
+	"runtime"
+	"testing"
+	"weak"
+
+	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/condition"
+)
+
+func TestCommittedAppendsCostLaterOnesNothing(t *testing.T) {
+	c := newCluster(t, 1, Config{})
+	c.open(1, 1)
+	p, done := c.brokers[0], make(chan error, 1)
+	var last weak.Pointer[[1024]byte]
+	for range 20 {
+		request := new([1024]byte)
+		last = weak.Make(request)
+		err := p.Append(id, c.batch("x"), func(_ wire.Appended, err error) { request[0]++; done <- err })
+		if err != nil || <-done != nil {
+			t.Fatal("an append has failed: ", err)
+		}
+	}
+	check, end, err := p.BeginCheck(id, condition.Condition{Key: []byte("absent")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer end()
+	if err := check.ExamineTail(new(batch.Decoder)); err != nil || check.Unread.Len() < 19 {
+		t.Errorf("a condition has left %d of 20 records to the key index: %v", check.Unread.Len(), err)
+	}
+	testwait.Until(t, "the last request is released", func() bool {
+		runtime.GC()
+		return last.Value() == nil
+	})
+}
