@@ -113,6 +113,7 @@ func (c *conn) send(s segment) {
 		return
 	}
 	c.net.addToDigest(s.data)
+	c.owner.host.messages[min(c.port, c.peer.port)]++ // the other one is ephemeral
 	s.arrives = time.Now().Add(c.net.drawDelay(c.owner.host, c.peer.owner.host))
 	if c.peer.inbox = append(c.peer.inbox, s); len(c.peer.inbox) == 1 {
 		c.peer.readable.Broadcast()

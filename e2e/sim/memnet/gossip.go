@@ -35,6 +35,7 @@ func (g gossip) WriteTo(packet []byte, addr string) (time.Time, error) {
 	if l := to.listeners[port]; l != nil && !g.owner.ended && n.carries(g.owner.host, to) {
 		packet = slices.Clone(packet)
 		n.addToDigest(packet)
+		g.owner.host.messages[port]++
 		time.AfterFunc(n.drawDelay(g.owner.host, to), func() {
 			select {
 			case l.packets <- &memberlist.Packet{Buf: packet, From: g.Addr(), Timestamp: time.Now()}:

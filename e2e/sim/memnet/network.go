@@ -57,6 +57,8 @@ type Host struct {
 	listeners map[uint16]*listener
 	processes []*Process
 	lastPort  uint16
+	messages  map[uint16]int // see Sent
+	dials     map[uint16]int
 }
 
 // AddHost adds a host. Its address is in 127.1.0.0/16, so that code which bypasses the simulation
@@ -67,7 +69,7 @@ func (n *Network) AddHost(name string) *Host {
 	i := len(n.hosts) + 1
 	h := &Host{
 		net: n, name: name, ip: netip.AddrFrom4([4]byte{127, 1, byte(i >> 8), byte(i)}),
-		listeners: map[uint16]*listener{},
+		listeners: map[uint16]*listener{}, messages: map[uint16]int{}, dials: map[uint16]int{},
 	}
 	n.hosts = append(n.hosts, h)
 	return h
@@ -93,6 +95,13 @@ func (h *Host) SetLatency(d time.Duration) {
 	h.net.mu.Lock()
 	defer h.net.mu.Unlock()
 	h.latency = d
+}
+
+// Sent counts the host's writes and packets to or from a service's port, and its dials to that port.
+func (h *Host) Sent(port uint16) (messages, dials int) {
+	h.net.mu.Lock()
+	defer h.net.mu.Unlock()
+	return h.messages[port], h.dials[port]
 }
 
 // pickPort returns an ephemeral port.

@@ -150,6 +150,7 @@ func (p *Process) connect(to *Host, port uint16) (_ *conn, retry <-chan struct{}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l := to.listeners[port]
+	p.host.dials[port]++
 	switch {
 	case p.ended:
 		return nil, nil, syscall.ENETDOWN

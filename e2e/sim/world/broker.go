@@ -25,6 +25,17 @@ const (
 	kafkaPort
 )
 
+// Traffic counts the messages that a broker has sent to others, and its dials of their rpc ports.
+type Traffic struct{ RPC, Raft, Gossip, Dials int }
+
+// Sent returns the traffic of all the broker's processes so far.
+func (b *Broker) Sent() (t Traffic) {
+	t.RPC, t.Dials = b.Host.Sent(rpcPort)
+	t.Raft, _ = b.Host.Sent(raftPort)
+	t.Gossip, _ = b.Host.Sent(gossipPort)
+	return t
+}
+
 // restartDelay is that of the server command.
 const restartDelay = time.Second
 
