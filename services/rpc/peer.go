@@ -123,6 +123,9 @@ func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) erro
 	if err == nil {
 		return nil
 	}
+	if relayed, ok := errors.AsType[*relayedError](err); ok { // from a batch
+		return relayed
+	}
 	var ce *connect.Error
 	if errors.As(err, &ce) {
 		for _, d := range ce.Details() {
@@ -186,6 +189,7 @@ func PeerHandler(
 		}
 	})
 	register(server)
+	intrav1connect.RegisterBatchServiceHandler(server, batchServer{server})
 	limit := storage.LimitRequest
 	limit.Max = 2 * storage.MaxBatchBytes
 	mux := http.NewServeMux()
@@ -317,8 +321,8 @@ func NewPeers(address func(storage.BrokerID) (string, bool), t *http.Transport) 
 	}
 }
 
-// Client returns a client whose calls only broker b accepts. It returns storage.ErrUnavailable if
-// b's address is unknown.
+// Client returns a client whose calls only broker b accepts. Concurrent calls of the seal protocol
+// share requests. It returns storage.ErrUnavailable if b's address is unknown.
 func (p *Peers) Client(b storage.BrokerID) (*connect.Client, error) {
 	address, ok := p.address(b)
 	if !ok {
@@ -335,13 +339,15 @@ func (p *Peers) clientFor(w peerTarget) *connect.Client {
 	defer p.mu.Unlock()
 	c := p.clients[w]
 	if c == nil {
+		transport := connecthttp.NewTransport(p.http, p.scheme+"://"+w.address,
+			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
+			connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
 		var interceptors []connect.ClientInterceptor
 		if w.broker != 0 {
-			interceptors = append(interceptors, peerHeaderInterceptor(w.broker))
+			headers := peerHeaderInterceptor(w.broker)
+			interceptors = append(interceptors, batchInterceptor(connect.NewClient(transport, headers), w.broker), headers)
 		}
-		c = connect.NewClient(connecthttp.NewTransport(p.http, p.scheme+"://"+w.address,
-			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
-			connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes)), interceptors...)
+		c = connect.NewClient(transport, interceptors...)
 		p.clients[w] = c
 	}
 	return c
