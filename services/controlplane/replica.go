@@ -113,6 +113,7 @@ type vnodeApplier struct {
 	*metadata.Machine
 	r              *vnodeReplica
 	topics, groups []storage.TopicUID // watch keys changed since NotifyApplied
+	segments       []storage.SegmentID
 }
 
 func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
@@ -120,8 +121,14 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 	if err != nil {
 		return sm.Result{}, err
 	}
-	if res.Outcome == metadata.OutcomeOK && !res.Already && !res.UID.IsZero() {
+	switch {
+	case res.Outcome != metadata.OutcomeOK || res.Already || res.UID.IsZero():
+	case res.Segment == nil:
 		m.topics = append(m.topics, res.UID)
+	case res.Next == nil:
+		m.segments = append(m.segments, res.Segment.ID)
+	default:
+		m.segments = append(m.segments, res.Segment.ID, res.Next.ID)
 	}
 	for _, g := range res.Groups {
 		if g.Outcome == metadata.OutcomeOK {
@@ -132,9 +139,9 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 }
 
 func (m *vnodeApplier) NotifyApplied() {
-	m.r.c.changes.Publish(m.topics)
+	m.r.c.changes.Publish(m.topics, m.segments...)
 	m.r.c.groupChanges.Publish(m.groups)
-	m.topics, m.groups = nil, nil
+	m.topics, m.groups, m.segments = nil, nil, nil
 }
 
 func (m *vnodeApplier) State() *metadata.View { return m.View() }

@@ -95,6 +95,7 @@ func (s *Store) queueOpen(r *replica, done func(error)) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s.replicas[r.id] = r
+	s.index.add(r.id)
 	s.mu.Unlock()
 	err := s.j.Append(journal.Entry{Kind: journal.KindOpen, Segment: r.id, Data: r.raw, Done: func(err error) {
 		r.markDurable(storage.EndBefore(r.header.Base), err)

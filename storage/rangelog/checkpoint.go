@@ -78,6 +78,9 @@ func (s *Store) Checkpoint(done func(error)) (bool, error) {
 		s.fail(err)
 		return false, fmt.Errorf("checkpoint: %w: %w", storage.ErrStorageFailed, err)
 	}
+	for _, r := range work.files { // their directories were in this checkpoint's work or an earlier one's
+		r.nameDurable.Store(true)
+	}
 	err = s.j.Checkpoint(note, func(err error) {
 		s.checkpointing.Store(false)
 		if done != nil {
@@ -217,6 +220,18 @@ func (s *Store) syncDir(d string) error {
 	if err := s.fs.SyncDir(d); err != nil {
 		return fmt.Errorf("sync directory %s: %w", d, err)
 	}
+	return nil
+}
+
+// syncName makes the name of a replica's file durable, unless an earlier call or a checkpoint has.
+func (s *Store) syncName(r *replica) error {
+	if r.nameDurable.Load() {
+		return nil
+	}
+	if err := s.syncParentDirs(r.name); err != nil {
+		return err
+	}
+	r.nameDurable.Store(true)
 	return nil
 }
 

@@ -37,11 +37,8 @@ func (s *Store) placeBodies(runs []*journal.Run) ([]*journal.Run, error) {
 // where consumers and uploads find them.
 func (s *Store) placeBody(run *journal.Run) (err error) {
 	r := s.lookup(run.Segment)
-	if !r.nameDurable {
-		if err := s.syncParentDirs(r.name); err != nil {
-			return err
-		}
-		r.nameDurable = true
+	if err := s.syncName(r); err != nil {
+		return err
 	}
 	// The kernel reports a write error once per descriptor, so on a shared one a checkpoint's fsync
 	// could consume the error (INV-D8).

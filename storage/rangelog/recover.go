@@ -33,6 +33,8 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		replicas:     map[storage.SegmentID]*replica{},
 		busy:         map[storage.SegmentID]struct{}{},
 		unsyncedDirs: map[string]struct{}{},
+		index:        newLiveIndex(),
+		verifying:    make(chan struct{}, diskWorkers),
 		failedSignal: make(chan struct{}),
 		placeWorkers: diskWorkers,
 		joinBuffers:  sync.Pool{New: func() any { return new([]byte) }},
@@ -118,6 +120,7 @@ func (s *Store) replay(found *journal.Recovered) error {
 	s.recovered.Segments = len(s.replicas)
 	s.applied = found.Last
 	for id, r := range s.replicas {
+		s.index.add(id)
 		if r.missing != nil {
 			s.markDamaged(r, r.missing)
 		}

@@ -90,6 +90,7 @@ func (s *Store) fenceResponse(r *replica) (Vote, error) {
 }
 
 func (s *Store) queueFence(r *replica, done func(error)) error {
+	defer s.markChanged(r) // afterwards, so that its taker sees the fence
 	r.mu.Lock()
 	queue, err := r.m.Fence()
 	if err != nil || !queue {
@@ -180,6 +181,8 @@ func (s *Store) verifyRestarted(r *replica) error {
 	if skip {
 		return nil
 	}
+	s.verifying <- struct{}{}
+	defer func() { <-s.verifying }()
 	t := segment.NewTally(r.header, len(r.raw))
 	err := segment.Scan(r.file, &t, want.Pos, nil)
 	if err == nil && (t.End != want.End || t.Digest != want.Digest) {
@@ -362,6 +365,7 @@ func (s *Store) closeReplica(r *replica) error {
 	s.mu.Lock()
 	if s.replicas[r.id] == r {
 		delete(s.replicas, r.id)
+		s.index.remove(r.id)
 	}
 	s.mu.Unlock()
 	r.ioMu.Lock()
@@ -409,7 +413,7 @@ func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 		err = r.file.Sync()
 	}
 	if err == nil {
-		err = s.syncParentDirs(r.name)
+		err = s.syncName(r)
 	}
 	if err != nil {
 		return s.handleIOError(fmt.Errorf("complete %s: %w", r.name, err))

@@ -85,6 +85,7 @@ type Store struct {
 	mu           sync.RWMutex
 	replicas     map[storage.SegmentID]*replica // live ones, and sealed or dropped ones until their file is closed
 	busy         map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
+	index        liveIndex                      // of replicas
 	unsyncedDirs map[string]struct{}            // directories with entries that no SyncDir has made durable yet
 
 	// applyMu is held while commit groups are applied and while a checkpoint is captured, so a
@@ -97,6 +98,8 @@ type Store struct {
 	placing      atomic.Bool // see SetLevel
 	placeWorkers int         // 1 in tests that need a fixed order of file operations
 	joinBuffers  sync.Pool   // of *[]byte
+
+	verifying chan struct{} // limits the files that are verified at a time
 
 	dirMu            sync.Mutex  // making and removing of directories
 	applying         atomic.Bool // the applier is running
@@ -127,7 +130,7 @@ type replica struct {
 	raw    []byte // complete header bytes
 	name   string // of the file
 
-	nameDurable bool // the file's directories are fsynced; owned by the journal's writer
+	nameDurable atomic.Bool // the file's directories are fsynced
 
 	gathered []*journal.Entry // appends that are about to be written; guarded by Store.applyMu
 

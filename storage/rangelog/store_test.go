@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path"
 	"runtime"
 	"slices"
 	"testing"
@@ -15,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
@@ -214,3 +216,30 @@ func TestAppendRestartSealRead(t *testing.T) {
 }
 
 var discard = slog.New(slog.DiscardHandler)
+
+func TestSealSyncsDirectoriesUnlessACheckpointHas(t *testing.T) {
+	fs := faultfs.New(memfs.New(memfs.Options{}))
+	s := openStore(t, fs)
+	defer run(t, s)()
+	for seq, checkpointed := range []bool{true, false} {
+		id := testID(0, uint32(seq))
+		create(t, s, id, 0)
+		appendBatch(t, s, id, 0, 1)
+		v, err := s.Fence(t.Context(), id, nil)
+		r := s.lookup(id)
+		err = errors.Join(err, s.waitFor(t.Context(), r, func() bool { return r.fenceApplied }))
+		if checkpointed {
+			err = errors.Join(err, s.await(t.Context(), func(done func(error)) error {
+				_, err := s.Checkpoint(done)
+				return err
+			}))
+		}
+		fs.StartTrace(false)
+		if err = errors.Join(err, s.Seal(t.Context(), id, v.End, v.Digest)); err != nil {
+			t.Fatal(err)
+		}
+		if trace := fs.TakeTrace(); slices.Contains(trace, "syncdir "+path.Dir(r.name)) == checkpointed {
+			t.Errorf("checkpointed %v: the seal did %q", checkpointed, trace)
+		}
+	}
+}

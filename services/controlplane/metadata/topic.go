@@ -510,9 +510,15 @@ func (t *Topic) withRange(r *Range) *Topic {
 	if !ok {
 		panic("metadata: range of another topic")
 	}
-	next.segments += r.Len() - t.ranges[i].Len()
+	old := t.ranges[i]
+	next.segments += r.Len() - old.Len()
 	next.ranges[i] = r
-	next.owners = ownersOf(next.ranges)
+	if at := slices.Index(t.owners, old); at >= 0 && r.State == old.State && r.Slice == old.Slice {
+		next.owners = slices.Clone(t.owners) // in the same order, so they need no sorting
+		next.owners[at] = r
+	} else {
+		next.owners = ownersOf(next.ranges)
+	}
 	return &next
 }
 

@@ -11,7 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxPending is the number of pending topics above which a Watcher reports All.
+// maxPending is the number of pending topics above which a Watcher reports All, and of pending
+// segments above which it reports their whole topic.
 const maxPending = 4096
 
 // Changes is what changed since the last Take.
@@ -20,6 +21,9 @@ type Changes struct {
 	// or leader change.
 	All    bool
 	Topics []storage.TopicUID // unordered and distinct; unused if All is set
+	// Segments lists, for each of Topics, the segments that were opened, sealed or updated, possibly
+	// twice. The list is nil if anything else in the topic may have changed.
+	Segments map[storage.TopicUID][]storage.SegmentID
 }
 
 // Watcher coalesces topic changes, so a slow consumer misses none. Only one goroutine may call
@@ -30,7 +34,7 @@ type Watcher struct {
 
 	mu     sync.Mutex
 	all    bool
-	topics map[storage.TopicUID]struct{}
+	topics map[storage.TopicUID][]storage.SegmentID // nil if more than those segments has changed
 }
 
 // Hub distributes changes to Watchers and per-topic waiters. The zero value is ready to use.
@@ -62,7 +66,7 @@ func (w *Watcher) Take() Changes {
 	defer w.mu.Unlock()
 	ch := Changes{All: w.all}
 	if !w.all {
-		ch.Topics = slices.Collect(maps.Keys(w.topics))
+		ch.Topics, ch.Segments = slices.Collect(maps.Keys(w.topics)), w.topics
 	}
 	w.all, w.topics = false, nil
 	return ch
@@ -75,34 +79,49 @@ func (w *Watcher) Close() {
 	delete(w.of.loops, w)
 }
 
-func (w *Watcher) add(uids []storage.TopicUID, all bool) {
+func (w *Watcher) add(uids []storage.TopicUID, segments []storage.SegmentID, all bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.all = w.all || all || len(w.topics)+len(uids) > maxPending
-	if w.all {
+	defer tasks.Notify(w.ch)
+	if w.all = w.all || all || len(w.topics)+len(uids)+len(segments) > maxPending; w.all {
 		w.topics = nil
-	} else {
-		if w.topics == nil {
-			w.topics = make(map[storage.TopicUID]struct{}, len(uids))
-		}
-		for _, u := range uids {
-			w.topics[u] = struct{}{}
+		return
+	}
+	if w.topics == nil {
+		w.topics = map[storage.TopicUID][]storage.SegmentID{}
+	}
+	for _, u := range uids {
+		w.topics[u] = nil
+	}
+	for _, id := range segments {
+		switch list, pending := w.topics[id.Range.Topic]; {
+		case len(list) == maxPending:
+			w.topics[id.Range.Topic] = nil
+		case list != nil || !pending:
+			w.topics[id.Range.Topic] = append(list, id)
 		}
 	}
-	tasks.Notify(w.ch)
 }
 
-// Publish announces changes to topics. The updated view must already be stored.
-func (h *Hub) Publish(uids []storage.TopicUID) {
-	if len(uids) == 0 {
+// Publish announces any changes to topics, and changes that concern only single segments. The
+// updated view must already be stored.
+func (h *Hub) Publish(uids []storage.TopicUID, segments ...storage.SegmentID) {
+	if len(uids)+len(segments) == 0 {
 		return
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for w := range h.loops {
-		w.add(uids, false)
+		w.add(uids, segments, false)
 	}
+	woken := map[storage.TopicUID]bool{}
 	for _, u := range uids {
+		woken[u] = true
+	}
+	for _, id := range segments {
+		woken[id.Range.Topic] = true
+	}
+	for u := range woken {
 		for w := range h.waiters[u] {
 			w.Wake()
 		}
@@ -114,7 +133,7 @@ func (h *Hub) PublishAll() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for w := range h.loops {
-		w.add(nil, true)
+		w.add(nil, nil, true)
 	}
 	for _, wakers := range h.waiters {
 		for w := range wakers {

@@ -587,6 +587,14 @@ func (w *Cluster) ResolveAsUnknown(id storage.SegmentID, _ storage.End) {
 // Live fakes the store method.
 func (w *Cluster) Live() []storage.SegmentID { return w.LiveSegments }
 
+// LiveOfTopic fakes the store method.
+func (w *Cluster) LiveOfTopic(uid storage.TopicUID) []storage.SegmentID {
+	return slices.DeleteFunc(slices.Clone(w.Live()), func(id storage.SegmentID) bool { return id.Range.Topic != uid })
+}
+
+// TakeChanged reports all live segments as changed.
+func (w *Cluster) TakeChanged() []storage.SegmentID { return slices.Clone(w.Live()) }
+
 // IsLive reports whether LiveSegments has id.
 func (w *Cluster) IsLive(id storage.SegmentID) bool { return slices.Contains(w.LiveSegments, id) }
 
@@ -650,6 +658,12 @@ func (b *Broker) Ask(context.Context, storage.SegmentID) (bool, error) {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	return b.Serves, b.answer(&b.Asked)
+}
+
+// Ping fakes the replica RPC.
+func (b *Broker) Ping(ctx context.Context, id storage.SegmentID) error {
+	_, err := b.Ask(ctx, id)
+	return err
 }
 
 // Drain fakes the replica RPC.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -16,43 +17,60 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// finishEvery is how often unsealed replicas are checked without a metadata change.
+// finishEvery is how often new, fenced and unfinished replicas are checked. They can need work
+// without a metadata change.
 const finishEvery = 5 * time.Second
 
 // finishConcurrency keeps one slow catch-up from delaying the appends that wait on other replicas.
 const finishConcurrency = 8
 
-// FinishLoop runs Finish every few seconds, and for the topics that change, until ctx is done.
+// FinishLoop runs Finish for the replicas whose metadata or state changes, until ctx is done.
 func (u *Upkeep) FinishLoop(ctx context.Context) {
 	w := u.deps.ControlPlane.Watch()
 	defer w.Close()
-	all := time.NewTicker(finishEvery)
-	defer all.Stop()
-	for changes := (watch.Changes{All: true}); ; {
-		ids := u.deps.Store.Live()
-		if !changes.All {
-			ids = filterByTopic(ids, changes.Topics)
+	tick := time.NewTicker(finishEvery)
+	defer tick.Stop()
+	unfinished := map[storage.SegmentID]bool{}
+	for ids := u.deps.Store.Live(); ; {
+		for _, id := range u.finishReplicas(ctx, ids) {
+			unfinished[id] = true
 		}
-		unfinished := u.finishReplicas(ctx, ids)
 		u.settled.Store(true)
 		select {
 		case <-ctx.Done():
 			return
-		case <-all.C:
-			changes.All = true
+		case <-tick.C:
+			ids = u.selectLive(slices.AppendSeq(u.deps.Store.TakeChanged(), maps.Keys(unfinished)))
+			clear(unfinished)
 		case <-w.C():
-			changes = w.Take()
-			changes.All = changes.All || unfinished
+			ids = u.listAffected(w.Take())
 		}
 	}
 }
 
-func filterByTopic(ids []storage.SegmentID, topics []storage.TopicUID) []storage.SegmentID {
-	wanted := make(map[storage.TopicUID]bool, len(topics))
-	for _, uid := range topics {
-		wanted[uid] = true
+// listAffected returns the live replicas whose metadata may have changed.
+func (u *Upkeep) listAffected(changes watch.Changes) (ids []storage.SegmentID) {
+	if changes.All {
+		return u.deps.Store.Live()
 	}
-	return slices.DeleteFunc(ids, func(id storage.SegmentID) bool { return !wanted[id.Range.Topic] })
+	for _, uid := range changes.Topics {
+		if segments := changes.Segments[uid]; segments != nil {
+			ids = append(ids, u.selectLive(segments)...)
+		} else {
+			ids = append(ids, u.deps.Store.LiveOfTopic(uid)...)
+		}
+	}
+	return ids
+}
+
+// selectLive removes the duplicates from ids, and the segments without a live replica.
+func (u *Upkeep) selectLive(ids []storage.SegmentID) []storage.SegmentID {
+	seen := map[storage.SegmentID]bool{}
+	return slices.DeleteFunc(ids, func(id storage.SegmentID) bool {
+		duplicate := seen[id]
+		seen[id] = true
+		return duplicate || !u.deps.Store.IsLive(id)
+	})
 }
 
 // Settled reports whether all replicas found at startup have been checked, so that followers have
@@ -64,25 +82,28 @@ func (u *Upkeep) Settled() bool { return u.settled.Load() }
 // does not mention.
 func (u *Upkeep) Finish(ctx context.Context) { u.finishReplicas(ctx, u.deps.Store.Live()) }
 
-// finishReplicas reports whether a step failed.
-func (u *Upkeep) finishReplicas(ctx context.Context, ids []storage.SegmentID) bool {
+// finishReplicas returns the replicas that must be checked again even if nothing changes.
+func (u *Upkeep) finishReplicas(ctx context.Context, ids []storage.SegmentID) (unfinished []storage.SegmentID) {
 	var next atomic.Int64
-	var failed atomic.Bool
 	var workers sync.WaitGroup
+	finished := make([]bool, len(ids))
 	for range min(finishConcurrency, len(ids)) {
 		workers.Go(func() {
 			for i := next.Add(1); i <= int64(len(ids)); i = next.Add(1) {
-				if !u.finishReplica(ctx, ids[i-1]) {
-					failed.Store(true)
-				}
+				finished[i-1] = u.finishReplica(ctx, ids[i-1])
 			}
 		})
 	}
 	workers.Wait()
-	return failed.Load()
+	for i, id := range ids {
+		if !finished[i] {
+			unfinished = append(unfinished, id)
+		}
+	}
+	return unfinished
 }
 
-func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (succeeded bool) {
+func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finished bool) {
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok || t.State == metadata.TopicDeleting {
 		return true
@@ -102,6 +123,7 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (succe
 		switch {
 		case u.deps.Local.Fenced(id): // the seal is in progress or was interrupted
 			u.deps.RequestSeal(id, replication.ReasonFenced)
+			return false
 		case seg.Primary() != u.deps.Self && slices.Contains(seg.Replicas, u.deps.Self):
 			err = u.deps.Local.Rejoin(ctx, id) // a no-op except after a restart
 		}

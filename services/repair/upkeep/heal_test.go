@@ -13,9 +13,14 @@ import (
 )
 
 // disk counts how often it is listed.
-type disk struct{ lists int }
+type disk struct {
+	Store
+	lists int
+}
 
 func (d *disk) Live() []storage.SegmentID { return nil }
+
+func (d *disk) TakeChanged() []storage.SegmentID { return nil }
 
 func (d *disk) IsLive(storage.SegmentID) bool { return false }
 

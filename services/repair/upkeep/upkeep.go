@@ -66,6 +66,9 @@ type Copies interface {
 // Store lists the replicas on this broker's disk.
 type Store interface {
 	Live() []storage.SegmentID
+	LiveOfTopic(storage.TopicUID) []storage.SegmentID
+	// TakeChanged returns the replicas that were opened or fenced since the last call.
+	TakeChanged() []storage.SegmentID
 	IsLive(storage.SegmentID) bool
 	List() ([]storage.SegmentID, error)
 }
