@@ -46,7 +46,8 @@ type Config struct {
 	Boot storage.Boot
 	// RollInterval is the shortest time between checks of segment sizes and ages. Default 250 ms.
 	RollInterval time.Duration
-	// Workers limits concurrent seals, and separately concurrent opens. Default 16.
+	// Workers limits concurrent seals, and separately concurrent opens. Those in progress share
+	// their RPCs and fsyncs. Default 128.
 	Workers int
 	// SplitAfter is how long a range must exceed its policy's rates before it is split
 	// automatically. Default 1 min.
@@ -61,7 +62,7 @@ func (c *Config) setDefaults() {
 		c.RollInterval = 250 * time.Millisecond
 	}
 	if c.Workers == 0 {
-		c.Workers = 16
+		c.Workers = 128
 	}
 	if c.SplitAfter == 0 {
 		c.SplitAfter = time.Minute
@@ -106,6 +107,7 @@ type Commands interface {
 type Replicas interface {
 	Open(context.Context, wire.Open) error
 	Ask(context.Context, storage.SegmentID) (serving bool, err error)
+	Ping(context.Context, storage.SegmentID) error
 	Drain(context.Context, storage.SegmentID) error
 	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
 	Extend(
@@ -154,17 +156,20 @@ type Coordinator struct {
 	once      singleflight.Group // deduplicates concurrent opens and seals
 	sealQueue *sealqueue.Queue
 	opens     chan struct{} // limits concurrent opens, which compete for the same disks
+	extends   chan struct{} // see maxExtends
 	running   chan struct{} // closed by Run
+	sealLog   sealLog
 
-	mu         sync.Mutex
-	group      *errgroup.Group // of Run; nil before it
-	ctx        context.Context // of Run
-	blocked    map[storage.RangeID]string
-	busy       map[string]bool                                    // names of the running spawnOne tasks
-	changes    map[storage.RangeID]chan struct{}                  // closed when the range's split or merge ends
-	eagerOpens chan struct{}                                      // limits concurrent background opens
-	avoid      map[storage.RangeID]map[storage.BrokerID]time.Time // brokers to avoid, and until when
-	asked      map[storage.SegmentID]time.Time                    // time of the last seal request
+	mu          sync.Mutex
+	group       *errgroup.Group // of Run; nil before it
+	ctx         context.Context // of Run
+	blocked     map[storage.RangeID]string
+	busy        map[string]bool                                    // names of the running spawnOne tasks
+	changes     map[storage.RangeID]chan struct{}                  // closed when the range's split or merge ends
+	eagerOpens  chan struct{}                                      // limits concurrent background opens
+	avoid       map[storage.RangeID]map[storage.BrokerID]time.Time // brokers to avoid, and until when
+	asked       map[storage.SegmentID]time.Time                    // time of the last seal request
+	askedPruned time.Time
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
@@ -182,6 +187,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		log:          deps.Logger,
 		sealQueue:    sealqueue.New(cfg.Workers),
 		opens:        make(chan struct{}, cfg.Workers),
+		extends:      make(chan struct{}, maxExtends),
 		running:      make(chan struct{}),
 		blocked:      map[storage.RangeID]string{},
 		eagerOpens:   make(chan struct{}, cfg.Workers),

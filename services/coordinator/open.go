@@ -289,7 +289,11 @@ func (c *Coordinator) retryLateFollowers(
 			if !c.stillOpen(seg.ID) {
 				return
 			}
+			brokers := c.brokersByID()
 			late = slices.DeleteFunc(late, func(b storage.BrokerID) bool {
+				if brokers[b].Absent {
+					return false
+				}
 				err := c.openReplica(ctx, b, o)
 				return err == nil || isFencedOrSealed(err)
 			})

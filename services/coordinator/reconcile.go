@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -19,6 +20,9 @@ const (
 	// See rollDueSegments.
 	rollDelayPerSegment = 10 * time.Millisecond
 	maxRollDelay        = 3 * time.Second
+	// handOverPerSegment is the time that the coordinators get for each segment before a handover
+	// repeats its requests.
+	handOverPerSegment = 500 * time.Microsecond
 )
 
 // steadyState holds the inputs of a pass over all topics that found nothing to do.
@@ -42,25 +46,41 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 			return
 		case <-all.C:
 			c.reconcileUnlessSteady(&steady)
+			c.sealLog.summarize(ctx, c.log)
 		case <-w.C():
-			steady = steadyState{}
-			changes := w.Take()
-			if changes.All {
-				c.reconcileAll()
-				continue
-			}
-			brokers := c.brokersByID()
-			for _, uid := range changes.Topics {
-				if t, ok := c.deps.ControlPlane.CachedTopicByUID(uid); ok && c.isCoordinatorOf(uid) {
-					c.reconcileTopic(t, brokers)
-				}
+			if c.reconcileChanges(w.Take()) {
+				steady = steadyState{}
 			}
 		}
 	}
 }
 
-// reconcileUnlessSteady reconciles all topics, unless all brokers are healthy, nothing has changed
-// since the last pass, and that pass found nothing to do.
+// reconcileChanges reconciles the topics and ranges that changed, and reports whether it found work.
+func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
+	if changes.All {
+		return c.reconcileAll()
+	}
+	brokers := c.brokersByID()
+	for _, uid := range changes.Topics {
+		t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
+		if !ok || !c.isCoordinatorOf(uid) {
+			continue
+		}
+		if changes.Segments[uid] == nil || t.State != metadata.TopicActive {
+			busy = c.reconcileTopic(t, brokers) || busy
+			continue
+		}
+		for _, id := range changes.Segments[uid] {
+			if r := t.Range(id.Range); r != nil && r.Open != nil && r.Open.ID == id {
+				busy = c.reconcileRange(r, brokers) || busy
+			}
+		}
+	}
+	return busy
+}
+
+// reconcileUnlessSteady reconciles all topics, unless all brokers are healthy, the root state is
+// unchanged, and there has been nothing to do in the last pass or since.
 func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
 	same := func(a, b placement.Broker) bool { return a.Stable() && b.Stable() }
@@ -100,19 +120,23 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 		return true
 	}
 	for _, r := range t.Owners() {
-		if r.Open == nil {
-			if c.cfg.EagerHeads && r.NextSegment == 0 {
-				c.startOpen(r.ID)
-				busy = true
-			}
-			continue
-		}
-		if why := c.findSealReason(r, brokers); why != "" {
-			c.startSeal(r.Open.ID, why)
-			busy = true
-		}
+		busy = c.reconcileRange(r, brokers) || busy
 	}
 	return busy
+}
+
+func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) (busy bool) {
+	if r.Open == nil {
+		if busy = c.cfg.EagerHeads && r.NextSegment == 0; busy {
+			c.startOpen(r.ID)
+		}
+		return busy
+	}
+	why := c.findSealReason(r, brokers)
+	if why != "" {
+		c.startSeal(r.Open.ID, why)
+	}
+	return why != ""
 }
 
 // findSealReason returns why the open segment of a range must be sealed, or "".
@@ -180,7 +204,11 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 func (c *Coordinator) rollDueSegments() time.Duration {
 	now, serving := c.deps.Now(), c.deps.Local.Serving()
 	wait := min(time.Duration(len(serving))*rollDelayPerSegment, maxRollDelay)
+	leastBytes, leastAge := findLowestLimits(c.deps.ControlPlane.CachedState())
 	for _, l := range serving {
+		if l.Empty || uint64(l.Bytes) < leastBytes && now.Sub(l.Opened) < leastAge-maxRollDelay {
+			continue // it is not due before the next check under any policy
+		}
 		t, ok := c.deps.ControlPlane.CachedTopicByUID(l.Segment.Range.Topic)
 		if !ok {
 			continue
@@ -188,7 +216,6 @@ func (c *Coordinator) rollDueSegments() time.Duration {
 		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 		left := policy.SegmentMaxAge - now.Sub(l.Opened)
 		switch {
-		case l.Empty:
 		case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
 			c.RequestSeal(l.Segment, replication.ReasonSize)
 			wait = 0
@@ -201,17 +228,28 @@ func (c *Coordinator) rollDueSegments() time.Duration {
 	return max(wait, c.cfg.RollInterval)
 }
 
+// findLowestLimits returns the lowest maximum size and age of a segment over all policies.
+func findLowestLimits(st *root.State) (bytes uint64, age time.Duration) {
+	bytes, age = st.Policy.SegmentMaxBytes, st.Policy.SegmentMaxAge
+	for i := range st.Policies {
+		bytes, age = min(bytes, st.Policies[i].SegmentMaxBytes), min(age, st.Policies[i].SegmentMaxAge)
+	}
+	return bytes, age
+}
+
 // HandOver moves this broker's primaries to other brokers by sealing their segments. It returns
 // when none is left or ctx is done.
 func (c *Coordinator) HandOver(ctx context.Context) {
-	for ctx.Err() == nil {
+	for requestAt := c.deps.Now(); ctx.Err() == nil; _ = pause.For(ctx, 50*time.Millisecond) {
 		serving := c.deps.Local.Serving()
 		if len(serving) == 0 {
 			return
 		}
-		for _, l := range serving {
-			c.RequestSeal(l.Segment, replication.ReasonDrain)
+		if now := c.deps.Now(); !now.Before(requestAt) {
+			requestAt = now.Add(time.Duration(len(serving)) * handOverPerSegment)
+			for _, l := range serving {
+				c.RequestSeal(l.Segment, replication.ReasonDrain)
+			}
 		}
-		_ = pause.For(ctx, 50*time.Millisecond)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -154,8 +155,9 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 		c.mu.Unlock()
 		return
 	}
-	if len(c.asked) > 10_000 {
-		clear(c.asked)
+	if now.Sub(c.askedPruned) >= sealRequestInterval {
+		c.askedPruned = now
+		maps.DeleteFunc(c.asked, func(_ storage.SegmentID, at time.Time) bool { return now.Sub(at) >= sealRequestInterval })
 	}
 	c.asked[id] = now
 	c.mu.Unlock()

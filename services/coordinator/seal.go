@@ -35,6 +35,8 @@ const (
 	// replicas: about one broker restart. Writes are blocked meanwhile. Acknowledged records are
 	// safe either way; unacknowledged ones stay under-replicated until the other brokers return.
 	quorumWait = 5 * time.Second
+	// maxExtends limits the concurrent copies between replicas, which take memory and bandwidth.
+	maxExtends = 16
 )
 
 var sealReasons = map[replication.Reason]metadata.SealReason{
@@ -311,7 +313,7 @@ func (p *sealRun) awaitQuorum(ctx context.Context) {
 		for _, b := range p.seg.Replicas {
 			if w, err := p.c.replicaClient(b); err == nil {
 				call, cancel := context.WithTimeout(ctx, pingTimeout)
-				if _, err := w.Ask(call, p.seg.ID); err == nil {
+				if w.Ping(call, p.seg.ID) == nil {
 					there++
 				}
 				cancel()
@@ -357,7 +359,12 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 		}
 		ctx, cancel := p.withTimeout(ctx, pingTimeout, b)
 		defer cancel()
-		serving, err := w.Ask(ctx, id)
+		serving := false
+		if p.why.Planned() {
+			err = w.Ping(ctx, id)
+		} else {
+			serving, err = w.Ask(ctx, id)
+		}
 		if err != nil {
 			return unreachable
 		}
@@ -378,15 +385,27 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 	if err != nil {
 		return func() []replication.Order { return m.NotExtended(b, o.Holder, false) }
 	}
-	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
-	defer cancel()
-	end, digest, err := w.Extend(ctx, id, o.Holder, o.Outcome.End)
+	end, digest, err := p.extendReplica(ctx, w, o)
 	if err != nil {
 		p.c.log.WarnContext(ctx, "replica could not be extended",
 			"segment", id.String(), "broker", b.String(), "holder", o.Holder.String(), "error", err)
 		return func() []replication.Order { return m.NotExtended(b, o.Holder, errors.Is(err, rpc.ErrHolderFailed)) }
 	}
 	return func() []replication.Order { return m.Extended(b, end, digest) }
+}
+
+func (p *sealRun) extendReplica(
+	ctx context.Context, w Replicas, o replication.Order,
+) (storage.End, storage.Digest, error) {
+	select {
+	case p.c.extends <- struct{}{}:
+		defer func() { <-p.c.extends }()
+	case <-ctx.Done():
+		return 0, 0, ctx.Err()
+	}
+	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
+	defer cancel()
+	return w.Extend(ctx, p.seg.ID, o.Holder, o.Outcome.End)
 }
 
 func (p *sealRun) fenceReplica(
@@ -513,7 +532,8 @@ func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 		return
 	}
 	level := slog.LevelInfo
-	if p.why == replication.ReasonRestart { // this affects every open segment, and recovery logs a summary
+	// A restart affects every open segment, and recovery logs a summary.
+	if p.why == replication.ReasonRestart || !p.c.sealLog.admit(p.why) {
 		level = slog.LevelDebug
 	}
 	p.c.log.Log(ctx, level, "segment sealed",

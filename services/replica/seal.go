@@ -37,6 +37,9 @@ func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, 
 	return s.Contact(ctx, id) == nil, nil
 }
 
+// Ping is Ask for a caller that only needs to know that this broker responds.
+func (*Service) Ping(context.Context, storage.SegmentID) error { return nil }
+
 // Drain stops accepting appends to the segment, and waits up to Config.DrainGrace for those in
 // flight.
 func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {

@@ -215,6 +215,9 @@ func withSegmentID[R any](
 // Ask calls Service.Ask.
 func (v *Server) Ask(ctx context.Context, req *intrav1.AskRequest) (*intrav1.AskResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.AskResponse, error) {
+		if req.GetPing() {
+			return &intrav1.AskResponse{Boot: uint64(v.s.cfg.Boot)}, nil
+		}
 		serving, err := v.s.Ask(ctx, id)
 		return &intrav1.AskResponse{Serving: serving, Boot: uint64(v.s.cfg.Boot)}, err
 	})

@@ -30,8 +30,8 @@ const (
 	ReasonMerge           Reason = "merge"            // the range is merging with its sibling
 )
 
-// planned reports whether the seal proceeds even if the primary is still serving.
-func (r Reason) planned() bool { return r != ReasonPrimaryGone }
+// Planned reports whether the seal proceeds even if the primary is still serving.
+func (r Reason) Planned() bool { return r != ReasonPrimaryGone }
 
 // Vote is the fence response of an undamaged replica: its durable end, data size in bytes and
 // running digest.
@@ -195,7 +195,7 @@ func (p *Sealer) Answered(b storage.BrokerID, serving bool) []Order {
 	}
 	delete(p.waiting, b)
 	p.answered[b] = true
-	if serving && !p.reason.planned() {
+	if serving && !p.reason.Planned() {
 		p.phase = phaseOver // a response overrides the suspicion (INV-S7)
 		return []Order{{Kind: OrderStop}}
 	}

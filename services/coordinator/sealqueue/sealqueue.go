@@ -81,7 +81,7 @@ func (d *Queue) Release() {
 	for i, l := range d.waiting {
 		if len(l) > 0 {
 			close(l[0].admitted)
-			d.waiting[i] = slices.Delete(l, 0, 1)
+			l[0], d.waiting[i] = nil, l[1:]
 			return
 		}
 	}
@@ -92,6 +92,9 @@ func (d *Queue) Release() {
 func (d *Queue) Prioritize(id storage.RangeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if d.wanted[id] {
+		return
+	}
 	d.wanted[id] = true
 	d.waiting[priorityNormal] = slices.DeleteFunc(d.waiting[priorityNormal], func(v *waiter) bool {
 		if v.id == id {

@@ -80,6 +80,12 @@ func (r *Remote) Ask(ctx context.Context, id storage.SegmentID) (serving bool, e
 	return res.GetServing(), r.wrapError(ctx, err)
 }
 
+// Ping calls replica.Service.Ping.
+func (r *Remote) Ping(ctx context.Context, id storage.SegmentID) error {
+	_, err := r.client.Ask(ctx, &intrav1.AskRequest{Segment: rpc.SegmentKey(id), Ping: true})
+	return r.wrapError(ctx, err)
+}
+
 // Drain calls replica.Service.Drain.
 func (r *Remote) Drain(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drain(ctx, &intrav1.DrainRequest{Segment: rpc.SegmentKey(id)})

@@ -795,8 +795,10 @@ func (*OpenReplicaResponse) Descriptor() ([]byte, []int) {
 }
 
 type AskRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Segment       *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	// The caller ignores serving, so a primary need not probe its followers.
+	Ping          bool `protobuf:"varint,2,opt,name=ping,proto3" json:"ping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,6 +838,13 @@ func (x *AskRequest) GetSegment() *SegmentKey {
 		return x.Segment
 	}
 	return nil
+}
+
+func (x *AskRequest) GetPing() bool {
+	if x != nil {
+		return x.Ping
+	}
+	return false
 }
 
 type AskResponse struct {
@@ -2583,10 +2592,11 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x03set\x18\x02 \x03(\x06R\x03set\x12\x16\n" +
 	"\x06quorum\x18\x03 \x01(\rR\x06quorum\x12\x12\n" +
 	"\x04boot\x18\x04 \x01(\x04R\x04boot\"\x15\n" +
-	"\x13OpenReplicaResponse\"G\n" +
+	"\x13OpenReplicaResponse\"[\n" +
 	"\n" +
 	"AskRequest\x129\n" +
-	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\";\n" +
+	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x12\n" +
+	"\x04ping\x18\x02 \x01(\bR\x04ping\";\n" +
 	"\vAskResponse\x12\x18\n" +
 	"\aserving\x18\x01 \x01(\bR\aserving\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\"I\n" +
