@@ -2,6 +2,7 @@
 // leads.
 //
 //   - reconcile.go and triggers.go find the segments to seal, and seal.go runs the seal protocol.
+//   - leaders.go moves the primaries of Kafka partitions back to their leaders.
 //   - placement.go chooses the replicas of the next segment, and open.go opens it.
 //   - replace.go splits and merges ranges. Every primary requests splits through package autosplit.
 //   - remove.go deletes the data of deleted topics.
@@ -164,11 +165,11 @@ type Coordinator struct {
 	group       *errgroup.Group // of Run; nil before it
 	ctx         context.Context // of Run
 	blocked     map[storage.RangeID]string
-	busy        map[string]bool                                    // names of the running spawnOne tasks
-	changes     map[storage.RangeID]chan struct{}                  // closed when the range's split or merge ends
-	eagerOpens  chan struct{}                                      // limits concurrent background opens
-	avoid       map[storage.RangeID]map[storage.BrokerID]time.Time // brokers to avoid, and until when
-	asked       map[storage.SegmentID]time.Time                    // time of the last seal request
+	busy        map[string]bool                   // names of the running spawnOne tasks
+	changes     map[storage.RangeID]chan struct{} // closed when the range's split or merge ends
+	eagerOpens  chan struct{}                     // limits concurrent background opens
+	avoid       map[storage.RangeID]map[storage.BrokerID]avoidance
+	asked       map[storage.SegmentID]time.Time // time of the last seal request
 	askedPruned time.Time
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
@@ -193,7 +194,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		eagerOpens:   make(chan struct{}, cfg.Workers),
 		busy:         map[string]bool{},
 		changes:      map[storage.RangeID]chan struct{}{},
-		avoid:        map[storage.RangeID]map[storage.BrokerID]time.Time{},
+		avoid:        map[storage.RangeID]map[storage.BrokerID]avoidance{},
 		asked:        map[storage.SegmentID]time.Time{},
 		unconfirmed:  map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},

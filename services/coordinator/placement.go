@@ -93,14 +93,20 @@ func (c *Coordinator) chooseKey(id storage.SegmentID) uint64 {
 // avoidFor is how long placement prefers other brokers after one has failed a range.
 const avoidFor = 30 * time.Second
 
+// avoidance ends at a time, or when the broker restarts.
+type avoidance struct {
+	until time.Time
+	boot  storage.Boot
+}
+
 func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.BrokerID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, b := range brokers {
 		if c.avoid[id] == nil {
-			c.avoid[id] = map[storage.BrokerID]time.Time{}
+			c.avoid[id] = map[storage.BrokerID]avoidance{}
 		}
-		c.avoid[id][b] = c.deps.Now().Add(avoidFor)
+		c.avoid[id][b] = avoidance{c.deps.Now().Add(avoidFor), c.bootOf(b)}
 	}
 }
 
@@ -108,7 +114,9 @@ func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, out := c.deps.Now(), map[storage.BrokerID]bool{}
-	maps.DeleteFunc(c.avoid[id], func(_ storage.BrokerID, until time.Time) bool { return now.After(until) })
+	maps.DeleteFunc(c.avoid[id], func(b storage.BrokerID, a avoidance) bool {
+		return now.After(a.until) || c.bootOf(b) != a.boot
+	})
 	for b := range c.avoid[id] {
 		out[b] = true
 	}

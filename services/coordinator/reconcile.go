@@ -55,7 +55,8 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	}
 }
 
-// reconcileChanges reconciles the topics and ranges that changed, and reports whether it found work.
+// reconcileChanges reconciles the topics and ranges that changed. It reports whether there was
+// work.
 func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
 	if changes.All {
 		return c.reconcileAll()
@@ -83,13 +84,16 @@ func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
 // unchanged, and there has been nothing to do in the last pass or since.
 func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
-	same := func(a, b placement.Broker) bool { return a.Stable() && b.Stable() }
+	same := func(a, b placement.Broker) bool {
+		return a.Stable() && b.Stable() && int64(a.SettledAt) <= last.at.UnixNano()
+	}
 	if now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
 		maps.EqualFunc(now.brokers, last.brokers, same) {
 		c.retryUnconfirmed()
 		return
 	}
-	if *last = now; c.reconcileAll() {
+	*last = now
+	if busy := c.reconcileAll(); c.rollToLeaders(now.brokers) || busy {
 		*last = steadyState{}
 	}
 }

@@ -84,7 +84,7 @@ func (s *Server) Nodes() *Nodes {
 		}
 		if n.Brokers = append(n.Brokers, node); b.Absent {
 			absent = append(absent, b.ID)
-		} else if present = append(present, b.ID); !b.Draining && !b.Degraded {
+		} else if present = append(present, b.ID); b.CanLead() {
 			if n.leaders = append(n.leaders, b.ID); !b.Full { // a full one cannot create topics
 				controllers = append(controllers, b.ID)
 			}

@@ -41,6 +41,9 @@ type Broker struct {
 	// Overdue means that it has been unavailable for so long that its replicas and votes move to
 	// other brokers.
 	Overdue bool
+	// SettledAt is when a usable broker has settled, or will have, after it last started or became
+	// usable.
+	SettledAt storage.Time
 }
 
 // Available reports whether the replicas on a broker can be read.
@@ -54,6 +57,9 @@ func (b Broker) Stable() bool { return b.Usable() && !b.Settling }
 
 // Writable reports whether a broker can be expected to store a record now.
 func (b Broker) Writable() bool { return !b.Absent && !b.Failed && !b.Full && !b.Degraded }
+
+// CanLead reports whether a broker with a Kafka listener is named as the leader of partitions.
+func (b Broker) CanLead() bool { return !b.Absent && !b.Draining && !b.Degraded }
 
 const maxPenalty = 2
 

@@ -48,6 +48,10 @@ type record struct {
 	firstSeen, failedSince time.Time
 	// since is when it last became usable or unavailable.
 	since time.Time
+	// returned is when it last started or became usable. Unlike since, it covers a restart that was
+	// too short to be noticed, and an activation.
+	returned time.Time
+	boot     storage.Boot
 	// delay is how long it must be usable before it has settled.
 	delay time.Duration
 }
@@ -60,16 +64,18 @@ func NewHistory(replaceAfter time.Duration, deps HistoryDeps) *History {
 	}
 }
 
-// Brokers returns the registered brokers with Settling and Overdue set. The history sees only what
-// these calls see, so call it about once a second.
+// Brokers returns the registered brokers with Settling, SettledAt and Overdue set. The history sees
+// only what these calls see, so call it about once a second.
 func (h *History) Brokers() []placement.Broker {
 	h.mu.Lock() // also around the listing, or an older one could be recorded after a newer one
 	defer h.mu.Unlock()
 	brokers, st, now := h.deps.Brokers(), h.deps.State(), h.deps.Now()
 	maps.DeleteFunc(h.records, func(id storage.BrokerID, _ *record) bool { return st.WasRemoved(id) })
 	for i, b := range brokers {
-		r := h.observe(b, now)
+		registered, _ := st.Broker(b.ID)
+		r := h.observe(b, registered.Boot, now)
 		if b.Usable() {
+			brokers[i].SettledAt = storage.Time(r.returned.Add(r.delay).UnixNano())
 			brokers[i].Settling = now.Sub(r.since) < r.delay
 		} else if !b.Available() {
 			// The cap keeps a restart of the whole cluster from replacing the last broker to start.
@@ -83,10 +89,10 @@ func (h *History) Brokers() []placement.Broker {
 }
 
 // observe updates the record of a broker.
-func (h *History) observe(b placement.Broker, now time.Time) *record {
+func (h *History) observe(b placement.Broker, boot storage.Boot, now time.Time) *record {
 	r := h.records[b.ID]
 	if r == nil {
-		r = &record{last: b, firstSeen: now, failedSince: now, since: now, delay: h.settle}
+		r = &record{last: b, firstSeen: now, failedSince: now, since: now, returned: now, delay: h.settle}
 		h.records[b.ID] = r
 	}
 	if r.last.Usable() && !b.Usable() && !b.Draining {
@@ -103,6 +109,9 @@ func (h *History) observe(b placement.Broker, now time.Time) *record {
 		r.since = now.Add(-h.replaceAfter)
 	case b.Usable() && !r.last.Usable(), !b.Available() && r.last.Available():
 		r.since = now
+	}
+	if boot != r.boot || !r.last.Usable() {
+		r.returned, r.boot = now, boot
 	}
 	if !r.last.Failed {
 		r.failedSince = now

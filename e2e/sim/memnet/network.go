@@ -97,7 +97,7 @@ func (h *Host) SetLatency(d time.Duration) {
 	h.latency = d
 }
 
-// Sent counts the host's writes and packets to or from a service's port, and its dials to that port.
+// Sent counts the host's writes and packets to or from a service's port, and its dials to it.
 func (h *Host) Sent(port uint16) (messages, dials int) {
 	h.net.mu.Lock()
 	defer h.net.mu.Unlock()

@@ -21,8 +21,8 @@ type Changes struct {
 	// or leader change.
 	All    bool
 	Topics []storage.TopicUID // unordered and distinct; unused if All is set
-	// Segments lists, for each of Topics, the segments that were opened, sealed or updated, possibly
-	// twice. The list is nil if anything else in the topic may have changed.
+	// Segments lists, for each of Topics, the segments that were opened, sealed or updated,
+	// possibly twice. The list is nil if anything else in the topic may have changed.
 	Segments map[storage.TopicUID][]storage.SegmentID
 }
 
