@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/storage"
@@ -66,7 +67,7 @@ func (bucketReader) CheckContact(string) error { return nil }
 
 func (bucketReader) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil, func() {} }
 
-func (bucketReader) Watch(*metadata.Segment, storage.End, chan<- struct{}) func() { return func() {} }
+func (bucketReader) Watch(*metadata.Segment, storage.End, tasks.Waker) func() { return func() {} }
 
 func (r bucketReader) Read(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
