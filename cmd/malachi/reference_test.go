@@ -256,6 +256,15 @@ func limitsPage(*testing.T) string {
 	} {
 		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)
 	}
+	// As in rangelog.Store.Create. The smallest journal file holds a checkpoint of this many.
+	fmt.Fprintf(&out, `
+## Open segments
+
+A broker holds replicas of at most %d open segments, and refuses further ones. A range has an
+open segment from its first write, and so does a Kafka partition. With a replication factor of 3,
+three brokers thus allow that many ranges in all, which is fewer than the limit on topics above. See
+[sizing](../sizing.md#many-ranges) for what each one costs.
+`, journal.MaxLiveSegments-journal.MaxLiveSegments/16)
 	return out.String() + `
 ## Cluster size
 

@@ -16,8 +16,6 @@ import (
 )
 
 const (
-	// maxDefaultLimit caps the default limit, which is a quarter of the process's descriptors.
-	maxDefaultLimit = 4096
 	// minDefaultLimit is the minimum needed to make progress.
 	minDefaultLimit = 16
 	// SyncEach is up to how many dirty files are synced one by one; above it one call syncs the
@@ -41,10 +39,11 @@ type Pool struct {
 // New returns an empty pool of at most limit open files; 0 derives the limit from that of the
 // process. failed is called if an fsync for eviction fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
-	return &Pool{
-		fs: fs, limit: cmp.Or(limit, max(minDefaultLimit, min(maxDefaultLimit, vfs.Descriptors()/4))), failed: failed,
-	}
+	return &Pool{fs: fs, limit: cmp.Or(limit, DefaultLimit(vfs.Descriptors())), failed: failed}
 }
+
+// DefaultLimit returns a pool's share of a process's descriptors.
+func DefaultLimit(descriptors int) int { return max(minDefaultLimit, descriptors/4) }
 
 // File is a vfs.File that the pool may close while idle and reopen with OpenWrite.
 type File struct {
@@ -123,8 +122,8 @@ func (o *Pool) evictDownTo(most int) error {
 	}
 }
 
-// syncBeforeEvict fsyncs s. If many files are open it syncs them all, which makes later evictions
-// free.
+// syncBeforeEvict fsyncs s. If many files are open it syncs them all, so that evictions are free
+// until nearly every file in the pool has been used or replaced.
 func (o *Pool) syncBeforeEvict(s *File) error {
 	all := map[*File]uint64{s: 0}
 	o.mu.Lock()

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/openfiles"
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -112,7 +113,7 @@ func checkOpenFiles() doctor.Finding {
 	f := doctor.Finding{
 		Check: "open files",
 		Level: doctor.OK,
-		Text:  fmt.Sprintf("%d: up to %d clients and %d open segment files", n, n/2, min(n/4, 4096)),
+		Text:  fmt.Sprintf("%d: up to %d clients and %d open segment files", n, n/2, openfiles.DefaultLimit(n)),
 	}
 	if n < recommendedOpenFiles {
 		f.Level = doctor.Warning
