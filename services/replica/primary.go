@@ -182,7 +182,6 @@ func (s *Service) AppendChecked(
 	if err != nil {
 		return err
 	}
-	defer s.appended.Store(true)
 	return p.append(pendingAppend{h: h, data: b, check: check, done: done}, false)
 }
 
@@ -220,6 +219,7 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	h, b, done := a.h, a.data, a.done
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.markActive()
 	now := p.s.deps.Now()
 	if err := p.checkAccepting(now, int64(len(b))); err != nil {
 		return err
@@ -584,6 +584,7 @@ func (p *primary) maybeRequestSeal() {
 	ask := why != "" && !p.fenced && (!p.sealRequested || now.Sub(p.sealRequestedAt) > sealRequestInterval)
 	if ask {
 		p.sealRequested, p.sealRequestedAt = true, now
+		p.markActive() // to repeat the request
 	}
 	p.mu.Unlock()
 	if ask {

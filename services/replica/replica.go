@@ -5,6 +5,7 @@
 //     replicates them live, and catchup.go to followers that lag.
 //   - dedup.go deduplicates producer retries, with package history.
 //   - seal.go is the replica's side of the seal protocol.
+//   - maintain.go checks the timeouts of the primaries that are not idle.
 //   - server.go handles requests from other brokers.
 //
 // All methods are safe for concurrent use. Run owns the goroutines. The done callback of an append
@@ -18,7 +19,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -124,6 +124,9 @@ type Deps struct {
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Committed receives the commit latency of each batch. It is optional and must not block.
 	Committed func(waited time.Duration)
+	// Written is called soon after a segment that is served here has committed records, and at
+	// other times. It is optional and must not block.
+	Written func(storage.SegmentID)
 	// Now reads the clock; only differences of it are used, for append times within one segment.
 	// Default time.Now.
 	Now func() time.Time
@@ -138,7 +141,7 @@ type Service struct {
 	history             *history.History
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
-	appended            atomic.Bool   // since the last maintenance
+	maintained, metered primarySet    // due for runMaintenance and Traffic
 	followerBufferBytes int64         // current limit per follower and segment; owned by Run
 	// Each has one slot per duplicate that is being compared with its original.
 	localComparisons, sealedComparisons chan struct{}
@@ -166,6 +169,9 @@ func New(cfg Config, deps Deps) *Service {
 	}
 	if deps.RequestSeal == nil {
 		deps.RequestSeal = func(storage.SegmentID, replication.Reason) {}
+	}
+	if deps.Written == nil {
+		deps.Written = func(storage.SegmentID) {}
 	}
 	if deps.SegmentMaxBytes == nil {
 		deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 0 }
@@ -197,45 +203,16 @@ func New(cfg Config, deps Deps) *Service {
 	return s
 }
 
-// maintenanceInterval is how often overdue appends are checked for. While no primary has a deadline
-// running, idleMaintenanceInterval applies.
-const maintenanceInterval, idleMaintenanceInterval = 250 * time.Millisecond, 5 * time.Second
-
 // Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting
 // then have an unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
-	tick := time.NewTicker(maintenanceInterval)
-	defer tick.Stop()
-	var idleSince time.Time
-	for ctx.Err() == nil {
-		select {
-		case <-ctx.Done():
-		case now := <-tick.C:
-			appended := s.appended.Swap(false)
-			if !appended && s.deps.Store.Failed() == nil && now.Sub(idleSince) < idleMaintenanceInterval {
-				continue
-			}
-			s.runMaintenance()
-			if idleSince = now; appended || slices.ContainsFunc(s.listPrimaries(), (*primary).hasDeadline) {
-				idleSince = time.Time{}
-			}
-		}
-	}
+	s.maintainLoop(ctx)
 	close(s.closing)
 	s.work.Stop()
 	for _, p := range s.listPrimaries() {
 		p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed))
 	}
 	return nil
-}
-
-// hasDeadline reports whether maintenance may have work for a primary without a further append.
-func (p *primary) hasDeadline() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	_, urgent, _ := p.machine.SealDue()
-	return urgent || len(p.waiters) > 0 || len(p.recent) > 0 || len(p.tailCache.batches) > 0 ||
-		p.dedup.holding || !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
 }
 
 // listPrimaries returns the primaries that are serving or have waiting appends.
@@ -250,33 +227,6 @@ func (s *Service) listPrimaries() []*primary {
 		out = append(out, p)
 	}
 	return out
-}
-
-// runMaintenance checks the timeouts of all primaries, and adjusts the follower buffers to
-// Config.MaxKept.
-func (s *Service) runMaintenance() {
-	now, failed := s.deps.Now(), s.deps.Store.Failed()
-	s.history.EvictTables(now)
-	all := s.listPrimaries()
-	kept := int64(0)
-	keeping := int64(0)
-	for _, p := range all {
-		p.checkTimeouts(now, failed)
-		if n := p.compactRecent(); n > 0 {
-			kept, keeping = kept+n, keeping+1
-		}
-	}
-	switch {
-	case kept > s.cfg.MaxKept:
-		s.followerBufferBytes = min(s.cfg.MaxLag, s.cfg.MaxKept/keeping)
-	case s.followerBufferBytes < s.cfg.MaxLag && kept < s.cfg.MaxKept/2:
-		s.followerBufferBytes = s.cfg.MaxLag
-	default:
-		return
-	}
-	for _, p := range all {
-		p.limitFollowerBuffers(s.followerBufferBytes)
-	}
 }
 
 // Rejoin lets a follower's replica of an earlier boot take appends again: see

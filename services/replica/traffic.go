@@ -12,9 +12,13 @@ func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]tra
 	out := s.pastTraffic
 	s.pastTraffic, s.busy = map[storage.RangeID]traffic.Volume{}, busy
 	s.mu.Unlock()
-	for _, p := range s.listPrimaries() {
-		if t := p.takeTraffic(busy[p.id.Range]); t != (traffic.Volume{}) {
+	for _, p := range s.metered.takeAll() {
+		t := p.takeTraffic(busy[p.id.Range])
+		if t != (traffic.Volume{}) {
 			out[p.id.Range] = out[p.id.Range].Plus(t)
+		}
+		if t != (traffic.Volume{}) || busy[p.id.Range] { // the next call may start or end its sampling
+			s.metered.add(p)
 		}
 	}
 	return out

@@ -1,0 +1,103 @@
+package replica
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+const (
+	// maintenanceInterval is how often the primaries with a deadline are checked.
+	maintenanceInterval = 250 * time.Millisecond
+	// fullMaintenanceInterval is how often all are, in case one has a deadline that was not noted.
+	fullMaintenanceInterval = time.Minute
+)
+
+// primarySet holds the primaries that a periodic job has to visit. It is safe for concurrent use,
+// and adding a member again takes no lock.
+type primarySet struct{ members sync.Map }
+
+func (s *primarySet) add(p *primary) { s.members.LoadOrStore(p, nil) }
+
+// takeAll empties the set. The visits follow, so they see every change that preceded an add.
+func (s *primarySet) takeAll() (out []*primary) {
+	for p := range s.members.Range {
+		s.members.Delete(p)
+		out = append(out, p.(*primary)) //nolint:forcetypeassert // add stores nothing else
+	}
+	return out
+}
+
+// markActive makes the periodic jobs visit a primary. The caller must hold mu.
+func (p *primary) markActive() {
+	p.s.maintained.add(p)
+	p.s.metered.add(p)
+}
+
+func (s *Service) maintainLoop(ctx context.Context) {
+	tick := time.NewTicker(maintenanceInterval)
+	defer tick.Stop()
+	for lastFull := time.Now(); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case now := <-tick.C:
+			if now.Sub(lastFull) >= fullMaintenanceInterval || s.deps.Store.Failed() != nil {
+				lastFull = now
+				s.history.EvictTables(s.deps.Now())
+				for _, p := range s.listPrimaries() {
+					s.maintained.add(p)
+				}
+			}
+			s.runMaintenance()
+		}
+	}
+}
+
+// runMaintenance checks the timeouts of the primaries that are due, and adjusts the follower
+// buffers to Config.MaxKept.
+func (s *Service) runMaintenance() {
+	now, failed := s.deps.Now(), s.deps.Store.Failed()
+	kept := int64(0)
+	keeping := int64(0)
+	for _, p := range s.maintained.takeAll() {
+		if !s.hasPrimary(p) {
+			continue
+		}
+		p.checkTimeouts(now, failed)
+		if n := p.compactRecent(); n > 0 {
+			kept, keeping = kept+n, keeping+1
+		}
+		if p.hasDeadline() {
+			s.maintained.add(p)
+		}
+		s.deps.Written(p.id) // after that check, so that a call follows the last commit
+	}
+	switch {
+	case kept > s.cfg.MaxKept:
+		s.followerBufferBytes = min(s.cfg.MaxLag, s.cfg.MaxKept/keeping)
+	case s.followerBufferBytes < s.cfg.MaxLag && kept < s.cfg.MaxKept/2:
+		s.followerBufferBytes = s.cfg.MaxLag
+	default:
+		return
+	}
+	for _, p := range s.listPrimaries() {
+		p.limitFollowerBuffers(s.followerBufferBytes)
+	}
+}
+
+// hasPrimary reports whether p is among listPrimaries.
+func (s *Service) hasPrimary(p *primary) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.primaries[p.id] == p || s.fenced[p.id] == p
+}
+
+// hasDeadline reports whether maintenance may have work for a primary without a further append.
+func (p *primary) hasDeadline() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, urgent, _ := p.machine.SealDue()
+	return urgent || len(p.waiters) > 0 || len(p.recent) > 0 || len(p.tailCache.batches) > 0 ||
+		p.dedup.holding || !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
+}
