@@ -11,6 +11,7 @@ import (
 	"math"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 )
@@ -273,6 +274,17 @@ type Digest uint64
 
 // Time is nanoseconds since the Unix epoch, UTC.
 type Time int64
+
+// Never is later than any other Time.
+const Never Time = math.MaxInt64
+
+// Add returns the time d after t, or Never if that overflows.
+func (t Time) Add(d time.Duration) Time {
+	if d > 0 && t > Never-Time(d) {
+		return Never
+	}
+	return t + Time(d)
+}
 
 // Input limits, in bytes unless noted. They are checked before any work or allocation.
 const (

@@ -139,6 +139,8 @@ type Plan struct {
 	Why map[storage.SegmentID]string
 	// Expired totals the segments with data that each Advance action expires.
 	Expired map[storage.RangeID]Total
+	// Next is the earliest time at which the same input could give other actions, or storage.Never.
+	Next storage.Time
 }
 
 // Total is a number of segments and their data bytes.
@@ -156,7 +158,9 @@ type segmentRef struct {
 // Make computes the plan deterministically.
 func Make(in Input) Plan {
 	in.Ranges = slices.Clone(in.Ranges) // for expandFront
-	p := planner{in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges))}
+	p := planner{
+		in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges)), next: storage.Never,
+	}
 	for i := range in.Ranges {
 		for k := range in.Ranges[i].Segments {
 			if s := &in.Ranges[i].Segments[k]; s.hasLiveData() {
@@ -169,7 +173,7 @@ func Make(in Input) Plan {
 	p.planExpiry()
 	p.planUploads()
 	p.planEvictions()
-	return Plan{p.out, p.why, p.totals}
+	return Plan{p.out, p.why, p.totals, p.next}
 }
 
 type planner struct {
@@ -180,6 +184,7 @@ type planner struct {
 	totals  map[storage.RangeID]Total
 	forFold map[*Segment]bool
 	pages   int // read so far
+	next    storage.Time
 	out     []Action
 	why     map[storage.SegmentID]string
 }
@@ -214,9 +219,14 @@ func cmp(less bool) int {
 	return 1
 }
 
-// hasElapsed reports whether t is at least d in the past.
+// hasElapsed reports whether t is at least d in the past. Every comparison with the clock must use
+// it, so that Plan.Next is complete.
 func (p *planner) hasElapsed(t storage.Time, d time.Duration) bool {
-	return t <= p.in.Now && p.in.Now-t >= storage.Time(d)
+	end := t.Add(max(d, 0))
+	if end > p.in.Now {
+		p.next = min(p.next, end)
+	}
+	return end <= p.in.Now
 }
 
 // inRestoreGrace reports whether a segment was restored less than RestoreGrace ago.
@@ -323,7 +333,7 @@ func (p *planner) planUploads() {
 			p.setReason(id, "its policy is unresolved: tiering is suspended")
 		case !p.in.Policy.Tiering:
 			p.setReason(id, "tiering is off")
-		case l.s.SealTime <= p.in.Now && !p.hasElapsed(l.s.SealTime, p.in.Policy.Delay):
+		case p.hasElapsed(l.s.SealTime, 0) && !p.hasElapsed(l.s.SealTime, p.in.Policy.Delay):
 			// A future seal time comes from a wrong clock, so do not wait for it.
 			p.setReason(id, "not uploaded before the policy's delay")
 		default:

@@ -78,7 +78,7 @@ func service(path string) string {
 // shared lists the packages that any service may import. All others are connected only in
 // services/broker.
 var shared = []string{
-	"services/internal/slots",
+	"services/internal/due", "services/internal/slots",
 	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
 	"services/controlplane", "services/controlplane/metadata",
 	"services/controlplane/root", "services/controlplane/watch",

@@ -52,6 +52,7 @@ func (b *Broker) wireDataPath() {
 		RequestSeal:        func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
 		Restart:            b.requestRestart,
 		Committed:          b.telemetry.Committed,
+		Written:            func(id storage.SegmentID) { b.keyIndex.NotifyWritten(id) },
 		SegmentMaxBytes:    b.segmentMaxBytes,
 		Topic:              b.cp.Await,
 		ReadFolded:         b.tier.Buckets.Page,

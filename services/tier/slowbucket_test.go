@@ -173,7 +173,7 @@ func TestThrottledDeletesDoNotDelayManifests(t *testing.T) {
 		}
 		w.Await("the status names the deletes", func() bool { return strings.HasPrefix(describeFailures(w), "delete") })
 		created := w.CreateTopic("new", 1)
-		Pass(topics.FullScanInterval + time.Second)
+		Pass(topics.RoundInterval + time.Second)
 		newest(t, w.Store, created.UID)
 	})
 }
@@ -214,7 +214,7 @@ func TestThrottlingBucketDelaysNoOtherBucket(t *testing.T) {
 				Pass(time.Minute)
 				seg := w.Seal(good, 0, 2, BrokerA)
 				w.Seal(good, 0, 2, BrokerA)
-				if Pass(topics.FullScanInterval + 5*time.Second); w.Topic(good.UID).Segment(seg.ID).Object == nil {
+				if Pass(topics.RoundInterval + 5*time.Second); w.Topic(good.UID).Segment(seg.ID).Object == nil {
 					t.Error("an upload is waiting")
 				}
 				if Pass(3 * time.Minute); len(w.Topic(good.UID).Segment(seg.ID).Replicas) > 0 {

@@ -4,12 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
+	"github.com/malachilog/malachi/storage"
 )
 
 // Run renews the claims on all of the cluster's buckets and health-checks the default bucket, until
@@ -20,8 +25,14 @@ func (bs *Buckets) Run(ctx context.Context) {
 	running.Go(func() { bs.checkUntilHealthy(ctx) })
 	tick := time.NewTicker(topics.PollInterval)
 	defer tick.Stop()
+	scanner := bs.topics.NewScanner()
+	defer scanner.Close()
+	users := bucketUsers{}
 	for {
-		for _, url := range bs.Claimed() {
+		changes, changed := scanner.TakeDue()
+		users.remove(changes)
+		bs.addUsers(users, changed)
+		for _, url := range bs.listClaimed(users) {
 			if b, err := bs.Get(ctx, url); err == nil {
 				running.Go(func() { bs.renewClaim(ctx, b) })
 			}
@@ -52,15 +63,46 @@ func (bs *Buckets) renewClaim(ctx context.Context, b *Bucket) {
 
 // Claimed returns the URLs of the buckets that this cluster writes or has written to: the default
 // bucket, those in topic policies, and those with a recorded claim.
-func (bs *Buckets) Claimed() (out []string) {
+func (bs *Buckets) Claimed() []string {
+	users := bucketUsers{}
+	bs.addUsers(users, bs.topics.All())
+	return bs.listClaimed(users)
+}
+
+// bucketUsers holds the topics by the bucket in their policy, except for the default bucket.
+type bucketUsers map[string]map[storage.TopicUID]bool
+
+func (u bucketUsers) remove(changes watch.Changes) {
+	for url, uids := range u {
+		for _, uid := range changes.Topics {
+			delete(uids, uid)
+		}
+		if changes.All || len(uids) == 0 {
+			delete(u, url)
+		}
+	}
+}
+
+func (bs *Buckets) addUsers(u bucketUsers, all iter.Seq[*metadata.Topic]) {
+	for t := range all {
+		if url := bs.topics.Policy(t).Bucket; url != bs.topics.Bucket {
+			if u[url] == nil {
+				u[url] = map[storage.TopicUID]bool{}
+			}
+			u[url][t.UID] = true
+		}
+	}
+}
+
+func (bs *Buckets) listClaimed(users bucketUsers) (out []string) {
 	add := func(url string) {
 		if url != "" && !slices.Contains(out, url) {
 			out = append(out, url)
 		}
 	}
 	add(bs.topics.Place(bs.topics.Bucket).URL)
-	for t := range bs.topics.All() {
-		add(bs.topics.Place(bs.topics.Policy(t).Bucket).URL)
+	for _, url := range slices.Sorted(maps.Keys(users)) {
+		add(bs.topics.Place(url).URL)
 	}
 	for _, b := range bs.topics.CachedState().Buckets {
 		if b.MovedTo == "" {

@@ -26,6 +26,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/manifests"
@@ -163,15 +165,45 @@ func New(cfg Config, deps Deps) *Service {
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
 	loops.Go(func() {
-		s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
-			s.attempt(ctx, t, taskPass, s.runPass)
+		s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
+			next := s.findNextDue(t)
+			if next == due.Again {
+				s.attempt(ctx, t, taskPass, s.runPass)
+			}
+			return next
 		}, nil, nil)
 	})
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) { // these do not wait for a long pass
-		s.attempt(ctx, t, taskRoll, s.rollRanges)
-		s.attempt(ctx, t, taskPurge, s.completeErasures)
-	}, s.reviewFailures, nil)
+	// These tasks do not wait for a long pass.
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
+		next := s.findNextDue(t)
+		if next == due.Again {
+			s.attempt(ctx, t, taskRoll, s.rollRanges)
+			s.attempt(ctx, t, taskPurge, s.completeErasures)
+		}
+		return next
+	}, func(ctx context.Context, _ watch.Changes) { s.reviewFailures(ctx) }, nil)
 	loops.Wait()
+}
+
+// worksOn reports whether this broker coordinates a topic that is or was compacted.
+func (s *Service) worksOn(t *metadata.Topic) bool {
+	return (t.Compaction.Attempt > 0 || s.topics.Policy(t).Compaction) && s.topics.Leads(t.UID)
+}
+
+// findNextDue returns due.Again if a task has work now, or a failure to clear, and otherwise the
+// time at which one first may. It does no I/O.
+func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
+	if !s.worksOn(t) {
+		return storage.Never
+	}
+	p := makePlan(s.inputOf(t))
+	if p.isDue() || len(p.roll) > 0 || len(t.Compaction.Incomplete()) > 0 ||
+		slices.ContainsFunc([]string{taskRoll, taskPass, taskPurge}, func(kind string) bool {
+			return s.findFailure(task{t.UID, kind}) != nil
+		}) {
+		return due.Again
+	}
+	return p.next
 }
 
 // attempt runs a task unless it is blocked or backing off, and remembers its failure.
@@ -179,8 +211,7 @@ func (s *Service) attempt(
 	ctx context.Context, t *metadata.Topic, kind string, do func(context.Context, *metadata.Topic) error,
 ) {
 	id := task{t.UID, kind}
-	if t.Compaction.Attempt == 0 && !s.topics.Policy(t).Compaction || !s.topics.Leads(t.UID) ||
-		s.findObstacle(t) != "" || s.findFailure(id).IsOpen(time.Now()) {
+	if !s.worksOn(t) || s.findObstacle(t) != "" || s.findFailure(id).IsOpen(time.Now()) {
 		return
 	}
 	began, outages := time.Now(), s.listOutages()
@@ -218,7 +249,7 @@ func (s *Service) reviewFailures(ctx context.Context) {
 	s.mu.Lock()
 	for id := range s.failures {
 		t := s.topics.Active(id.topic)
-		if t == nil || !s.topics.Leads(id.topic) || t.Compaction.Attempt == 0 && !s.topics.Policy(t).Compaction ||
+		if t == nil || !s.worksOn(t) ||
 			slices.ContainsFunc(s.outages[id], func(o outage) bool { return !slices.Contains(outages, o) }) {
 			delete(s.failures, id)
 			delete(s.outages, id)

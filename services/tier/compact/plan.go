@@ -54,6 +54,8 @@ type plan struct {
 
 	cleanBytes, dirtyBytes uint64
 	oldestDirty            storage.Time
+	// next is the earliest time at which the same input could give another plan.
+	next storage.Time
 }
 
 // rangePlan is the part of a plan for one range.
@@ -75,7 +77,10 @@ type rangePlan struct {
 }
 
 func makePlan(in planInput) *plan {
-	p := &plan{planInput: in, byID: map[storage.RangeID]*rangePlan{}, resized: map[int]bool{}, oldestDirty: in.now}
+	p := &plan{
+		planInput: in, byID: map[storage.RangeID]*rangePlan{}, resized: map[int]bool{},
+		oldestDirty: in.now, next: storage.Never,
+	}
 	// If the key map fills up, the ranges that have waited longest have had their turn.
 	for _, r := range slices.SortedStableFunc(slices.Values(in.topic.Ranges()), func(a, b *metadata.Range) int {
 		return cmp.Compare(dirtySince(a), dirtySince(b))
@@ -241,8 +246,13 @@ func (p *plan) findHeirs(
 	return heirs
 }
 
+// hasElapsed also maintains next.
 func (p *plan) hasElapsed(since storage.Time, d time.Duration) bool {
-	return p.now-since >= storage.Time(d)
+	end := since.Add(d)
+	if end > p.now {
+		p.next = min(p.next, end)
+	}
+	return end <= p.now
 }
 
 // planErasures takes the pending erasures, up to the first one that must wait.

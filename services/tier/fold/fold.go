@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -79,15 +80,23 @@ func New(cfg Config, deps Deps) *Service {
 // Run folds entries until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var warnings pause.Limiter
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		if !s.topics.Leads(t.UID) {
-			return
+			return storage.Never
+		}
+		if next := s.newPlanner(t).findNextDue(t); next != due.Again {
+			return next
 		}
 		if err := s.FoldTopic(ctx, t); err != nil && ctx.Err() == nil && warnings.Allow("fold") {
 			s.deps.Logger.Log(ctx, s.buckets.LogLevel(), "failed to fold segment entries; will retry",
 				"topic", t.Name, "error", err)
 		}
+		return due.Again
 	}, nil, nil)
+}
+
+func (s *Service) newPlanner(t *metadata.Topic) planner {
+	return planner{cfg: s.cfg, now: s.topics.Now(), crowded: t.Segments() >= crowdedEntries}
 }
 
 // FoldTopic folds the entries of t that are due. It skips those that have changed since t was read.
@@ -96,7 +105,7 @@ func (s *Service) FoldTopic(ctx context.Context, t *metadata.Topic) (first error
 	if s.topics.CachedState().Level < metadata.LevelFold || s.topics.ClockFault() != "" {
 		return nil
 	}
-	p := planner{cfg: s.cfg, now: s.topics.Now(), crowded: t.Segments() >= crowdedEntries}
+	p := s.newPlanner(t)
 	for _, r := range t.Ranges() {
 		for runs := p.planRuns(r.Closed); len(runs) > 0 && ctx.Err() == nil && !s.topics.Paused(); {
 			run := runs[0]

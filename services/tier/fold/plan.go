@@ -2,6 +2,7 @@ package fold
 
 import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -17,6 +18,23 @@ type planner struct {
 	cfg     Config
 	now     storage.Time
 	crowded bool
+}
+
+// findNextDue returns due.Again if a topic has runs to fold, and otherwise the time at which its
+// next entry is old enough.
+func (p planner) findNextDue(t *metadata.Topic) storage.Time {
+	next := storage.Never
+	for _, r := range t.Ranges() {
+		if len(p.planRuns(r.Closed)) > 0 {
+			return due.Again
+		}
+		for _, seg := range r.Closed {
+			if seg.Folded() == nil && seg.Foldable() && !p.isEligible(seg) {
+				next = min(next, seg.SealTime.Add(p.cfg.After))
+			}
+		}
+	}
+	return next
 }
 
 // planRuns returns the runs of a range's entries that are due. Each becomes one page. The newest

@@ -22,6 +22,8 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -86,21 +88,41 @@ func New(deps Deps) *Service {
 // Run maintains the index until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	s.local.loadFiles(ctx)
-	due := newWorkSet[storage.RangeID]()
+	ranges := newWorkSet[storage.RangeID]()
 	var loops sync.WaitGroup
 	loops.Go(func() { s.local.run(ctx) })
-	loops.Go(func() { s.maintainRuns(ctx, due) })
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
-		s.local.reconcile(ctx, t)
-		on, _ := s.readSetting(t)
+	loops.Go(func() { s.maintainRuns(ctx, ranges) })
+	scanner := s.topics.NewScanner()
+	defer scanner.Close()
+	scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
+		done := s.local.reconcile(ctx, t)
 		for _, r := range t.Ranges() {
-			if (on || len(r.Keys.Runs) > 0) && s.maintains(r.ID) {
-				due.add(r.ID)
+			if s.plan(t, r, assumeReadable).action != actionNone && s.maintains(r.ID) {
+				ranges.add(r.ID)
+				done = false
 			}
 		}
-	}, s.local.removeDeletedTopics, nil)
+		if done {
+			return storage.Never
+		}
+		return due.Again
+	}, func(ctx context.Context, scanned watch.Changes) {
+		for _, uid := range s.local.removeDeletedTopics(ctx, scanned) {
+			scanner.Schedule(uid, due.Again)
+		}
+	}, nil)
 	loops.Wait()
 }
+
+// NotifyWritten schedules the indexing of an open segment's new records. It does not block.
+func (s *Service) NotifyWritten(id storage.SegmentID) {
+	if s.local.find(id) != nil {
+		s.local.pending.add(id)
+	}
+}
+
+// assumeReadable keeps a range due while its changes wait for something that is unreadable.
+func assumeReadable(any) bool { return false }
 
 // readSetting returns a topic's cached key_index. It is neither on nor off while the policy is
 // unknown.

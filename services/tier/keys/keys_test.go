@@ -127,6 +127,30 @@ func (w *world) sealIndexed(segments int) {
 	w.awaitIndexed()
 }
 
+func TestOpenSegmentIsIndexedAfterWritesAndSavedAfterItsSeal(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		const batches = 3
+		w.LeaveOpen(w.topic, w.rng())
+		w.start(brokers...)
+		tiertest.Pass(time.Minute)
+		w.polls.Store(0)
+		if tiertest.Pass(time.Minute); w.polls.Load() > 0 {
+			t.Errorf("an idle segment was polled %d times", w.polls.Load())
+		}
+		open, primary := w.rng().Open, w.service(brokers[0])
+		made := segmenttest.BuildKeyed(t, open.ID, open.Base, batches, w.RecordKey)
+		w.Do(func() { w.Made[open.ID] = made })
+		primary.NotifyWritten(open.ID)
+		if tiertest.Pass(time.Second); primary.CountLocalBacklog(w.topic.UID) > 0 {
+			t.Error("new records were not indexed")
+		}
+		w.Seal(w.topic, 0, batches, brokers...)
+		if tiertest.Pass(2 * time.Second); len(w.listFiles(brokers[0])) != 1 {
+			t.Errorf("after the seal, the index has the files %v", w.listFiles(brokers[0]))
+		}
+	})
+}
+
 func TestIndexSurvivesSweepsAndRestartsUntilItIsTurnedOff(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.sealIndexed(8)
@@ -288,7 +312,7 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 	const segments = 100_000
 	for at := storage.Offset(0); at < segments; at += dueSegments {
 		add(keyindex.Span{From: at, To: at + dueSegments})
-		if c := planChange(r, allReadable); c.action == actionMerge {
+		if c := planChange(r, assumeReadable); c.action == actionMerge {
 			from := r.Keys.Runs[c.first].From
 			r.Keys.Runs = r.Keys.Runs[:c.first]
 			add(keyindex.Span{From: from, To: at + dueSegments})

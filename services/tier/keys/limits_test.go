@@ -93,7 +93,7 @@ func TestRunIsRebuiltOnceCompactionHasRemovedMostOfItsRecords(t *testing.T) {
 		r := &metadata.Range{SealedEnd: seg.End, Keys: metadata.KeyRuns{Runs: []metadata.KeyRun{run}}}
 		r.Closed = append(r.Closed, seg.With(metadata.Details{Compacted: &compaction.Segment{Records: records}}))
 		r.Compaction.Clean = seg.End.Next()
-		if got := planChange(r, allReadable); got.action != want {
+		if got := planChange(r, assumeReadable); got.action != want {
 			t.Errorf("with %d records, the change is %+v", records, got)
 		}
 	}

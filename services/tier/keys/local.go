@@ -13,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/keyindex"
 )
@@ -30,6 +31,7 @@ const (
 type localIndex struct {
 	s       *Service
 	pending *workSet[storage.SegmentID]
+	tables  atomic.Int64
 	entries atomic.Int64 // in all tables
 
 	mu      sync.Mutex
@@ -124,16 +126,18 @@ func (l *localIndex) findBacklog(seg *metadata.Segment) keyindex.Span {
 	return backlog
 }
 
-// reconcile schedules the segments of a topic that need indexing, and removes unneeded indexes.
-func (l *localIndex) reconcile(ctx context.Context, t *metadata.Topic) {
+// reconcile schedules the segments of a topic that need indexing, and removes unneeded indexes. It
+// reports whether it could remove all of them.
+func (l *localIndex) reconcile(ctx context.Context, t *metadata.Topic) bool {
 	for seg := range l.assignedSegments(t) {
 		if seg.State == metadata.SegmentOpen || l.findBacklog(seg).Len() > 0 {
 			l.findOrAdd(seg.ID)
 			l.pending.add(seg.ID)
 		}
 	}
+	l.scheduleTables(t.UID) // those of sealed segments must be written out
 	_, off := l.s.readSetting(t)
-	l.removeIf(ctx, t.UID, func(id storage.SegmentID) bool {
+	return l.removeIf(ctx, t.UID, func(id storage.SegmentID) bool {
 		r := t.Range(id.Range)
 		if r == nil || id.Seq >= r.NextSegment { // the metadata is older than the file
 			return false
@@ -143,25 +147,59 @@ func (l *localIndex) reconcile(ctx context.Context, t *metadata.Topic) {
 	})
 }
 
-func (l *localIndex) removeDeletedTopics(ctx context.Context) {
-	l.mu.Lock()
-	uids := slices.Collect(maps.Keys(l.byTopic))
-	l.mu.Unlock()
-	for _, uid := range uids {
-		name := metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}
-		if why, _ := l.s.topics.ObsoleteReason(name); why != "" {
-			l.removeIf(ctx, uid, func(storage.SegmentID) bool { return true })
+// scheduleTables schedules a topic's segments that have a table.
+func (l *localIndex) scheduleTables(uid storage.TopicUID) {
+	for id, x := range l.listIndexes(uid) {
+		if x.hasTable() {
+			l.pending.add(id)
 		}
 	}
 }
 
-// removeIf removes indexes of a topic. It leaves those that are busy to a later call.
-func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneeded func(storage.SegmentID) bool) {
+func (l *localIndex) listIndexes(uid storage.TopicUID) map[storage.SegmentID]*segmentIndex {
 	l.mu.Lock()
-	indexes := maps.Clone(l.byTopic[uid])
-	l.mu.Unlock()
-	for id, x := range indexes {
-		if !unneeded(id) || !x.busy.CompareAndSwap(false, true) { // it stays busy, so that it stays empty
+	defer l.mu.Unlock()
+	return maps.Clone(l.byTopic[uid])
+}
+
+func (l *localIndex) listTopics() []storage.TopicUID {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Collect(maps.Keys(l.byTopic))
+}
+
+func (x *segmentIndex) hasTable() bool {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return x.table != nil
+}
+
+// removeDeletedTopics removes the indexes of the deleted topics among those that are due. It
+// returns the topics that it could not finish.
+func (l *localIndex) removeDeletedTopics(ctx context.Context, due watch.Changes) (left []storage.TopicUID) {
+	uids := due.Topics
+	if due.All {
+		uids = l.listTopics()
+	}
+	for _, uid := range uids {
+		name := metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}
+		if why, _ := l.s.topics.ObsoleteReason(name); why != "" &&
+			!l.removeIf(ctx, uid, func(storage.SegmentID) bool { return true }) {
+			left = append(left, uid)
+		}
+	}
+	return left
+}
+
+// removeIf removes indexes of a topic. It returns false if it has left a busy one to a later call.
+func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneeded func(storage.SegmentID) bool) bool {
+	done := true
+	for id, x := range l.listIndexes(uid) {
+		if !unneeded(id) {
+			continue
+		}
+		if !x.busy.CompareAndSwap(false, true) { // it stays busy, so that it stays empty
+			done = false
 			continue
 		}
 		l.clear(ctx, x)
@@ -171,6 +209,7 @@ func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneede
 		}
 		l.mu.Unlock()
 	}
+	return done
 }
 
 // clear empties an index that the caller has marked as busy.
@@ -198,7 +237,10 @@ func (l *localIndex) run(ctx context.Context) {
 		open, sealed := l.takePending()
 		behind := false
 		for _, seg := range open {
-			behind = l.step(ctx, seg.ID, maxEntries/len(open)) || behind
+			behind = l.step(ctx, seg.ID, maxEntries/max(1, int(l.tables.Load()))) || behind
+			if l.findBacklog(seg).Len() > 0 {
+				l.pending.add(seg.ID)
+			}
 		}
 		began := time.Now()
 		for _, seg := range sealed {
@@ -215,21 +257,23 @@ func (l *localIndex) run(ctx context.Context) {
 	}
 }
 
-// takePending returns the segments that have work left. Open segments stay pending.
+// takePending returns the segments that may have work. While memory is short, those include the
+// idle ones, whose tables may have to be written out.
 func (l *localIndex) takePending() (open, sealed []*metadata.Segment) {
+	if l.entries.Load() > maxEntries {
+		for _, uid := range l.listTopics() {
+			l.scheduleTables(uid)
+		}
+	}
 	for _, id := range l.pending.takeAll() {
 		_, seg := l.findSegment(id)
 		x := l.find(id)
 		if x == nil || seg == nil {
 			continue
 		}
-		x.mu.RLock()
-		unsaved := x.table != nil
-		x.mu.RUnlock()
 		if seg.State == metadata.SegmentOpen {
 			open = append(open, seg)
-			l.pending.add(id)
-		} else if unsaved || l.isAssigned(seg) && l.findBacklog(seg).Len() > 0 {
+		} else if x.hasTable() || l.isAssigned(seg) && l.findBacklog(seg).Len() > 0 {
 			sealed = append(sealed, seg)
 		}
 	}
@@ -259,6 +303,7 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 		}
 		x.mu.Lock()
 		x.table = keyindex.NewTable(r.KeySlice(), backlog.From)
+		l.tables.Add(1)
 		x.mu.Unlock()
 	}
 	scanned, err := l.extend(ctx, seg, x, backlog.To, stepBytes)
@@ -297,6 +342,7 @@ func (l *localIndex) flush(ctx context.Context, id storage.SegmentID, x *segment
 func (l *localIndex) dropTable(x *segmentIndex) {
 	if x.table != nil {
 		l.entries.Add(-int64(x.table.Entries()))
+		l.tables.Add(-1)
 		x.table = nil
 	}
 }

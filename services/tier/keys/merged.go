@@ -60,7 +60,8 @@ func (s *Service) maintainRuns(ctx context.Context, due *workSet[storage.RangeID
 // changeRuns makes the next change to the runs of a range, if there is one.
 func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed bool, _ error) {
 	t, r := s.findRange(id)
-	if r == nil || ctx.Err() != nil || s.failed.has(id) || !s.maintains(id) || s.plan(t, r).action == actionNone {
+	if r == nil || ctx.Err() != nil || s.failed.has(id) || !s.maintains(id) ||
+		s.plan(t, r, s.unreadable.has).action == actionNone {
 		return false, nil
 	}
 	// A dropped run is deleted, so the plan must not rest on cached metadata.
@@ -72,7 +73,7 @@ func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed b
 		return false, err
 	}
 	r = t.Range(id)
-	c := s.plan(t, r)
+	c := s.plan(t, r, s.unreadable.has)
 	var made []metadata.KeyRun
 	switch c.action {
 	case actionNone:
@@ -97,7 +98,7 @@ func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed b
 }
 
 // plan is planChange under a topic's policy.
-func (s *Service) plan(t *metadata.Topic, r *metadata.Range) change {
+func (s *Service) plan(t *metadata.Topic, r *metadata.Range, unreadable func(any) bool) change {
 	on, off := s.readSetting(t)
 	if off && len(r.Keys.Runs) > 0 {
 		return change{action: actionDrop, end: len(r.Keys.Runs)}
@@ -105,7 +106,7 @@ func (s *Service) plan(t *metadata.Topic, r *metadata.Range) change {
 	if !on || s.topics.Paused() {
 		return change{}
 	}
-	policy, c := s.topics.Policy(t), planChange(r, s.unreadable.has)
+	policy, c := s.topics.Policy(t), planChange(r, unreadable)
 	if !policy.Tiering && c.action != actionDrop {
 		return change{}
 	}

@@ -34,6 +34,7 @@ type world struct {
 	stops    map[storage.BrokerID]func()
 	services sync.Map
 	reads    atomic.Int64 // of records, for indexing
+	polls    atomic.Int64 // of the committed end
 }
 
 func inWorld(t *testing.T, test func(*testing.T, *world)) {
@@ -80,6 +81,7 @@ func (w *world) start(ids ...storage.BrokerID) {
 		s := New(Deps{
 			Topics: b.Service.Topics, Buckets: b.Service.Buckets, ControlPlane: b, FS: w.disks[id],
 			Committed: func(id storage.SegmentID) (end storage.End, _ error) {
+				w.polls.Add(1)
 				w.Do(func() { end = w.Made[id].End })
 				return end, nil
 			},
@@ -139,7 +141,7 @@ func (w *world) awaitIndexed() {
 		for _, id := range brokers {
 			n += w.service(id).CountLocalBacklog(w.topic.UID)
 		}
-		return n == 0 && planChange(w.rng(), allReadable).action == actionNone
+		return n == 0 && planChange(w.rng(), assumeReadable).action == actionNone
 	})
 }
 
@@ -181,5 +183,3 @@ func (w *world) listFiles(id storage.BrokerID) (names []string) {
 	}
 	return names
 }
-
-func allReadable(any) bool { return false }

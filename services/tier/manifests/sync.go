@@ -12,6 +12,8 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
@@ -27,8 +29,9 @@ type syncer struct {
 	failedRemovals map[storage.TopicUID]*pause.Breaker
 	groups         map[storage.TopicUID]*groupBackup // of the topics that this broker leads
 
-	warnings                 pause.Limiter
-	lastGroupPoll, lastPrune time.Time // owned by Run
+	warnings      pause.Limiter
+	scanner       topics.Scanner // set by Run before it starts a worker
+	lastGroupPoll time.Time      // owned by Run
 
 	// Owned by the worker that syncs the cluster manifest.
 	cluster  manifestState
@@ -42,20 +45,23 @@ var clusterKey storage.TopicUID
 
 // Run syncs the manifests that this broker is responsible for until ctx is done.
 func (s *Service) Run(ctx context.Context) {
+	s.syncer.scanner = s.topics.NewScanner()
+	defer s.syncer.scanner.Close()
 	defer s.removals.workers.Wait()
 	defer s.syncs.workers.Wait()
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
+	s.syncer.scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		if s.topics.Leads(t.UID) {
 			s.syncs.add(ctx, t.UID, s.topics.Place(s.topics.Policy(t).Bucket), s.runSync)
 		} else {
 			s.syncer.forgetTopic(t.UID)
 		}
-	}, func(ctx context.Context) {
+		return storage.Never // runSync schedules it
+	}, func(ctx context.Context, scanned watch.Changes) {
 		if s.topics.LeadsCluster() {
 			s.syncs.add(ctx, clusterKey, s.topics.Place(s.topics.Bucket), s.runSync)
 		}
 		s.enqueueChangedGroups(ctx)
-		s.forgetDeletedTopics()
+		s.forgetDeletedTopics(scanned)
 	}, nil)
 }
 
@@ -71,17 +77,23 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		return
 	}
 	known := s.syncer.knownManifests(uid)
-	if err := s.syncTopic(ctx, t, known); err != nil {
+	next, err := s.syncTopic(ctx, t, known)
+	defer func() { s.syncer.scanner.Schedule(uid, next) }()
+	if err != nil {
 		s.warn(ctx, failure, t.Name, err)
 		return
 	}
 	if slices.ContainsFunc(t.Ranges(), hasExpired) {
+		next = due.Again
 		s.syncer.mu.Lock()
 		s.syncer.synced[uid] = maps.Clone(known)
 		s.syncer.mu.Unlock()
 		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.runRemoval)
 	}
-	s.warn(ctx, failure, t.Name, s.syncGroups(ctx, t))
+	if err := s.syncGroups(ctx, t); err != nil {
+		s.warn(ctx, failure, t.Name, err)
+		next = due.Again
+	}
 }
 
 func hasExpired(r *metadata.Range) bool { return len(r.Closed) > 0 && r.Closed[0].DeleteTime() != 0 }
@@ -122,16 +134,14 @@ func (s *Service) warn(ctx context.Context, message, topic string, err error) {
 	}
 }
 
-// forgetDeletedTopics drops the state of deleted topics, which scans do not visit.
-func (s *Service) forgetDeletedTopics() {
-	u := &s.syncer
-	if time.Since(u.lastPrune) < topics.FullScanInterval {
-		return
+// forgetDeletedTopics drops the state of the deleted topics among those that were due.
+func (s *Service) forgetDeletedTopics(scanned watch.Changes) {
+	u, uids := &s.syncer, scanned.Topics
+	if scanned.All {
+		u.mu.Lock()
+		uids = slices.Collect(maps.Keys(u.written))
+		u.mu.Unlock()
 	}
-	u.lastPrune = time.Now()
-	u.mu.Lock()
-	uids := slices.Collect(maps.Keys(u.written))
-	u.mu.Unlock()
 	for _, uid := range uids {
 		if s.topics.Active(uid) == nil {
 			u.forgetTopic(uid)

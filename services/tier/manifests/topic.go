@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -28,8 +29,11 @@ type manifestState struct {
 
 // syncTopic writes a topic's manifest to each current and former bucket where it is due. A restore
 // may start from any of them and must see later deletions. The content comes from a linearizable
-// read. Only a failure of the policy's bucket is returned; the next scan retries the others.
-func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) error {
+// read. Only a failure of the policy's bucket is returned; the next scan retries the others. next
+// is when the topic is due again.
+func (s *Service) syncTopic(
+	ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState,
+) (next storage.Time, _ error) {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
 	hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
@@ -39,30 +43,33 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	}
 	all := s.currentBuckets(t, first)
 	left, err := s.formerBuckets(hasty, t, all, known)
-	if err != nil {
+	if next = storage.Never; err != nil {
+		next = due.Again
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
-	var due []root.Place // the policy's first
+	var stale []root.Place // the policy's first
 	for _, at := range append(all, left...) {
 		if w := known[at]; w.version > 0 && t.MetaVersion > w.version && w.changed.IsZero() {
 			w.changed = now
 			known[at] = w
 		}
-		if known[at].isFresh(now, s.cfg.RewriteEvery) || s.buckets.ClaimLost(at.URL) {
+		freshUntil := known[at].findFreshUntil(now, s.cfg.RewriteEvery)
+		next = min(next, storage.Time(freshUntil.UnixNano()))
+		if now.Before(freshUntil) || s.buckets.ClaimLost(at.URL) {
 			continue
 		}
 		if at == own {
-			due = slices.Insert(due, 0, at)
+			stale = slices.Insert(stale, 0, at)
 		} else if s.checkAvailable(hasty, at) == nil {
-			due = append(due, at)
+			stale = append(stale, at)
 		}
 	}
-	if len(due) == 0 {
-		return nil
+	if len(stale) == 0 {
+		return next, nil
 	}
 	latest, err := s.readTopic(ctx, t.Name, t.UID)
 	if err != nil {
-		return err
+		return due.Again, err
 	}
 	note := func(all []root.Place, errs []error) error {
 		for i, at := range all {
@@ -75,17 +82,17 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 		}
 		return errors.Join(errs...)
 	}
-	if due[0] == own {
-		err = note(due[:1], s.writeToAll(ctx, due[:1], latest))
-		due = due[1:]
+	if stale[0] == own {
+		err = note(stale[:1], s.writeToAll(ctx, stale[:1], latest))
+		stale = stale[1:]
 	}
 	hasty, cancel = context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
-	if lerr := note(due, s.writeToAll(hasty, due, latest)); lerr != nil {
+	if lerr := note(stale, s.writeToAll(hasty, stale, latest)); lerr != nil {
 		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket",
 			"topic", t.Name, "error", lerr)
 	}
-	return err
+	return due.Again, err // the next visit finds which were written
 }
 
 // isOrphaned reports whether a topic has no policy, but has objects or a manifest.
@@ -116,17 +123,16 @@ const manifestEvery = time.Minute
 // segment and the upload share one manifest.
 const manifestDelay = 15 * time.Second
 
-// isFresh reports whether writing the manifest can be skipped for now. Unchanged manifests are
-// rewritten periodically, which is idempotent, in case the store has lost them.
-func (w manifestState) isFresh(now time.Time, again time.Duration) bool {
-	since := now.Sub(w.at)
+// findFreshUntil returns the time until which writing the manifest can be skipped. Unchanged
+// manifests are rewritten periodically, which is idempotent, in case the store has lost them.
+func (w manifestState) findFreshUntil(now time.Time, again time.Duration) time.Time {
 	switch {
-	case w.version == 0 || since < 0:
-		return false
+	case w.version == 0 || now.Before(w.at):
+		return now
 	case w.changed.IsZero():
-		return since < max(again, manifestEvery)
+		return w.at.Add(max(again, manifestEvery))
 	}
-	return since < manifestEvery || now.Sub(w.changed) < manifestDelay
+	return w.at.Add(max(manifestEvery, w.changed.Sub(w.at)+manifestDelay))
 }
 
 // currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's

@@ -16,18 +16,22 @@ import (
 // It reports whether there were any. The current clock must be trusted.
 func (s *Service) clampFutureTimes(ctx context.Context, t *metadata.Topic) (bool, error) {
 	beyond := s.topics.Now() + storage.Time(tiering.MaxSkew)
+	if !hasTimeAfter(t, beyond) {
+		return false, nil
+	}
+	return true, s.propose(ctx, &metadata.CorrectTimes{
+		TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Now(), ExpectVersion: t.MetaVersion,
+	})
+}
+
+func hasTimeAfter(t *metadata.Topic, beyond storage.Time) bool {
 	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
 		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
 			return max(seg.SealTime, seg.DeleteTime()) > beyond
 		})
 	}
-	if !wrong {
-		return false, nil
-	}
-	return true, s.propose(ctx, &metadata.CorrectTimes{
-		TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Now(), ExpectVersion: t.MetaVersion,
-	})
+	return wrong
 }
 
 // CorrectClockJump shifts timestamps up to until forward by the length of a clock jump, so that the

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -23,12 +25,14 @@ import (
 func (s *Service) evictLoop(ctx context.Context) {
 	evictions := objectstore.NewPipeline(ctx)
 	defer evictions.Stop()
-	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) {
+	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time {
+		next := storage.Never
 		for seg := range topics.SealedSegments(t) {
 			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil ||
 				seg.Outdated() || seg.DeleteTime() != 0 {
 				continue
 			}
+			next = due.Again
 			stopped := evictions.Add(buckets.BufferBytes(seg), func(ctx context.Context) func() error {
 				err := s.evictIfSafe(ctx, t, seg)
 				if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) &&
@@ -39,10 +43,11 @@ func (s *Service) evictLoop(ctx context.Context) {
 				return ctx.Err
 			})
 			if stopped != nil {
-				return
+				break
 			}
 		}
-	}, func(context.Context) { _ = evictions.Wait() }, nil) // it fails only when the loop ends
+		return next
+	}, func(context.Context, watch.Changes) { _ = evictions.Wait() }, nil) // it fails only when the loop ends
 }
 
 // evictIfSafe verifies the object and removes this broker from the replica set. The repair loop

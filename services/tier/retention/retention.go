@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -77,15 +78,34 @@ func (s *Service) Run(ctx context.Context) {
 
 // retentionLoop enforces retention for the topics that this broker coordinates.
 func (s *Service) retentionLoop(ctx context.Context) {
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		if !s.topics.Leads(t.UID) {
-			return
+			return storage.Never
+		}
+		if next := s.findNextDue(t); next != due.Again {
+			return next
 		}
 		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && s.warnings.Allow("enforce") {
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
+		return due.Again
 	}, nil, nil)
 }
+
+// findNextDue returns due.Again if enforceRetention may have work now, and otherwise the time at
+// which it first may. It does no I/O.
+func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
+	in, needsPage := s.topics.Input(t, s.topics.Policy(t)), false
+	in.Terse, in.ReadPage = true, func(storage.SegmentID) []tiering.Segment { needsPage = true; return nil }
+	plan := tiering.Make(in)
+	if needsPage || slices.ContainsFunc(plan.Actions, deletes) || hasTimeAfter(t, in.Now.Add(tiering.MaxSkew)) ||
+		s.isNearSegmentLimit(t) {
+		return due.Again
+	}
+	return plan.Next
+}
+
+func deletes(a tiering.Action) bool { return a.Kind == tiering.Evict || a.Kind == tiering.Advance }
 
 // enforceRetention proposes a topic's due evictions and expiries. It stops at the first error; a
 // later scan retries.
@@ -141,7 +161,6 @@ const maxPagesPerPlan = 64
 // policy may have been relaxed, or the topic bound to another one (INV-C15).
 // After an unreadable page it returns both the error and the actions that do not depend on it.
 func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metadata.Topic, []tiering.Action, error) {
-	deletes := func(a tiering.Action) bool { return a.Kind == tiering.Evict || a.Kind == tiering.Advance }
 	plan := func(t *metadata.Topic) (tiering.Plan, error) {
 		in := s.topics.Input(t, s.topics.Policy(t))
 		in.Terse, in.MaxPages = true, maxPagesPerPlan
@@ -172,16 +191,20 @@ func (s *Service) propose(ctx context.Context, cmd metadata.TierCommand) error {
 // limitWarningInterval rate-limits the warning about the segment limit.
 const limitWarningInterval = time.Hour
 
-// warnIfNearSegmentLimit reports, and periodically warns, if a topic has reached 80% of the segment
-// limit, at which it rejects writes.
+// isNearSegmentLimit reports whether a topic has reached 80% of the segment limit, at which it
+// rejects writes.
+func (s *Service) isNearSegmentLimit(t *metadata.Topic) bool {
+	return t.Segments() >= metadata.MaxSegmentsAt(s.topics.CachedState().Level)/5*4
+}
+
+// warnIfNearSegmentLimit is isNearSegmentLimit with a periodic warning.
 func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
-	most := metadata.MaxSegmentsAt(s.topics.CachedState().Level)
-	if t.Segments() < most/5*4 {
+	if !s.isNearSegmentLimit(t) {
 		return false
 	}
 	if s.warnings.AllowFor("limit", t.UID.String(), limitWarningInterval) {
 		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes",
-			"topic", t.Name, "segments", t.Segments(), "most", most,
+			"topic", t.Name, "segments", t.Segments(), "most", metadata.MaxSegmentsAt(s.topics.CachedState().Level),
 			"what_to_do", metadata.SegmentLimitHelp)
 	}
 	return true

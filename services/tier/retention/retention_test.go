@@ -318,7 +318,7 @@ func TestPolicyChangeAppliesImmediately(t *testing.T) {
 		w.Policy.Tiering = false
 		w.Seal(w.CreateTopic("orders", 1), 0, 2, BrokerA)
 		w.StartAll()
-		Pass(topics.FullScanInterval + 5*time.Second)
+		Pass(topics.RoundInterval + 5*time.Second)
 		if w.Tiered() {
 			t.Fatal("uploaded although tiering is off")
 		}

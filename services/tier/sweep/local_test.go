@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
@@ -15,31 +16,36 @@ import (
 type emptyBroker struct {
 	topics.ControlPlane
 	Disk
-	hub   watch.Hub
-	lists atomic.Int64
+	hub          watch.Hub
+	walks, lists atomic.Int64
 }
 
 func (e *emptyBroker) Watch() *watch.Watcher { return e.hub.Watch() }
 
-func (e *emptyBroker) List() ([]storage.SegmentID, error) { e.lists.Add(1); return nil, nil }
+func (e *emptyBroker) List() ([]storage.SegmentID, error) { e.walks.Add(1); return nil, nil }
+
+func (e *emptyBroker) ListTopic(storage.TopicUID) ([]storage.SegmentID, error) {
+	e.lists.Add(1)
+	return nil, nil
+}
 
 func TestDiskIsSweptAfterChangesAndRarelyOtherwise(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := &emptyBroker{}
 		s := &Service{deps: Deps{Disk: e}, topics: &topics.View{ControlPlane: e}}
 		go s.sweepLocalLoop(t.Context())
-		expect := func(within time.Duration, want int64) {
+		expect := func(within time.Duration, walks, lists int64) {
 			t.Helper()
 			<-time.After(within)
 			synctest.Wait()
-			if got := e.lists.Swap(0); got != want {
-				t.Errorf("%d sweeps in %v, want %d", got, within, want)
+			if w, l := e.walks.Swap(0), e.lists.Swap(0); w != walks || l != lists {
+				t.Errorf("%d walks and %d topics listed in %v, want %d and %d", w, l, within, walks, lists)
 			}
 		}
-		expect(2*minLocalInterval, 2)
-		expect(3*maxLocalInterval, 3)
+		expect(3*minLocalInterval, 2, 0)
+		expect(3*due.FullScanInterval, 6, 0)
 		e.hub.Publish([]storage.TopicUID{{1}})
-		expect(minLocalInterval, 1)
-		expect(5*minLocalInterval, 1)
+		expect(minLocalInterval, 0, 1)
+		expect(5*minLocalInterval, 0, 1)
 	})
 }

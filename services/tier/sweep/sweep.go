@@ -22,6 +22,8 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -48,7 +50,7 @@ type ControlPlane interface {
 
 // Disk gives access to this broker's segment replicas.
 type Disk interface {
-	List() ([]storage.SegmentID, error)
+	due.Disk
 	// Drop removes a replica that the metadata marks for deletion.
 	Drop(context.Context, storage.SegmentID) error
 }
@@ -294,35 +296,41 @@ func (s *Service) checkDeleteAllowed() error {
 // Bounds for the interval between local sweeps.
 const (
 	minLocalInterval = 30 * time.Second
-	maxLocalInterval = 10 * time.Minute // with very many replicas
+	maxLocalInterval = 10 * time.Minute // after a sweep of very many replicas
 )
 
 // sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets. Only a
-// change of the metadata makes a replica obsolete, so an idle broker waits maxLocalInterval.
+// change of the metadata makes a replica obsolete, so it lists the topics that have changed.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
-	w := s.topics.Watch()
-	defer w.Close()
-	var began time.Time
-	again := false // one more sweep finds the replicas that were being created during the last
+	queue := due.NewQueue(s.topics.Watch(), 0)
+	defer queue.Close()
+	var again watch.Changes // one more sweep finds the replicas that were being created during the last
 	for wait := minLocalInterval; pause.For(ctx, wait) == nil; {
-		changes := w.Take()
-		changed := changes.All || len(changes.Topics) > 0
-		if !changed && !again && time.Since(began) < maxLocalInterval {
-			continue
+		began, changes := time.Now(), queue.Take(nil)
+		topics := due.Join(changes, again)
+		replicas, succeeded := s.sweepTopics(ctx, topics)
+		if again = changes; !succeeded {
+			again = topics
+		} else if topics.All {
+			queue.FullScanInterval = due.WalkInterval(replicas, due.FullScanInterval)
 		}
-		began = time.Now()
-		again = !s.SweepLocal(ctx) || changed
 		wait = pause.ScanInterval(time.Since(began), minLocalInterval, maxLocalInterval)
 	}
 }
 
 // SweepLocal deletes local replicas that are marked for deletion. Unknown files are kept (INV-R8).
 // It returns false after a failure.
-func (s *Service) SweepLocal(ctx context.Context) (succeeded bool) {
-	here, err := s.deps.Disk.List()
+func (s *Service) SweepLocal(ctx context.Context) bool {
+	_, succeeded := s.sweepTopics(ctx, watch.Changes{All: true})
+	return succeeded
+}
+
+// sweepTopics is SweepLocal for some topics. It also returns the number of replicas that it listed.
+func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replicas int, succeeded bool) {
+	here, err := due.ListReplicas(topics, s.deps.Disk)
 	if err != nil {
 		s.log.WarnContext(ctx, "failed to list local replicas", "error", err)
-		return false
+		return 0, false
 	}
 	succeeded = true
 	for _, id := range here {
@@ -340,7 +348,7 @@ func (s *Service) SweepLocal(ctx context.Context) (succeeded bool) {
 		}
 		s.log.DebugContext(ctx, "replica removed", "segment", id.String(), "why", why)
 	}
-	return succeeded
+	return len(here), succeeded
 }
 
 // isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator

@@ -4,7 +4,6 @@ package topics
 
 import (
 	"cmp"
-	"context"
 	"iter"
 	"slices"
 	"time"
@@ -55,6 +54,8 @@ type View struct {
 	// Unfit, if not nil, reports whether a broker runs but has a broken link, or a hung, full or
 	// failed disk.
 	Unfit func(storage.BrokerID) bool
+
+	conditions conditionsCache
 }
 
 // Now returns the current time as a metadata timestamp.
@@ -200,54 +201,4 @@ func (v *View) FirstLiveReplica(seg *metadata.Segment) storage.BrokerID {
 		}
 	}
 	return 0
-}
-
-// PollInterval is how often changed topics are scanned.
-const PollInterval = time.Second
-
-// FullScanInterval is how often all topics are scanned, for time-based actions.
-const FullScanInterval = 30 * time.Second
-
-// ScanLoop calls fn for changed topics every PollInterval, which coalesces changes, and for all
-// topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and
-// on each wake.
-func (v *View) ScanLoop(
-	ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{},
-) {
-	w := v.Watch()
-	defer w.Close()
-	tick := time.NewTicker(PollInterval)
-	defer tick.Stop()
-	var last time.Time
-	var policies uint64
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-wake:
-			also(ctx)
-			continue
-		case <-tick.C:
-		}
-		st := v.CachedState()
-		now, version := time.Now(), st.PolicyVersion+st.TieringVersion
-		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullScanInterval ||
-			now.Before(last) {
-			last, policies = now, version
-			for t := range v.All() {
-				if fn(ctx, t); ctx.Err() != nil {
-					return
-				}
-			}
-		} else {
-			for _, uid := range changes.Topics {
-				if t := v.Active(uid); t != nil {
-					fn(ctx, t)
-				}
-			}
-		}
-		if also != nil {
-			also(ctx)
-		}
-	}
 }

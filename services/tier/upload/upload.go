@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -119,14 +120,14 @@ type job struct {
 func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) { s.refreshQueue(t) }, func(ctx context.Context) {
-		s.startUploads(ctx, &running)
-	}, s.queue.freed)
+	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time { return s.refreshQueue(t) },
+		func(ctx context.Context, _ watch.Changes) { s.startUploads(ctx, &running) }, s.queue.freed)
 }
 
-// refreshQueue recomputes which of a topic's local segments need uploading.
-func (s *Service) refreshQueue(t *metadata.Topic) {
-	u := &s.queue
+// refreshQueue recomputes which of a topic's local segments need uploading, and returns when time
+// alone can change that.
+func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
+	u, next := &s.queue, storage.Never
 	before := u.wanted[t.UID]
 	delete(u.wanted, t.UID)
 	var jobs []job
@@ -134,7 +135,9 @@ func (s *Service) refreshQueue(t *metadata.Topic) {
 	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
 		return len(r.Closed) > 0
 	}) {
-		for _, a := range s.topics.Plan(t, true).Actions {
+		plan := s.topics.Plan(t, true)
+		next = plan.Next
+		for _, a := range plan.Actions {
 			if a.Kind != tiering.Upload {
 				continue
 			}
@@ -157,6 +160,7 @@ func (s *Service) refreshQueue(t *metadata.Topic) {
 			u.forgetSegment(old.seg.ID)
 		}
 	}
+	return next
 }
 
 // startUploads begins as many uploads as may run, oldest seal first.

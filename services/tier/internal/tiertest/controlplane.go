@@ -114,7 +114,7 @@ func (w *World) ReadTopic(_ context.Context, name string) (*metadata.Topic, erro
 }
 
 // Watch implements tier.ControlPlane.
-func (w *World) Watch() *watch.Watcher { return w.plane.Watch() }
+func (w *World) Watch() *watch.Watcher { return w.changes.Watch() }
 
 // Tier implements tier.ControlPlane.
 func (w *World) Tier(_ context.Context, cmd metadata.TierCommand) (*metadata.Segment, error) {

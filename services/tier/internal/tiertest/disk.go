@@ -41,6 +41,12 @@ func (b *Broker) List() ([]storage.SegmentID, error) {
 	return slices.Collect(maps.Keys(b.Disk)), nil
 }
 
+// ListTopic implements tier.Disk.
+func (b *Broker) ListTopic(uid storage.TopicUID) ([]storage.SegmentID, error) {
+	all, err := b.List()
+	return slices.DeleteFunc(all, func(id storage.SegmentID) bool { return id.Range.Topic != uid }), err
+}
+
 // Damaged implements tier.Disk.
 func (b *Broker) Damaged(id storage.SegmentID) { b.Do(func() { b.damaged = append(b.damaged, id) }) }
 

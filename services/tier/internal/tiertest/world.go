@@ -17,9 +17,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/compact"
@@ -56,8 +56,9 @@ type World struct {
 	// RecordKey, if not nil, returns the key of the record at an offset.
 	RecordKey func(storage.Offset) []byte
 
-	VnodeDown atomic.Bool // ReadAll fails
-	CatchUp   func()      // applies what a linearizable read of root reveals
+	PolicyReads atomic.Int64 // nearly every visit of a topic makes one
+	VnodeDown   atomic.Bool  // ReadAll fails
+	CatchUp     func()       // applies what a linearizable read of root reveals
 
 	sealing  sync.Mutex                   // held by SealBatches, which the services also call
 	unsealed map[storage.RangeID][][]byte // see LeaveOpen; guarded by sealing
@@ -74,7 +75,8 @@ type World struct {
 	Ahead              time.Duration // offset of the clock for seal times
 	asked              []storage.SegmentID
 	Root               root.State
-	plane              controlplane.ControlPlane // gives watchers that nothing wakes
+	changes            watch.Hub
+	announced          unwatched
 	Examine            func(context.Context, objectstore.Bucket) string
 	Log                *slog.Logger
 	Refused            string               // name of a policy that does not fit
@@ -181,6 +183,7 @@ func (b *Broker) Start() {
 }
 
 func (w *World) policyOf(t *metadata.Topic) tiering.Policy {
+	w.PolicyReads.Add(1)
 	p := w.CurrentPolicy()
 	p.Bucket = cmp.Or(w.Buckets[t.Name], p.Bucket)
 	return p
@@ -226,6 +229,22 @@ func (w *World) Do(f func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	f()
+	now := unwatched{policy: w.Policy}
+	for i, id := range []storage.BrokerID{BrokerA, BrokerB, BrokerC} {
+		if b := w.Brokers[id]; b != nil {
+			now.stale[i] = b.Stale
+		}
+	}
+	if now != w.announced {
+		w.announced = now
+		w.changes.PublishAll()
+	}
+}
+
+// unwatched is what tests change directly, and a real control plane would announce.
+type unwatched struct {
+	policy tiering.Policy
+	stale  [3]*metadata.View
 }
 
 // Apply applies a command to the metadata, and returns a rejection as an error.
@@ -237,6 +256,9 @@ func (w *World) Apply(cmd metadata.Command) (metadata.Result, error) {
 		return metadata.Result{}, err
 	}
 	r, err := w.Machine.Apply(raw)
+	if err == nil && r.Outcome == metadata.OutcomeOK && !r.Already && !r.UID.IsZero() {
+		w.changes.Publish([]storage.TopicUID{r.UID})
+	}
 	switch {
 	case err != nil:
 		return r, err

@@ -1,0 +1,39 @@
+package due
+
+import (
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/storage"
+)
+
+// maxFullScanInterval bounds the time between two full scans of any loop.
+const maxFullScanInterval = time.Hour
+
+// Disk lists the replicas in a broker's data directory.
+type Disk interface {
+	List() ([]storage.SegmentID, error)
+	ListTopic(storage.TopicUID) ([]storage.SegmentID, error)
+}
+
+// ListReplicas returns the local replicas of the topics that are due.
+func ListReplicas(due watch.Changes, disk Disk) (out []storage.SegmentID, _ error) {
+	if due.All {
+		return disk.List()
+	}
+	for _, uid := range due.Topics {
+		ids, err := disk.ListTopic(uid)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, ids...)
+	}
+	return out, nil
+}
+
+// WalkInterval returns the time between two walks over all local replicas: a second for each, but
+// at least least and at most an hour. Nothing announces that a file was lost or damaged, so a
+// broker with few replicas looks often.
+func WalkInterval(replicas int, least time.Duration) time.Duration {
+	return min(max(time.Duration(replicas)*time.Second, least), maxFullScanInterval)
+}

@@ -1,0 +1,77 @@
+package tier_test
+
+import (
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/internal/due"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
+	"github.com/malachilog/malachi/services/tier/topics"
+	"github.com/malachilog/malachi/tiering"
+)
+
+func TestIdleTopicsAreVisitedOnlyInFullScans(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Policy.RetentionAge, w.Policy.Compaction = tiering.Max(7*24*time.Hour), true
+		for i := range 20 {
+			w.Seal(w.CreateTopic(strconv.Itoa(i), 1), 0, 2, BrokerA, BrokerB)
+		}
+		w.StartAll()
+		Pass(due.FullScanInterval + due.FullScanInterval/2)
+		w.PolicyReads.Store(0)
+		if Pass(due.FullScanInterval / 3); !w.Tiered() || w.PolicyReads.Load() > 0 {
+			t.Errorf("uploaded: %t; %d policies were resolved while idle", w.Tiered(), w.PolicyReads.Load())
+		}
+	})
+}
+
+// None of these waits for a full scan.
+func TestIdleTopicIsVisitedWhenWorkFallsDue(t *testing.T) {
+	const after = 2*due.FullScanInterval + 3*time.Minute
+	uploaded := func(seg *metadata.Segment) bool { return seg.Object != nil }
+	evicted := func(seg *metadata.Segment) bool { return len(seg.Replicas) == 0 }
+	expired := func(seg *metadata.Segment) bool { return seg.DeleteTime() != 0 }
+	expireAtOnce := tiering.Max(time.Second)
+	for name, c := range map[string]struct {
+		before, then func(*World)
+		done         func(*metadata.Segment) bool
+	}{
+		"upload delay":    {func(w *World) { w.Policy.Delay = after }, nil, uploaded},
+		"local retention": {func(w *World) { w.Policy.LocalAge = tiering.Max(after) }, nil, evicted},
+		"retention":       {func(w *World) { w.Policy.RetentionAge = tiering.Max(after) }, nil, expired},
+		"trusted clock": {
+			func(w *World) { w.Policy.RetentionAge, w.Clock = expireAtOnce, "skewed" },
+			func(w *World) { w.Clock = "" }, expired,
+		},
+		"new coordinator": {
+			func(w *World) { w.Policy.RetentionAge, w.Coordinator = expireAtOnce, BrokerC },
+			func(w *World) { w.Coordinator = BrokerB }, expired,
+		},
+		"resumed tiering": {
+			func(w *World) { w.Root.TieringPaused = true },
+			func(w *World) { w.Root.TieringPaused = false; w.Root.TieringVersion++ }, uploaded,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			Bubble(t, func(t *testing.T, w *World) {
+				c.before(w)
+				topic := w.CreateTopic("orders", 1)
+				seg := w.Seal(topic, 0, 2, BrokerA)
+				w.Seal(topic, 0, 2, BrokerA) // the newest stays local
+				w.Brokers[BrokerA].Start()
+				w.Brokers[BrokerB].Start()
+				if Pass(after - time.Second); c.done(w.Topic(topic.UID).Segment(seg.ID)) {
+					t.Fatal("it was done too early")
+				}
+				if c.then != nil {
+					w.Do(func() { c.then(w) })
+				}
+				if Pass(topics.RoundInterval + 5*time.Second); !c.done(w.Topic(topic.UID).Segment(seg.ID)) {
+					t.Error("it was not done in the next round")
+				}
+			})
+		})
+	}
+}
