@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 )
@@ -106,6 +107,9 @@ func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) 
 		return more
 	})
 }
+
+// WatchGroups is Core.Watch for consumer groups. It reports each one as its metadata.GroupID.Key.
+func (c ConsumerGroups) WatchGroups() *watch.Watcher { return c.core.groupChanges.Watch() }
 
 // GroupChanged returns a channel that is signaled after each change of a consumer group, until done
 // is called.

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -40,6 +41,7 @@ type Records interface {
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())
+	WatchGroups() *watch.Watcher
 	NewNonce() (metadata.Nonce, error)
 	Vnodes() []uint32
 	Leader(vnode uint32) bool

@@ -11,6 +11,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -28,6 +29,8 @@ type cluster struct {
 	twice   bool
 	before  func() // is called before the next change is applied
 	now     time.Time
+	changes watch.Hub
+	lookups int // of groups in the cache
 }
 
 var topic = storage.TopicUID{1}
@@ -53,6 +56,9 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 	r, err := c.machine.Apply(b)
 	if err != nil || r.Outcome != metadata.OutcomeOK {
 		c.t.Fatalf("%T: %+v, %v", cmd, r, err)
+	}
+	for _, g := range r.Groups {
+		c.changes.Publish([]storage.TopicUID{g.Changed.Key()})
 	}
 	return r
 }
@@ -110,7 +116,12 @@ func (c *cluster) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	return c.machine.View().TopicByUID(uid), true
 }
 
-func (c *cluster) CachedGroup(id metadata.GroupID) *group.Group { return c.machine.View().Group(id) }
+func (c *cluster) CachedGroup(id metadata.GroupID) *group.Group {
+	c.lookups++
+	return c.machine.View().Group(id)
+}
+
+func (c *cluster) WatchGroups() *watch.Watcher { return c.changes.Watch() }
 
 func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
@@ -136,6 +147,7 @@ func (c *cluster) Leader(uint32) bool                                      { ret
 func (c *cluster) CachedGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
 	v := c.machine.View()
 	v.Groups(func(id metadata.GroupID, g *group.Group) bool {
+		c.lookups++
 		return yield(controlplane.NamedGroup{Name: id.Name, Topic: v.TopicByUID(id.Topic), Group: g})
 	})
 }
@@ -201,6 +213,32 @@ func TestDuplicateDeleteSucceeds(t *testing.T) {
 	}
 }
 
+func TestSessionChecksSkipGroupsWithoutMembers(t *testing.T) {
+	c, s := newCluster(t, 1)
+	seen, now := coordinatorState{groups: newOccupancy(c)}, storage.Time(0)
+	check := func() []metadata.GroupChange {
+		now = now.Add(time.Hour)
+		return s.dueChanges(&seen, now)
+	}
+	check()
+	for _, which := range []string{"new", "known"} {
+		(&reader{c: c, s: s}).poll()
+		check()
+		due := check()
+		if len(due) != 1 || due[0].Kind != group.Evict {
+			t.Fatalf("after a member of a %s group fell silent: %+v", which, due)
+		}
+		if _, err := c.ChangeGroup(t.Context(), due[0]); err != nil {
+			t.Fatal(err)
+		}
+		check()
+		c.lookups = 0
+		if check(); c.lookups > 0 {
+			t.Errorf("%d lookups of a group without members", c.lookups)
+		}
+	}
+}
+
 // The group is checked again only after it or its topic changes.
 func TestSplitTriggersOneRebalance(t *testing.T) {
 	c, s := newCluster(t, 1)
@@ -210,7 +248,7 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 		TopicName: "orders", Topic: topic, Range: first, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1},
 		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
 	})
-	var seen coordinatorState
+	seen := coordinatorState{groups: newOccupancy(c)}
 	for range 2 {
 		if due := s.dueChanges(&seen, 1); len(due) != 0 {
 			t.Fatalf("before the split: %+v", due)

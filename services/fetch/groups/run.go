@@ -23,7 +23,8 @@ const (
 // Run expires sessions and rebalances after splits and merges, for the groups that this broker
 // coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var seen coordinatorState
+	seen := coordinatorState{groups: newOccupancy(s.deps.Records)}
+	defer seen.groups.queue.Close()
 	began := time.Now()
 	tick := time.NewTicker(sessionCheckInterval)
 	defer tick.Stop()
@@ -58,6 +59,7 @@ func (s *Service) Run(ctx context.Context) {
 
 // coordinatorState is what Run remembers between checks.
 type coordinatorState struct {
+	groups   *occupancy
 	sessions group.SessionTracker
 	arranged map[*group.Group]*metadata.Topic // immutable group and topic versions known to need no rebalance
 }
@@ -70,23 +72,15 @@ func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []me
 		out = append(out, metadata.GroupChange{TopicName: g.Topic.Name, Topic: g.Topic.UID, Group: g.Name, Change: c})
 	}
 	silent, who := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
-		for _, v := range s.deps.Records.Vnodes() {
-			if !s.deps.Records.Leader(v) {
-				continue
+		for _, g := range seen.groups.listLed() {
+			if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
+				add(g, group.Change{Kind: group.Arrange})
+			} else {
+				arranged[g.Group] = g.Topic
 			}
-			s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
-				if len(g.Members) == 0 {
-					return true
-				}
-				if seen.arranged[g.Group] != g.Topic &&
-					group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
-					add(g, group.Change{Kind: group.Arrange})
-				} else {
-					arranged[g.Group] = g.Topic
-				}
-				of[g.Group] = g
-				return yield(g.Group)
-			})
+			if of[g.Group] = g; !yield(g.Group) {
+				return
+			}
 		}
 	}, now, storage.Time(clockDriftMargin))
 	seen.arranged = arranged
