@@ -12,6 +12,8 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair/heal"
@@ -43,13 +45,14 @@ type brokerMap = map[storage.BrokerID]placement.Broker
 
 func (s *Service) brokersByID() brokerMap { return placement.ByID(s.deps.Brokers()) }
 
-// listSealedByRisk iterates over the sealed segments that this broker coordinates, those without an
-// object first.
-func (s *Service) listSealedByRisk(yield func(*metadata.Topic, *metadata.Segment) bool) {
-	for _, uploaded := range []bool{false, true} {
-		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
-			if (seg.Object != nil) == uploaded && !yield(t, seg) {
-				return
+// listSealedByRisk iterates over the sealed segments of topics, those without an object first.
+func listSealedByRisk(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topic, *metadata.Segment] {
+	return func(yield func(*metadata.Topic, *metadata.Segment) bool) {
+		for _, uploaded := range []bool{false, true} {
+			for t, seg := range upkeep.Sealed(topics) {
+				if (seg.Object != nil) == uploaded && !yield(t, seg) {
+					return
+				}
 			}
 		}
 	}
@@ -57,13 +60,13 @@ func (s *Service) listSealedByRisk(yield func(*metadata.Topic, *metadata.Segment
 
 // addReplicas assigns new replicas to sealed segments that could be more redundant, and cancels
 // assignments that will not complete. It reports whether it found work.
-func (s *Service) addReplicas(ctx context.Context) (busy bool) {
+func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) (busy bool) {
 	brokers, under := s.brokersByID(), uint64(0)
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool() // concurrent commands share a Raft round
 	defer pool.Wait()
-	for t, seg := range s.listSealedByRisk {
+	for t, seg := range listSealedByRisk(topics) {
 		for _, b := range seg.Incoming() {
 			if !brokers[b].Degraded { // its replicas may never complete, and would block all others
 				under += weighIncoming(seg)
@@ -94,13 +97,13 @@ func weighIncoming(seg *metadata.Segment) uint64 {
 // dropReplicas removes unneeded replicas from the metadata: those on departing brokers, of evicted
 // segments, or above the replication factor. It is a separate scan because it reads the other
 // replicas in full first. It reports whether it found work.
-func (s *Service) dropReplicas(ctx context.Context) bool {
+func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) bool {
 	var busy, releaseFails atomic.Bool
 	brokers := s.brokersByID()
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool()
-	for t, seg := range s.listSealedByRisk {
+	for t, seg := range listSealedByRisk(topics) {
 		cmd := s.planReplicaChange(t, seg, brokers, 0)
 		if cmd == nil {
 			continue
@@ -128,18 +131,49 @@ func (s *Service) dropReplicas(ctx context.Context) bool {
 	return busy.Load()
 }
 
-// repeatScan calls scan until ctx is done: every interval, up to planInterval if it is slow, and
-// sooner after it found work.
-func (s *Service) repeatScan(ctx context.Context, interval time.Duration, scan func(context.Context) (busy bool)) {
+// repeatScan calls scan with the unsettled topics until ctx is done: every interval, up to
+// planInterval if it is slow, and sooner after it found work.
+func (s *Service) repeatScan(
+	ctx context.Context, interval time.Duration, scan func(context.Context, iter.Seq[*metadata.Topic]) (busy bool),
+) {
+	queue := due.NewQueue(s.deps.ControlPlane.Watch(), 0)
+	defer queue.Close()
 	for next := interval; pause.For(ctx, next) == nil; {
 		began := time.Now()
-		if scan(ctx) {
+		if topics := s.takeUnsettled(queue); len(topics) > 0 && scan(ctx, s.listCached(topics)) {
 			next = busyPlanInterval
 		} else {
 			next = pause.ScanInterval(time.Since(began), interval, planInterval)
 		}
 	}
 }
+
+// takeUnsettled returns the topics that this broker coordinates and whose replica sets may have to
+// change. They stay in the queue, so a scan that ends early loses none.
+func (s *Service) takeUnsettled(queue *due.Queue) (out []storage.TopicUID) {
+	cp, brokers := s.deps.ControlPlane, s.brokersByID()
+	changes := queue.Take([]any{due.ReadConditions(cp), brokers})
+	for t, seg := range upkeep.Sealed(due.Topics(changes, cp, s.listTopics(true))) {
+		if len(out) > 0 && out[len(out)-1] == t.UID || !s.isCoordinatorOf(t.UID) {
+			continue
+		}
+		// The plan for an incoming replica or an urgent segment also depends on the time.
+		if len(seg.Incoming()) > 0 || isUrgent(seg) || s.planReplicaChange(t, seg, brokers, 0) != nil {
+			out = append(out, t.UID)
+			queue.Schedule(t.UID, due.Again)
+		}
+	}
+	return out
+}
+
+// listCached iterates over the current state of topics.
+func (s *Service) listCached(uids []storage.TopicUID) iter.Seq[*metadata.Topic] {
+	return due.Topics(watch.Changes{Topics: uids}, s.deps.ControlPlane, nil)
+}
+
+// isUrgent reports whether a producer's retry may be waiting for a segment. It waits until a thin
+// one has an object or a quorum of healthy replicas.
+func isUrgent(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil && isRecent(seg) }
 
 // updateReplicas proposes a change. It calls stop if the scan should start over.
 func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas, stop func()) {
@@ -190,8 +224,7 @@ func (s *Service) planReplicaChange(
 	if len(stay) < wanted { // a degraded broker may never finish, so another competes, and the slower is dropped
 		wanted += len(placement.Select(seg.Incoming(), brokers, func(b placement.Broker) bool { return b.Degraded }))
 	}
-	// A producer's retry waits until a thin segment has an object or a quorum of healthy replicas.
-	urgent := seg.Thin && seg.Object == nil && isRecent(seg)
+	urgent := isUrgent(seg)
 	if urgent {
 		wanted = max(wanted, quorum+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
 	}

@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"errors"
+	"iter"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -12,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/repair/upkeep"
 	"github.com/malachilog/malachi/storage"
 )
@@ -64,7 +67,7 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 			w.Self = brokerD
 			target := w.service()
 			w.Do(func() { w.HealErr = storage.ErrCorrupt })
-			target.Upkeep.Heal(t.Context())
+			target.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 			if s := w.Segment(seg.ID); slices.Contains(s.Replicas, brokerD) {
 				t.Fatal("a copy that was not proved was confirmed")
 			}
@@ -72,7 +75,7 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 				t.Fatalf("the copy is not proved, and it does %+v", cmd)
 			}
 			w.Do(func() { w.HealErr = nil })
-			target.Upkeep.Heal(t.Context())
+			target.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 			w.step(c, seg.ID)
 			if s := w.Segment(seg.ID); !slices.Equal(s.Replicas, []storage.BrokerID{brokerA, brokerB, brokerD}) ||
 				len(s.Incoming()) > 0 {
@@ -96,7 +99,7 @@ func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
 	for range 50 {
 		for _, b := range w.Segment(id).Incoming() {
 			w.Self = b
-			w.service().Upkeep.Heal(w.T.Context())
+			w.service().Upkeep.Heal(w.T.Context(), watch.Changes{All: true})
 		}
 		w.Self = brokerA
 		if w.step(c, id) == nil {
@@ -223,7 +226,7 @@ func TestReplicaIsDeletedOnlyIfMetadataExcludesIt(t *testing.T) {
 	stranger.Range.Topic[15] = 1 // an unknown topic
 	w.Listed = []storage.SegmentID{elsewhere.ID, here.ID, open.ID, later, stranger}
 	w.LiveSegments = []storage.SegmentID{stranger, later, open.ID}
-	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	c.Upkeep.Finish(t.Context())
 	a := w.Brokers[brokerA]
 	if !slices.Equal(a.Dropped, []storage.SegmentID{elsewhere.ID}) || len(a.Sealed) > 0 || a.Fenced > 0 {
@@ -233,7 +236,7 @@ func TestReplicaIsDeletedOnlyIfMetadataExcludesIt(t *testing.T) {
 		t.Errorf("healed %v, all of which was there", w.Healed)
 	}
 	c.Upkeep.Damaged(here.ID)
-	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	if !slices.Equal(w.Healed, []storage.SegmentID{here.ID}) {
 		t.Errorf("healed %v; one copy was damaged", w.Healed)
 	}
@@ -251,10 +254,10 @@ func TestFailedHealIsRetriedUnlessExpired(t *testing.T) {
 	w.Listed = []storage.SegmentID{seg.ID}
 	c.Upkeep.Damaged(seg.ID)
 	w.HealErr = errors.New("no copy is intact")
-	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	w.HealErr = nil
-	c.Upkeep.Heal(t.Context())
-	c.Upkeep.Heal(t.Context()) // finds nothing more to do
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true}) // finds nothing more to do
 	if !slices.Equal(w.Healed, []storage.SegmentID{seg.ID}) {
 		t.Errorf("healed %v, want %v once", w.Healed, seg.ID)
 	}
@@ -284,7 +287,7 @@ func TestIncomingReplicaIsNotDeleted(t *testing.T) {
 	w.step(c, seg.ID) // to A
 	w.Listed = []storage.SegmentID{seg.ID}
 	w.HealErr = errors.New("interrupted")
-	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	if len(w.Brokers[brokerA].Dropped) > 0 {
 		t.Error("it was removed")
 	}
@@ -298,7 +301,7 @@ func TestExistingIncomingReplicaIsVerifiedAndConfirmed(t *testing.T) {
 	w.UpdateBroker(brokerD, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
 	w.step(c, seg.ID) // to A
 	w.Listed = []storage.SegmentID{seg.ID}
-	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	if s := w.Segment(seg.ID); !slices.Contains(s.Replicas, brokerA) || len(w.Healed) != 1 {
 		t.Errorf("replicas %v, proved %v", s.Replicas, w.Healed)
 	}
@@ -328,20 +331,20 @@ func TestStaleMetadataDeletesNoReplica(t *testing.T) {
 			return len(w.Brokers[brokerD].Dropped)
 		}
 		w.Do(func() { w.StaleView = old })
-		c.Upkeep.Heal(t.Context())
+		c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 		w.Do(func() { w.ReadErr = storage.ErrUnavailable })
-		c.Upkeep.Heal(t.Context())
+		c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 		if dropped() != 0 {
 			t.Fatal("a copy that counts was deleted by an old record")
 		}
 		step(2, metadata.ReplicaDrop, brokerD)
 		w.Do(func() { w.StaleView = nil })
-		c.Upkeep.Heal(t.Context())
+		c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 		if dropped() != 0 {
 			t.Fatal("a copy was deleted although the record could not be read")
 		}
 		w.Do(func() { w.ReadErr = nil })
-		c.Upkeep.Heal(t.Context())
+		c.Upkeep.Heal(t.Context(), watch.Changes{All: true})
 		if dropped() != 1 {
 			t.Error("a copy that is recorded elsewhere stays")
 		}
@@ -438,7 +441,7 @@ func TestRepairDoesNotWaitForADegradedBroker(t *testing.T) {
 		t.Fatalf("planned %+v while both replicas are being built", cmd)
 	}
 	w.Self = incoming[1]
-	w.service().Upkeep.Heal(t.Context())
+	w.service().Upkeep.Heal(t.Context(), watch.Changes{All: true})
 	w.step(c, seg.ID)
 	w.step(c, seg.ID)
 	if s := w.Segment(seg.ID); len(s.Incoming()) > 0 ||
@@ -462,7 +465,7 @@ func (h *heldCommands) UpdateReplicas(ctx context.Context, c metadata.UpdateRepl
 
 func TestOneScanChangesManySmallSegmentsConcurrently(t *testing.T) {
 	const segments = 5 * maxLargeIncoming
-	for factor, scan := range map[int]func(*Service, context.Context) bool{
+	for factor, scan := range map[int]func(*Service, context.Context, iter.Seq[*metadata.Topic]) bool{
 		3: (*Service).addReplicas, 1: (*Service).dropReplicas,
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -476,7 +479,7 @@ func TestOneScanChangesManySmallSegmentsConcurrently(t *testing.T) {
 			s := w.service()
 			held := &heldCommands{ControlPlane: w, release: make(chan struct{})}
 			s.deps.ControlPlane = held
-			go scan(s, t.Context())
+			go scan(s, t.Context(), s.listTopics(true))
 			synctest.Wait()
 			concurrent := held.arrived.Load()
 			close(held.release)
@@ -486,6 +489,44 @@ func TestOneScanChangesManySmallSegmentsConcurrently(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestSettledTopicIsPlannedOnlyAfterAChange(t *testing.T) {
+	for name, change := range map[string]func(*world){
+		"overdue broker": func(w *world) { w.Absent[brokerC] = replaceAfter + time.Second },
+		"decommission": func(w *world) {
+			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+		},
+		"policy": func(w *world) { w.SetReplicationFactor(4); w.State.PolicyVersion++ },
+	} {
+		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+		w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+		s, counter := w.service(), &policyCounter{ControlPlane: w}
+		s.deps.ControlPlane = counter
+		queue := due.NewQueue(w.Watch(), 0)
+		for range 3 {
+			if got := s.takeUnsettled(queue); len(got) > 0 || counter.reads != 1 {
+				t.Fatalf("%v are unsettled, after %d visits", got, counter.reads)
+			}
+		}
+		change(w)
+		for range 3 { // as if each command was lost
+			if got := s.takeUnsettled(queue); len(got) != 1 {
+				t.Errorf("%s: %v are unsettled", name, got)
+			}
+		}
+	}
+}
+
+// policyCounter counts the segments that are planned.
+type policyCounter struct {
+	ControlPlane
+	reads int
+}
+
+func (c *policyCounter) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
+	c.reads++
+	return c.ControlPlane.CachedPolicyOf(t)
 }
 
 func TestIncomingReplicasAreLimitedBySize(t *testing.T) {

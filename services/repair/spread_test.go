@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 )
@@ -68,9 +69,9 @@ func TestLostReplicaOfUploadedSegmentIsCopiedOnlyIfNeeded(t *testing.T) {
 		w.Self = brokerD
 		target := w.service()
 		for range 3 {
-			s.addReplicas(t.Context())
-			target.Upkeep.Heal(t.Context())
-			s.dropReplicas(t.Context())
+			s.addReplicas(t.Context(), s.listTopics(true))
+			target.Upkeep.Heal(t.Context(), watch.Changes{All: true})
+			s.dropReplicas(t.Context(), s.listTopics(true))
 		}
 		if now := w.Segment(seg.ID); !slices.Equal(now.Replicas, c.want) || now.WantedReplicas(3) != len(c.want) {
 			t.Errorf("%s: replicas %v of %d, want %v", name, now.Replicas, now.WantedReplicas(3), c.want)
@@ -87,7 +88,7 @@ func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 	uploaded, local := w.AddSealed(topic, brokerA, brokerB), w.AddSealed(topic, brokerA, brokerB)
 	w.Upload(topic, uploaded)
 	var order []storage.SegmentID
-	for _, seg := range w.service().listSealedByRisk {
+	for _, seg := range listSealedByRisk(w.service().listTopics(true)) {
 		order = append(order, seg.ID)
 	}
 	if want := []storage.SegmentID{local.ID, uploaded.ID}; !slices.Equal(order, want) {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/page"
 )
@@ -48,7 +49,7 @@ func TestReplicaOfFoldedSegmentIsDroppedAfterAFreshRead(t *testing.T) {
 		New(Deps{
 			Self: 7, ControlPlane: s, Own: s, Store: s, Logger: slog.New(slog.DiscardHandler),
 			Topics: func(yield func(*metadata.Topic) bool) { yield(folded) },
-		}).Heal(t.Context())
+		}).Heal(t.Context(), watch.Changes{All: true})
 		if s.dropped != want {
 			t.Errorf("dropped: %t, want %t", s.dropped, want)
 		}

@@ -2,8 +2,8 @@ package upkeep
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
+	"iter"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -11,10 +11,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
-
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -23,8 +23,9 @@ const (
 	// minHealInterval applies while scans are cheap and nothing has failed. A producer's retry
 	// waits for the repair of a thin segment.
 	minHealInterval = time.Second
-	// maxHealInterval is the longest time between scans, for a broker with very many replicas.
-	maxHealInterval = time.Minute
+	// minWalkInterval is the least time between two scans or scrubs of replicas that have not
+	// changed. See due.WalkInterval.
+	minWalkInterval = time.Minute
 	// busyHealInterval applies for healEvery after a scan that repaired a replica, because the
 	// coordinators assign a backlog in portions.
 	busyHealInterval = 500 * time.Millisecond
@@ -33,8 +34,7 @@ const (
 	healTimeout = 10 * time.Minute
 	minHealRate = 128 << 10
 	// scrubRate is the read rate of the scrubber, in bytes per second.
-	scrubRate  = 16 << 20
-	scrubPause = time.Minute // between two rounds
+	scrubRate = 16 << 20
 )
 
 // suspects is the set of local replicas that failed verification.
@@ -72,90 +72,105 @@ func (s *suspects) takeAll() map[storage.SegmentID]bool {
 	return out
 }
 
-// healLoop runs Heal when the metadata changes or a replica is reported damaged, and at least every
-// maxHealInterval.
+// healLoop runs Heal for the topics that change, have a damaged replica or have work left. It scans
+// all replicas only to find files that were lost.
 func (u *Upkeep) healLoop(ctx context.Context) {
-	wait := healEvery
-	next := time.NewTimer(wait)
+	queue := due.NewQueue(u.deps.ControlPlane.Watch(), 0)
+	defer queue.Close()
+	queue.FullScanInterval = minWalkInterval
+	next := time.NewTimer(healEvery)
 	defer next.Stop()
-	var looked, repaired time.Time
-	var seen uint64
+	var repaired time.Time
+	var left watch.Changes
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-next.C:
-			if u.healed && u.hashTopicVersions() == seen && time.Since(looked) < maxHealInterval {
-				if time.Since(repaired) >= healEvery {
-					wait = max(wait, minHealInterval)
-				}
-				next.Reset(min(wait, healEvery))
-				continue
-			}
 		case <-u.suspects.wake:
 		}
-		began := time.Now()
-		looked, seen = began, u.hashTopicVersions()
-		wait = healEvery
-		if u.Heal(ctx) {
-			wait, repaired = busyHealInterval, time.Now()
-		} else if u.healed && time.Since(repaired) < healEvery {
-			wait = busyHealInterval
-		} else if u.healed {
-			wait = pause.ScanInterval(time.Since(began), minHealInterval, maxHealInterval)
+		began, topics := time.Now(), due.Join(queue.Take(nil), left)
+		result := u.Heal(ctx, topics)
+		if left = result.Left; topics.All && !left.All {
+			queue.FullScanInterval = due.WalkInterval(result.Listed, minWalkInterval)
 		}
-		next.Reset(wait)
+		switch {
+		case result.Busy:
+			repaired = time.Now()
+			next.Reset(busyHealInterval)
+		case left.All || len(left.Topics) > 0:
+			next.Reset(healEvery)
+		case time.Since(repaired) < healEvery:
+			next.Reset(busyHealInterval)
+		default:
+			next.Reset(pause.ScanInterval(time.Since(began), minHealInterval, healEvery))
+		}
 	}
 }
 
-// hashTopicVersions returns a hash that changes whenever the metadata of any topic does.
-func (u *Upkeep) hashTopicVersions() (sum uint64) {
-	for t := range u.deps.Topics {
-		sum += xxhash.Sum64(binary.LittleEndian.AppendUint64(t.UID[:], t.MetaVersion))
-	}
-	return sum
+// HealResult is the outcome of one scan.
+type HealResult struct {
+	// Listed is the number of replicas that were on the disk.
+	Listed int
+	// Left holds the topics that had work, which another scan must confirm or retry.
+	Left watch.Changes
+	// Busy means that the next scan should follow soon.
+	Busy bool
 }
 
-// Heal scans the local replicas once. It rebuilds missing or damaged ones and deletes those that
-// were reassigned. It reports whether the next scan should follow soon.
-func (u *Upkeep) Heal(ctx context.Context) (busy bool) {
+// Heal scans the local replicas of some topics, and of those with a damaged replica. It rebuilds
+// missing or damaged ones and deletes those that were reassigned.
+func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	damaged := u.suspects.takeAll()
-	u.healed = false
-	here, err := u.deps.Store.List()
+	topics = due.Join(topics, findTopicsOf(maps.Keys(damaged)))
+	if !topics.All && len(topics.Topics) == 0 {
+		return HealResult{}
+	}
+	here, err := due.ListReplicas(topics, u.deps.Store)
 	if err != nil {
 		u.deps.Logger.WarnContext(ctx, "failed to list local replicas", "error", err)
 		for id := range damaged { // they will not be reported again
 			u.suspects.retryLater(id)
 		}
-		return false
+		return HealResult{Left: topics}
 	}
 	held := make(map[storage.SegmentID]bool, len(here))
 	for _, id := range here {
 		held[id] = true
 	}
-	for _, id := range u.deps.Store.Live() {
-		held[id] = true // Finish handles it, unless it is damaged
+	var found []storage.SegmentID
+	if !u.collectOmitted(ctx, held) {
+		found = here
 	}
-	found := !u.collectOmitted(ctx, held)
 	var repairs []repair
-	for t, seg := range Sealed(u.deps.Topics) {
+	for t, seg := range Sealed(due.Topics(topics, u.deps.ControlPlane, u.deps.Topics)) {
 		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
 		switch {
 		case seg.DeleteTime() != 0: // retention deletes it
-		case (mine || comes) && (!held[seg.ID] || damaged[seg.ID]), comes:
+		case mine && !comes && !damaged[seg.ID] && u.deps.Store.IsLive(seg.ID): // Finish handles it
+		case mine && (!held[seg.ID] || damaged[seg.ID]), comes:
 			repairs = append(repairs, repair{t, seg, comes})
-			found = true
-		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID):
-			found = true
-			u.dropReassigned(ctx, seg.ID)
+			found = append(found, seg.ID)
+		case !mine && held[seg.ID]:
+			found = append(found, seg.ID)
+			if u.confirmReassigned(ctx, t, seg.ID) {
+				u.dropReassigned(ctx, seg.ID)
+			}
 		}
 		if ctx.Err() != nil {
 			break
 		}
 	}
-	found = u.dropFolded(ctx, held) || found
-	u.healed = !found && ctx.Err() == nil
-	return u.runRepairs(ctx, repairs, u.listUrgent)
+	found = append(found, u.dropFolded(ctx, held)...)
+	return HealResult{len(here), findTopicsOf(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
+}
+
+// findTopicsOf returns the topics of segments, possibly with duplicates.
+func findTopicsOf(ids iter.Seq[storage.SegmentID]) (out watch.Changes) {
+	for id := range ids {
+		out.Topics = append(out.Topics, id.Range.Topic)
+	}
+	return out
 }
 
 // collectOmitted saves the records that a cluster recovery left out, and reports success.
@@ -181,15 +196,15 @@ func (u *Upkeep) listUrgent() (ids []storage.SegmentID) {
 	return ids
 }
 
-// dropFolded deletes the local replicas of folded segments, and reports whether there were any. An
+// dropFolded deletes the local replicas of folded segments, and returns those that it found. An
 // unfolded segment can get replicas again, so the cache is not enough.
-func (u *Upkeep) dropFolded(ctx context.Context, held map[storage.SegmentID]bool) (found bool) {
+func (u *Upkeep) dropFolded(ctx context.Context, held map[storage.SegmentID]bool) (found []storage.SegmentID) {
 	for id := range held {
 		t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 		if !ok || t.FoldedAt(id) == nil || ctx.Err() != nil {
 			continue
 		}
-		found = true
+		found = append(found, id)
 		if now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name); err == nil && now.FoldedAt(id) != nil {
 			u.dropReassigned(ctx, id)
 		}
@@ -222,8 +237,8 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 	var arrived atomic.Bool
 	pool := NewPool()
 	start := func(admit, work context.Context, r repair) {
-		size, yields := SizeOf(r.seg), !isUrgent(r.seg) && u.deps.Pacer.Busy()
-		if yields {
+		size, yields := SizeOf(r.seg), !isUrgent(r.seg)
+		if yields && u.deps.Pacer.Busy() {
 			size = PoolSize * slotBytes // it runs alone
 		}
 		if !pool.Start(admit, size, func() {
@@ -326,15 +341,17 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 // scrubLoop continuously verifies the local sealed replicas at a low rate, and schedules repairs.
 func (u *Upkeep) scrubLoop(ctx context.Context) {
 	for ctx.Err() == nil {
+		scrubbed := 0
 		for _, seg := range Sealed(u.deps.Topics) {
 			if slices.Contains(seg.Replicas, u.deps.Self) && !u.deps.Store.IsLive(seg.ID) {
 				u.scrubReplica(ctx, seg)
+				scrubbed++
 			}
 			if ctx.Err() != nil {
 				break
 			}
 		}
-		_ = pause.For(ctx, scrubPause)
+		_ = pause.For(ctx, due.WalkInterval(scrubbed, minWalkInterval))
 	}
 }
 

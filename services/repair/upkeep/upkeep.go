@@ -19,6 +19,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -70,7 +71,7 @@ type Store interface {
 	// TakeChanged returns the replicas that were opened or fenced since the last call.
 	TakeChanged() []storage.SegmentID
 	IsLive(storage.SegmentID) bool
-	List() ([]storage.SegmentID, error)
+	due.Disk
 }
 
 // Keeper saves records that a cluster recovery left out. See salvage.Keeper for the contracts.
@@ -106,7 +107,6 @@ type Upkeep struct {
 	deps     Deps
 	suspects suspects
 	settled  atomic.Bool
-	healed   bool // the last scan found no work; owned by healLoop
 }
 
 // New returns the upkeep of a broker. It does no I/O.

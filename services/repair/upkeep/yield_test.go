@@ -28,16 +28,21 @@ func (q *quickSource) Heal(ctx context.Context, _ *metadata.Segment) error {
 
 func TestRepairYieldsToWritesButFinishes(t *testing.T) {
 	const segments = 4 * PoolSize
-	for name, c := range map[string]struct{ writing, thin, yields bool }{
-		"idle": {}, "constant writes": {writing: true, yields: true}, "producers wait": {writing: true, thin: true},
+	for name, c := range map[string]struct {
+		writeBytes  uint64
+		thin        bool
+		least, most time.Duration // of virtual time
+	}{
+		"idle":            {0, false, 4 * time.Millisecond, 4 * time.Millisecond},
+		"a trickle":       {100, false, 8 * time.Millisecond, 16 * time.Millisecond},
+		"constant writes": {1 << 20, false, 2 * segments * time.Millisecond, time.Second},
+		"producers wait":  {1 << 20, true, 4 * time.Millisecond, 4 * time.Millisecond},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var appended uint64
 			copies := &quickSource{}
 			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler), Pacer: yield.NewPacer(func() uint64 {
-				if c.writing {
-					appended++
-				}
+				appended += c.writeBytes
 				return appended
 			})})
 			began := time.Now()
@@ -46,9 +51,8 @@ func TestRepairYieldsToWritesButFinishes(t *testing.T) {
 				segments,
 			)
 			u.runRepairs(t.Context(), repairs, func() []storage.SegmentID { return nil })
-			took := time.Since(began) // in virtual time
-			if copies.done.Load() != segments || c.yields && took < 2*segments*time.Millisecond ||
-				!c.yields && took != segments/PoolSize*time.Millisecond {
+			took := time.Since(began)
+			if copies.done.Load() != segments || took < c.least || took > c.most {
 				t.Errorf("%s: %d of %d repairs in %v", name, copies.done.Load(), segments, took)
 			}
 		})
