@@ -11,7 +11,6 @@ import (
 	"math"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/cespare/xxhash/v2"
 )
@@ -278,12 +277,12 @@ type Time int64
 // Never is later than any other Time.
 const Never Time = math.MaxInt64
 
-// Add returns the time d after t, or Never if that overflows.
-func (t Time) Add(d time.Duration) Time {
-	if d > 0 && t > Never-Time(d) {
+// Add returns the time d nanoseconds after t, or Never if that overflows.
+func (t Time) Add(d Time) Time {
+	if d > 0 && t > Never-d {
 		return Never
 	}
-	return t + Time(d)
+	return t + d
 }
 
 // Input limits, in bytes unless noted. They are checked before any work or allocation.

@@ -222,7 +222,7 @@ func cmp(less bool) int {
 // hasElapsed reports whether t is at least d in the past. Every comparison with the clock must use
 // it, so that Plan.Next is complete.
 func (p *planner) hasElapsed(t storage.Time, d time.Duration) bool {
-	end := t.Add(max(d, 0))
+	end := t.Add(storage.Time(max(d, 0)))
 	if end > p.in.Now {
 		p.next = min(p.next, end)
 	}

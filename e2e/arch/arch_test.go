@@ -78,10 +78,10 @@ func service(path string) string {
 // shared lists the packages that any service may import. All others are connected only in
 // services/broker.
 var shared = []string{
-	"services/internal/due", "services/internal/slots",
+	"services/internal/slots",
 	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
 	"services/controlplane", "services/controlplane/metadata",
-	"services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/root", "services/controlplane/watch", "services/controlplane/due",
 	"services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",

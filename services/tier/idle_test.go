@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/internal/due"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/tiering"

@@ -217,7 +217,7 @@ func TestSessionChecksSkipGroupsWithoutMembers(t *testing.T) {
 	c, s := newCluster(t, 1)
 	seen, now := coordinatorState{groups: newOccupancy(c)}, storage.Time(0)
 	check := func() []metadata.GroupChange {
-		now = now.Add(time.Hour)
+		now = now.Add(storage.Time(time.Hour))
 		return s.dueChanges(&seen, now)
 	}
 	check()

@@ -2,8 +2,8 @@ package groups
 
 import (
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/storage"
 )
 

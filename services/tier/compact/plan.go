@@ -248,7 +248,7 @@ func (p *plan) findHeirs(
 
 // hasElapsed also maintains next.
 func (p *plan) hasElapsed(since storage.Time, d time.Duration) bool {
-	end := since.Add(d)
+	end := since.Add(storage.Time(d))
 	if end > p.now {
 		p.next = min(p.next, end)
 	}

@@ -1,8 +1,8 @@
 package fold
 
 import (
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -30,7 +30,7 @@ func (p planner) findNextDue(t *metadata.Topic) storage.Time {
 		}
 		for _, seg := range r.Closed {
 			if seg.Folded() == nil && seg.Foldable() && !p.isEligible(seg) {
-				next = min(next, seg.SealTime.Add(p.cfg.After))
+				next = min(next, seg.SealTime.Add(storage.Time(p.cfg.After)))
 			}
 		}
 	}

@@ -18,9 +18,9 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -98,8 +98,8 @@ func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
 	in, needsPage := s.topics.Input(t, s.topics.Policy(t)), false
 	in.Terse, in.ReadPage = true, func(storage.SegmentID) []tiering.Segment { needsPage = true; return nil }
 	plan := tiering.Make(in)
-	if needsPage || slices.ContainsFunc(plan.Actions, deletes) || hasTimeAfter(t, in.Now.Add(tiering.MaxSkew)) ||
-		s.isNearSegmentLimit(t) {
+	if needsPage || slices.ContainsFunc(plan.Actions, deletes) || s.isNearSegmentLimit(t) ||
+		hasTimeAfter(t, in.Now+storage.Time(tiering.MaxSkew)) {
 		return due.Again
 	}
 	return plan.Next

@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
-	"github.com/malachilog/malachi/services/internal/due"
 	"github.com/malachilog/malachi/storage"
 )
 

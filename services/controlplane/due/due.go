@@ -59,7 +59,7 @@ func (q *Queue) Close() { q.watcher.Close() }
 // storage.Never. An earlier time takes precedence. Each visit must schedule its topic again,
 // because a full scan empties the queue.
 func (q *Queue) Schedule(uid storage.TopicUID, at storage.Time) {
-	if at > readClock().Add(maxFullScanInterval) { // a full scan comes first
+	if at > readClock().Add(storage.Time(maxFullScanInterval)) { // a full scan comes first
 		return
 	}
 	q.mu.Lock()
@@ -74,7 +74,7 @@ func (q *Queue) Schedule(uid storage.TopicUID, at storage.Time) {
 // modified later.
 func (q *Queue) Take(conditions any) watch.Changes {
 	now, out := readClock(), q.watcher.Take()
-	hasElapsed := func(since storage.Time, d time.Duration) bool { return now < since || now >= since.Add(d) }
+	hasElapsed := func(since storage.Time, d time.Duration) bool { return now < since || now-since >= storage.Time(d) }
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if out.All || hasElapsed(q.lastFull, min(q.FullScanInterval, maxFullScanInterval)) ||
