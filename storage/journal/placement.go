@@ -24,8 +24,10 @@ type Placer func(runs []*Run) (placed []*Run, err error)
 func (j *Journal) SetPlacer(place Placer) { j.place, j.shortBuf = place, vfs.AlignedBuffer(blockSize) }
 
 // findRuns returns the runs whose body has at least minBytes, in the order of their first entries.
+// Half as much suffices for a run that is most of its group, because it adds only one barrier.
 func findRuns(g *group, minBytes int64) (runs []*Run) {
-	if g.bytes < minBytes {
+	half := (minBytes + 1) / 2
+	if g.bytes < half {
 		return nil
 	}
 	bySegment := map[storage.SegmentID]*Run{}
@@ -43,7 +45,10 @@ func findRuns(g *group, minBytes int64) (runs []*Run) {
 		r.To, r.End, r.Digest = e.Extent.To, e.Extent.End, e.Extent.Digest
 		r.Entries = append(r.Entries, e)
 	}
-	return slices.DeleteFunc(runs, func(r *Run) bool { return r.Body().Len() < minBytes })
+	return slices.DeleteFunc(runs, func(r *Run) bool {
+		size := r.Body().Len()
+		return size < half || size < minBytes && 2*size <= g.bytes
+	})
 }
 
 // describe returns the journal's record of a placed run.
