@@ -157,7 +157,10 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 	}
 	if now.Sub(c.askedPruned) >= sealRequestInterval {
 		c.askedPruned = now
-		maps.DeleteFunc(c.asked, func(_ storage.SegmentID, at time.Time) bool { return now.Sub(at) >= sealRequestInterval })
+		maps.DeleteFunc(
+			c.asked,
+			func(_ storage.SegmentID, at time.Time) bool { return now.Sub(at) >= sealRequestInterval },
+		)
 	}
 	c.asked[id] = now
 	c.mu.Unlock()

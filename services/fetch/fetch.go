@@ -402,7 +402,10 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 	w.records = make(chan struct{}, 1)
 	for _, p := range f.Positions {
 		if r := t.Range(p.Range); r != nil && r.Open != nil {
-			w.cancels = append(w.cancels, s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), tasks.Signal(w.records)))
+			w.cancels = append(
+				w.cancels,
+				s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), tasks.Signal(w.records)),
+			)
 		}
 	}
 }

@@ -345,7 +345,11 @@ func (p *Peers) clientFor(w peerTarget) *connect.Client {
 		var interceptors []connect.ClientInterceptor
 		if w.broker != 0 {
 			headers := peerHeaderInterceptor(w.broker)
-			interceptors = append(interceptors, batchInterceptor(connect.NewClient(transport, headers), w.broker), headers)
+			interceptors = append(
+				interceptors,
+				batchInterceptor(connect.NewClient(transport, headers), w.broker),
+				headers,
+			)
 		}
 		c = connect.NewClient(transport, interceptors...)
 		p.clients[w] = c

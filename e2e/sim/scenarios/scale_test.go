@@ -84,13 +84,21 @@ func TestCostOfAFailover(t *testing.T) {
 					stop(f, victim)
 					f.Sleep(time.Until(end))
 				})
-				f.t.Logf("%d brokers in %v: idle %+v, with %d ranges to move %+v", len(others), window, idle, ranges, busy)
+				f.t.Logf(
+					"%d brokers in %v: idle %+v, with %d ranges to move %+v",
+					len(others),
+					window,
+					idle,
+					ranges,
+					busy,
+				)
 				if after := f.countPrimaries(); after[idOf(victim)] > 0 || after.sum() != partitions {
 					f.t.Fatalf("the primaries are %v", after)
 				}
 				// Each broker keeps probing the failed one, and some Raft entries are not seals.
 				probes, elections := 40*len(others), 20
-				if busy.RPC-idle.RPC > ranges || busy.Dials > probes+ranges/4 || busy.commands > ranges+elections+idle.commands {
+				if busy.RPC-idle.RPC > ranges || busy.Dials > probes+ranges/4 ||
+					busy.commands > ranges+elections+idle.commands {
 					f.t.Error("the failover is too expensive")
 				}
 				f.writePartitions(partitions)

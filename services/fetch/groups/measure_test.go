@@ -104,7 +104,11 @@ func TestLagFromRangeLostInRestore(t *testing.T) {
 	c.openSegment(next, 0, 0)
 	lost := frontier.Frontier{Topic: uid, Positions: []frontier.Position{{Range: storage.RangeID{Topic: uid, Seq: 5}}}}
 	restored := c.machine.View().TopicByUID(uid)
-	if got := measureLag(restored, lost, s.deps.Fetch.ReadEnds(t.Context(), restored)).total; got != (fetch.Backlog{Records: 3}) {
+	if got := measureLag(
+		restored,
+		lost,
+		s.deps.Fetch.ReadEnds(t.Context(), restored),
+	).total; got != (fetch.Backlog{Records: 3}) {
 		t.Errorf("%+v, want the 3 records written after the restore", got)
 	}
 }
