@@ -52,6 +52,8 @@ type releasedState struct {
 	// Vnodes is set from level 5 on, and Access from level 6 on.
 	Vnodes []json.RawMessage
 	Access *releasedAccess
+	// Accounts is set from level 18 on.
+	Accounts *releasedAccounts
 }
 
 func toJSON(t *testing.T, m proto.Message) json.RawMessage {
@@ -75,6 +77,8 @@ func ask(t *testing.T, c *client.Client) (s releasedState) {
 	}
 	for _, p := range topics.GetTopics() {
 		p.MetaVersion = 0 // increases in the background
+		// Text for people may be reworded, and a hold ends.
+		p.Keeps, p.Warnings, p.HoldEndTime = "", nil, nil
 		s.Topics = append(s.Topics, toJSON(t, p))
 	}
 	for _, p := range policies.GetPolicies() {
@@ -129,6 +133,7 @@ func TestFreeze(t *testing.T) {
 		writeElasticTopic(t, b, *freeze)
 		writeFoldedTopic(t, b, *freeze)
 		writeKeyedTopics(t, b, *freeze)
+		accounts := writeAccounts(t, b, *freeze)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -145,7 +150,7 @@ func TestFreeze(t *testing.T) {
 		sendBatch(t, b, 2, elasticRecords, elasticRecords+keys) // the open segments begin with a producer table
 		writePlacedAppend(t, b)
 		s := ask(t, c)
-		s.Level, s.Vnodes = readLevel(t, c), describeVnodes(t, c)
+		s.Level, s.Vnodes, s.Accounts = readLevel(t, c), describeVnodes(t, c), accounts
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
 		if err != nil {
 			t.Fatal(err)
@@ -173,6 +178,14 @@ func TestFreeze(t *testing.T) {
 			syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed",
 		}[end]+".tar.zst"), b.Dir)
 	}
+}
+
+// listFrozen returns the versions that have archives: the releases, and a commit between two.
+func listFrozen() (versions []string) {
+	for _, r := range releases {
+		versions = append(versions, r.version)
+	}
+	return append(versions, "0.5.0-dev-dc2f906d")
 }
 
 // frozen extracts an archived data directory and loads its expected state.
@@ -256,8 +269,8 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	binary := testhost.Binary(t)
 	var names []string
-	for _, r := range releases {
-		names = append(names, r.version+"-stopped", r.version+"-killed")
+	for _, version := range listFrozen() {
+		names = append(names, version+"-stopped", version+"-killed")
 	}
 	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
@@ -266,6 +279,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			b := newSingle(t, binary)
 			b.Dir, b.Kafka = dir, testport.Reserve(t, 1)[0]
 			b.Start()
+			if before.Level >= declaredLevel {
+				checkPassword(t, b, before.Accounts)
+			}
 			if before.Level >= 6 {
 				checkUsers(t, b, before.Access)
 			}
@@ -303,6 +319,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			if before.Level >= keyedLevel {
 				checkKeyedTopics(t, b, c, false)
 			}
+			if before.Level >= declaredLevel {
+				checkAccounts(t, b, c, before.Accounts)
+			}
 			b.Stop()
 		})
 	}
@@ -311,8 +330,8 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 // TestRestoresReleasedBucket restores the bucket of a release onto an empty broker.
 func TestRestoresReleasedBucket(t *testing.T) {
 	inv.Covers(t, "INV-O8")
-	for _, r := range releases {
-		t.Run(r.version, func(t *testing.T) { restoreFrozenBucket(t, r.version) })
+	for _, version := range listFrozen() {
+		t.Run(version, func(t *testing.T) { restoreFrozenBucket(t, version) })
 	}
 }
 
@@ -342,6 +361,10 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	}
 	if before.Level >= keyedLevel {
 		checkKeyedTopics(t, b, c, true)
+	}
+	if before.Level >= declaredLevel {
+		checkAccounts(t, b, c, before.Accounts)
+		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
 	}
 }
 
