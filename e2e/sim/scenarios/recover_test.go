@@ -99,12 +99,13 @@ func TestRecoveryAfterQuorumLoss(t *testing.T) {
 }
 
 // The survivor has missed a split, records, a policy and a consumer group, all of which were
-// flushed.
+// flushed. Its users are not in the bucket, and must outlast the merge with it.
 func TestRecoverOnALaggingSurvivor(t *testing.T) {
 	inv.Covers(t, "INV-C16", "INV-T18")
 	skipIfShort(t)
 	simulate(t, setup{bucket: true}, func(f *fixture) {
-		survivor := f.pickAny()
+		f.addAdmin()
+		survivor, user := f.pickAny(), f.addUser()
 		f.createTopic(topic, 1, "")
 		f.writeValue(topic, "1", 20)
 		f.Kill(survivor)
@@ -123,6 +124,7 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 		f.Cluster.Bucket.Heal()
 		f.runRecover(survivor, "--yes", true)
 		f.start(survivor)
+		f.requireUser(survivor, user)
 		f.run("policy", "describe", "missed")
 		f.setReplicas(1)
 		f.writeValue(topic, "4", 20)
@@ -262,7 +264,10 @@ func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
 	inv.Covers(t, "INV-F4")
 	skipIfShort(t)
 	simulate(t, setup{}, func(f *fixture) {
+		f.addAdmin()
+		var user *v1.User
 		stale, lost, joiners := f.leaveBehind(func() {
+			user = f.addUser()
 			f.roll()
 			f.writeValue(topic, "3", 1)
 			f.createPolicy("missed", nil)
@@ -277,7 +282,10 @@ func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
 		f.writeValue(topic, "5", 1)
 		dirs, copies := f.awaitSalvage(joiners, "2 records of topic "+topic, "1 record of topic late")
 		for line := range strings.Lines(f.run(append([]string{"cluster", "salvage"}, copies...)...)) {
-			if command, ok := strings.CutPrefix(line, "  malachi "); ok {
+			if strings.HasPrefix(line, "  malachi user import ") {
+				words := strings.Fields(line)
+				f.importUsers(stale, words[len(words)-1])
+			} else if command, ok := strings.CutPrefix(line, "  malachi "); ok {
 				f.run(strings.Fields(command)...)
 			}
 		}
@@ -287,6 +295,7 @@ func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
 		if late.GetTopic().GetPolicy() != "missed" {
 			f.t.Errorf("the topic has lost its policy: %v", late)
 		}
+		f.requireUser(stale, user)
 		for i, b := range joiners {
 			f.must(memdisk.Mounts{b.Config.Data: b.Data.FS()}.RemoveAll(dirs[i]))
 		}
