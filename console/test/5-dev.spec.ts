@@ -10,17 +10,16 @@ import { expect, test } from "@playwright/test";
 import { execFileSync, spawn, spawnSync } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { visibleName } from "../src/lib/format";
-import { program } from "./cluster";
+import { makeDataDir, program } from "./cluster";
 
 const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:9092`;
 
 const devTest = test.extend<{ url: string }>({
   url: async ({}, use) => {
-    const dir = mkdtempSync(join(tmpdir(), "malachi-console-"));
+    const dir = makeDataDir();
     const ready = join(dir, "ready.json");
     const args = ["dev", "--data", join(dir, "data"), "--api", "127.0.0.1:0", "--kafka", kafka, "--ready-file", ready];
     const broker = spawn(program, args, { stdio: "ignore" });

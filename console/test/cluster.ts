@@ -6,15 +6,29 @@ import { expect } from "@playwright/test";
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, mkdtempSync, openSync, readFileSync, rmSync, statfsSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 
 const root = resolve(import.meta.dirname, "../..");
 export const program = process.env.MALACHI_BIN ?? join(root, "bin/malachi");
 
+/**
+ * Creates a directory for brokers, in memory if the disk is nearly full. With under 5% free, they
+ * would report MalachiDiskFillsSoon, and the tests that expect a healthy cluster would time out.
+ */
+export function makeDataDir(): string {
+  const parents = [tmpdir(), "/dev/shm"].filter((dir) => existsSync(dir));
+  const parent = parents.find((dir) => {
+    const { bavail, blocks, bsize } = statfsSync(dir);
+    return (bavail - 0.05 * blocks) * bsize > 2 * 2 ** 30;
+  });
+  if (!parent) throw new Error(`healthy brokers need 5% and 2 GiB free in ${parents.join(" or ")}: set TMPDIR`);
+  return mkdtempSync(join(parent, "malachi-console-"));
+}
+
 export class Cluster {
-  readonly dir = mkdtempSync(join(tmpdir(), "malachi-console-"));
+  readonly dir = makeDataDir();
   readonly hosts = ((net) => [1, 2, 3].map((n) => `${net}.${n}`))(`127.${randomInt(1, 255)}.${randomInt(255)}`);
   readonly urls = this.hosts.map((host) => `http://${host}:4040`);
   readonly url = `${this.urls[0] ?? ""}/`;
