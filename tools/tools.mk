@@ -94,6 +94,13 @@ KAFKA_PYTHON_VERSION := 3.0.13
 	  kafka-python==$(KAFKA_PYTHON_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
 
+KASKADE_VERSION := 5.1.0
+TEXTUAL_VERSION := 8.2.8
+.tools/kaskade: .tools/versions/kaskade/$(KASKADE_VERSION)-$(TEXTUAL_VERSION)-$(CONFLUENT_KAFKA_VERSION)
+	python3 -m venv $@ && $@/bin/pip install -q --no-compile --only-binary :all: kaskade==$(KASKADE_VERSION) \
+	  textual==$(TEXTUAL_VERSION) confluent-kafka==$(CONFLUENT_KAFKA_VERSION) || { rm -rf $@; exit 1; }
+	@touch $@
+
 KAFKAJS_VERSION := 2.2.4
 .tools/kafkajs: .tools/versions/kafkajs/$(KAFKAJS_VERSION)
 	npm install --prefix $@ --no-audit --no-fund --loglevel=error kafkajs@$(KAFKAJS_VERSION) || { rm -rf $@; exit 1; }
@@ -110,6 +117,6 @@ KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VE
 	go build -C "$$(go list -m -f '{{.Dir}}' $(KAFKA_PROVIDER))" -o $(CURDIR)/$@ .
 	@touch $@
 
-KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs sarama terraform-provider-kafka
+KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs kaskade sarama terraform-provider-kafka
 .PHONY: kafka-programs
 kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS)) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)

@@ -3,6 +3,7 @@ package kafka
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -16,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/access"
 )
 
@@ -66,6 +68,25 @@ func TestTerraformChangesATopicInPlace(t *testing.T) {
 	delete(config, "segment.ms")
 	apply(3, 3)
 	sent.wantEqual(t, c.fetchAll("orders", 3))
+}
+
+func TestConsoleShowsLagAndEditsATopic(t *testing.T) {
+	python, c := findTool(t, "kaskade")+"/bin/python", start(t, testcluster.New(t, 3))
+	a, _ := c.connectAdmin()
+	check(t, a.createReplicated("orders", 2, 3))
+	c.send(spread("orders", 0, 100, 2)...)
+	testwait.NoError(t, "the group has committed", func() error {
+		w := c.dial(c.findCoordinator())
+		return errors.Join(w.commit("g", "orders", place{0, 10}, ""), w.commit("g", "orders", place{1, 20}, ""))
+	})
+	// Nothing is inherited, so that the console reads no settings of the machine's user.
+	command := []string{"env", "-i", "HOME=" + t.TempDir(), "LC_ALL=C.UTF-8", python, "testdata/console.py"}
+	// The name, partitions, replicas, in-sync replicas, groups, members, records and lag.
+	const want = "orders 2 3 3 1 0 ≈100 ≈70\norders 3 3 3 1 0 ≈100 ≈70\n"
+	if got := launch(t, command, strings.Join(c.seeds, ",")).finish(t); got != want {
+		t.Errorf("the console shows\n%swant\n%s", got, want)
+	}
+	a.wantConfigs("orders", "retention.ms=86400000")
 }
 
 // listToolSteps returns command lines of Kafka's tools, each with the patterns that its output must
