@@ -1,16 +1,21 @@
 package coordinator
 
 import (
+	"log/slog"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
 )
 
 // countedScans counts the passes over all topics.
@@ -110,4 +115,65 @@ func TestSegmentOpenedDuringAnOutageIsShortForTheSettleTime(t *testing.T) {
 			t.Errorf("under-replicated for %d passes, want %d", passes, want)
 		}
 	})
+}
+
+// countedPolicies counts the policy lookups, of which a visit of a range or a segment makes one.
+type countedPolicies struct {
+	ControlPlane
+	lookups int
+}
+
+func (c *countedPolicies) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
+	c.lookups++
+	return c.ControlPlane.CachedPolicyOf(t)
+}
+
+func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		uid, c := w.AddTopic("t").UID, w.coordinator()
+		for count := range uint32(2) {
+			if err := c.Repartition(t.Context(), count+1, w.Topic(uid).Owners()[0].ID); err != nil {
+				t.Fatal(err)
+			}
+		}
+		synctest.Wait()
+		id, plane := w.Topic(uid).Owners()[1].Open.ID, &countedPolicies{ControlPlane: w}
+		c.deps.ControlPlane = plane
+		expect := func(what string, want int) {
+			if plane.lookups != want {
+				t.Errorf("%s: %d visits, want %d", what, plane.lookups, want)
+			}
+			plane.lookups = 0
+		}
+		changes := watch.Changes{Topics: []storage.TopicUID{uid}}
+		c.reconcileChanges(changes)
+		expect("a changed topic", 2)
+		changes.Segments = map[storage.TopicUID][]storage.SegmentID{uid: {id}}
+		c.reconcileChanges(changes)
+		expect("a changed segment", 1)
+		c.deps.Local = servedSegments{loads: []replica.Load{{Segment: id, Bytes: 1, Opened: time.Now()}}}
+		c.rollDueSegments()
+		expect("a young segment", 0)
+		w.State.Policies = []root.NamedPolicy{{Policy: root.Policy{SegmentMaxAge: time.Second, SegmentMaxBytes: 1 << 30}}}
+		c.rollDueSegments()
+		expect("a segment that another policy would roll", 1)
+	})
+}
+
+func TestMassSealsAreSummarizedInTheLog(t *testing.T) {
+	var l sealLog
+	var out strings.Builder
+	lines := 0
+	for range maxSealLines + 7 {
+		if l.admit(replication.ReasonDrain) {
+			lines++
+		}
+	}
+	other := l.admit(replication.ReasonSize)
+	l.summarize(t.Context(), slog.New(slog.NewTextHandler(&out, nil)))
+	if lines != maxSealLines || !other || !l.admit(replication.ReasonDrain) ||
+		!strings.HasSuffix(out.String(), "segments=7 reason=drain\n") {
+		t.Errorf("%d lines, and the summary %q", lines, out.String())
+	}
 }

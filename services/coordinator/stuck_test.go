@@ -34,7 +34,7 @@ func TestBlockedRangesDoNotDelayOtherSeals(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 		c := w.coordinator()
-		for i := range 100 {
+		for i := range c.cfg.Workers + 1 {
 			w.AddOpen(w.AddTopic(fmt.Sprintf("a%03d", i)), 2, brokerB, brokerC, brokerD)
 		}
 		w.Do(func() {
