@@ -269,6 +269,16 @@ three brokers thus allow that many ranges in all, which is fewer than the limit 
 ## Cluster size
 
 Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a
-design guideline and is not enforced. Adding metadata shards does not raise it.
+design guideline and is not enforced. Adding metadata shards does not raise it. These costs grow with
+the number of brokers:
+
+- Every broker applies every metadata command, and a shard's leader sends it to all the others.
+- Each broker probes all others. Beyond 16 brokers the rounds get longer, so a hung disk or a cut
+  link is detected after 6 s with 30 brokers and 21 s with 100, instead of 3 s. Gossip still detects
+  a stopped broker.
+- Any three brokers in different zones can share a segment. With many ranges, two simultaneous
+  failures in different zones thus block some ranges.
+
+[Measurements](measurements.md#messages-by-cluster-size) has the message rates.
 `
 }
