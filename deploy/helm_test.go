@@ -454,6 +454,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"at '/config/election_timeout': '5m' does not match pattern":   {"config.election_timeout=5m"},
 		"config.founders: the chart sets this itself":                  {"config.founders=a"},
 		"config.slot: the chart sets this itself":                      {"config.slot=a"},
+		"config.tls_client_ca: the chart sets this itself":             {"config.tls_client_ca=a"},
 		"ports.ops 4040: ports.api already uses this port: choose":     {"ports.ops=4040"},
 		"secrets.gossip: not a valid secret name":                      {"secrets.gossip=c2VjcmV0IHNlY3JldCBzZWNyZXQ="},
 		"URLs must not contain credentials":                            {"config.bucket=s3://AKIA:hidden@logs"},

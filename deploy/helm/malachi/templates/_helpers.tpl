@@ -38,7 +38,7 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 
 {{/* Validation that the schema cannot express. */}}
 {{- define "malachi.check" -}}
-{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "gossip_keys" }}
+{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "gossip_keys" }}
   {{- if hasKey $.Values.config $key }}
     {{- fail (printf "config.%s: the chart sets this itself, from ports, secrets, storage and replicas: remove it" $key) }}
   {{- end }}
