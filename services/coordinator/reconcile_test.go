@@ -155,7 +155,9 @@ func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
 		c.deps.Local = servedSegments{loads: []replica.Load{{Segment: id, Bytes: 1, Opened: time.Now()}}}
 		c.rollDueSegments()
 		expect("a young segment", 0)
-		w.State.Policies = []root.NamedPolicy{{Policy: root.Policy{SegmentMaxAge: time.Second, SegmentMaxBytes: 1 << 30}}}
+		w.State.Policies = []root.NamedPolicy{
+			{Policy: root.Policy{SegmentMaxAge: time.Second, SegmentMaxBytes: 1 << 30}},
+		}
 		c.rollDueSegments()
 		expect("a segment that another policy would roll", 1)
 	})
