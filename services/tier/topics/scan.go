@@ -31,7 +31,7 @@ func (v *View) NewScanner() Scanner { return Scanner{due.NewQueue(v.Watch(), Rou
 // TakeDue returns the topics that are due, and iterates over the active ones. All are due after a
 // change of the policies, buckets, coordinators, live brokers or the trust in the clock.
 func (s Scanner) TakeDue() (watch.Changes, iter.Seq[*metadata.Topic]) {
-	changes := s.Take(s.view.readConditions())
+	changes := s.Take(s.view.countConditionChanges())
 	return changes, due.Topics(changes, s.view, s.view.All())
 }
 
@@ -44,19 +44,20 @@ type conditions struct {
 
 // conditionsCache lets the scanners of one broker share the conditions of each poll.
 type conditionsCache struct {
-	mu     sync.Mutex
-	latest *conditions
-	readAt time.Time
+	mu      sync.Mutex
+	latest  *conditions
+	changes uint64
+	readAt  time.Time
 }
 
-// readConditions returns the same pointer for as long as they do not change, which makes them cheap
-// to compare.
-func (v *View) readConditions() *conditions {
+// countConditionChanges returns how often any scanner has seen the conditions change. A scanner
+// thus also notices a change that was undone during its last scan.
+func (v *View) countConditionChanges() uint64 {
 	c := &v.conditions
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Since(c.readAt) < PollInterval/2 {
-		return c.latest
+		return c.changes
 	}
 	now := &conditions{cluster: due.ReadConditions(v), clockTrusted: v.ClockFault() == ""}
 	for _, b := range v.CachedState().Brokers {
@@ -67,9 +68,9 @@ func (v *View) readConditions() *conditions {
 		}
 	}
 	if c.readAt = time.Now(); !reflect.DeepEqual(now, c.latest) {
-		c.latest = now
+		c.latest, c.changes = now, c.changes+1
 	}
-	return c.latest
+	return c.changes
 }
 
 // Visit does a job's work on a topic, and returns when the topic is due again if nothing changes:
