@@ -140,7 +140,7 @@ func (s *Service) repeatScan(
 	defer queue.Close()
 	for next := interval; pause.For(ctx, next) == nil; {
 		began := time.Now()
-		if topics := s.takeUnsettled(queue); len(topics) > 0 && scan(ctx, s.listCached(topics)) {
+		if scan(ctx, s.listCached(s.takeUnsettled(queue))) { // even with none, which resets releaseFails
 			next = busyPlanInterval
 		} else {
 			next = pause.ScanInterval(time.Since(began), interval, planInterval)

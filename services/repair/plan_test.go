@@ -518,6 +518,18 @@ func TestSettledTopicIsPlannedOnlyAfterAChange(t *testing.T) {
 	}
 }
 
+func TestFailedReleaseIsForgottenOnceAllTopicsAreSettled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newWorld(t, brokerA).service()
+		s.releaseFails.Store(true)
+		go s.repeatScan(t.Context(), planInterval, s.dropReplicas)
+		<-time.After(planInterval)
+		if synctest.Wait(); s.releaseFails.Load() {
+			t.Error("the next repair would copy the segments that it could evict")
+		}
+	})
+}
+
 // policyCounter counts the segments that are planned.
 type policyCounter struct {
 	ControlPlane
