@@ -81,4 +81,7 @@ func TestPeriodicJobsSkipIdleAndDroppedPrimaries(t *testing.T) {
 	if err := s.Drop(t.Context(), id); err != nil || maintain() {
 		t.Errorf("after a drop, %v were visited: %v", visited, err)
 	}
+	if s.Traffic(map[storage.RangeID]bool{id.Range: true}); len(s.metered.takeAll()) > 0 {
+		t.Error("a dropped primary is kept while its range is busy")
+	}
 }

@@ -17,7 +17,8 @@ func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]tra
 		if t != (traffic.Volume{}) {
 			out[p.id.Range] = out[p.id.Range].Plus(t)
 		}
-		if t != (traffic.Volume{}) || busy[p.id.Range] { // the next call may start or end its sampling
+		// The next call may start or end its sampling.
+		if t != (traffic.Volume{}) || busy[p.id.Range] && s.hasPrimary(p) {
 			s.metered.add(p)
 		}
 	}
