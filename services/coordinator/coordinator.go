@@ -151,15 +151,16 @@ type Deps struct {
 
 // Coordinator runs the loops. See the package comment.
 type Coordinator struct {
-	cfg       Config
-	deps      Deps
-	log       *slog.Logger
-	once      singleflight.Group // deduplicates concurrent opens and seals
-	sealQueue *sealqueue.Queue
-	opens     chan struct{} // limits concurrent opens, which compete for the same disks
-	extends   chan struct{} // see maxExtends
-	running   chan struct{} // closed by Run
-	sealLog   sealLog
+	cfg          Config
+	deps         Deps
+	log          *slog.Logger
+	once         singleflight.Group // deduplicates concurrent opens and seals
+	sealQueue    *sealqueue.Queue
+	restartQueue *sealqueue.Queue // see maxRestartSeals
+	opens        chan struct{}    // limits concurrent opens, which compete for the same disks
+	extends      chan struct{}    // see maxExtends
+	running      chan struct{}    // closed by Run
+	sealLog      sealLog
 
 	mu          sync.Mutex
 	group       *errgroup.Group // of Run; nil before it
@@ -187,6 +188,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		deps:         deps,
 		log:          deps.Logger,
 		sealQueue:    sealqueue.New(cfg.Workers),
+		restartQueue: sealqueue.New(min(cfg.Workers, maxRestartSeals)),
 		opens:        make(chan struct{}, cfg.Workers),
 		extends:      make(chan struct{}, maxExtends),
 		running:      make(chan struct{}),

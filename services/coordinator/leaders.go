@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -52,7 +53,8 @@ func (c *Coordinator) listSettledLeaders(brokers map[storage.BrokerID]placement.
 	return leaders
 }
 
-// shouldRollTo reports whether a roll would make leader the primary of a range.
+// shouldRollTo reports whether a roll would make leader the primary of a range, without making the
+// range less redundant.
 func (c *Coordinator) shouldRollTo(
 	leader placement.Broker, r *metadata.Range, brokers map[storage.BrokerID]placement.Broker,
 ) bool {
@@ -68,6 +70,19 @@ func (c *Coordinator) shouldRollTo(
 	if err != nil {
 		return false
 	}
-	_, writable := placement.CountAvailable(next, brokers)
-	return next[0] == leader.ID && writable >= policy.Quorum()
+	replicas, domains := measureSpread(next, policy, brokers)
+	hasReplicas, hasDomains := measureSpread(r.Open.Replicas, policy, brokers)
+	return next[0] == leader.ID && replicas >= max(hasReplicas, policy.Quorum()) && domains >= hasDomains
+}
+
+// measureSpread counts the writable brokers of a set, and their failure domains.
+func measureSpread(
+	set []storage.BrokerID, policy root.Policy, brokers map[storage.BrokerID]placement.Broker,
+) (replicas, domains int) {
+	writable := placement.Select(set, brokers, func(b placement.Broker) bool { return b.Available() && b.Writable() })
+	seen := map[string]bool{}
+	for _, b := range writable {
+		seen[b.Attributes[policy.Goal().SpreadBy]] = true
+	}
+	return len(writable), len(seen)
 }

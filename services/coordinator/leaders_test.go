@@ -89,6 +89,11 @@ func TestNoRollUnlessTheLeaderWouldBeThePrimary(t *testing.T) {
 			after(settleDelay - time.Second)
 			o.Absent[o.head(o.ranges[0]).Replicas[2]] = time.Second
 		},
+		"fewer replicas": func(o *outage) {
+			for _, b := range o.head(o.ranges[0]).Replicas[1:] {
+				o.Brokers[b].Skewed = true
+			}
+		},
 		"avoided": func(o *outage) {
 			after(settleDelay)
 			o.c.avoidBrokers(o.ranges[0], brokerD)

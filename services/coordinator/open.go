@@ -53,7 +53,7 @@ func (c *Coordinator) explainNotOpen(id storage.RangeID) error {
 }
 
 func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
-	c.sealQueue.Prioritize(id)
+	c.prioritize(id)
 	c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r != nil }) // the caller may be ahead
 	refreshed := false
 	for passes := 0; passes < maxSealsPerOpen; {

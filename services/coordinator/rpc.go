@@ -209,7 +209,7 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 		c.avoidBrokers(id.Range, from)
 	}
 	if why == replication.ReasonPrimaryGone { // a client is waiting
-		c.sealQueue.Prioritize(id.Range)
+		c.prioritize(id.Range)
 	}
 	c.startSeal(id, why)
 	return nil

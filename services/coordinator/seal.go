@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/coordinator/sealqueue"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -37,6 +38,9 @@ const (
 	quorumWait = 5 * time.Second
 	// maxExtends limits the concurrent copies between replicas, which take memory and bandwidth.
 	maxExtends = 16
+	// maxRestartSeals limits the seals for which a restarted broker first verifies its file. More
+	// would wait for its disk, where a range with a waiting client has no priority.
+	maxRestartSeals = 16
 )
 
 var sealReasons = map[replication.Reason]metadata.SealReason{
@@ -105,6 +109,7 @@ func (c *Coordinator) runSealProtocol(
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort calls that are still in flight
 	defer c.sealQueue.ClearPriority(id.Range)
+	defer c.restartQueue.ClearPriority(id.Range)
 	p := &sealRun{
 		c:       c,
 		topic:   t,
@@ -198,12 +203,25 @@ func (p *sealRun) withTimeout(
 	return ctx, cancel
 }
 
+func (p *sealRun) queue() *sealqueue.Queue {
+	if p.why == replication.ReasonRestart {
+		return p.c.restartQueue
+	}
+	return p.c.sealQueue
+}
+
+// prioritize moves the seal of a range ahead of those that no client is waiting for.
+func (c *Coordinator) prioritize(id storage.RangeID) {
+	c.sealQueue.Prioritize(id)
+	c.restartQueue.Prioritize(id)
+}
+
 // acquireSlot waits for a slot in the seal queue, unless the run has one.
 func (p *sealRun) acquireSlot(ctx context.Context) error {
 	if p.hasSlot {
 		return nil
 	}
-	if err := p.c.sealQueue.Acquire(ctx, p.seg.ID.Range, p.waits > 0); err != nil {
+	if err := p.queue().Acquire(ctx, p.seg.ID.Range, p.waits > 0); err != nil {
 		return p.wrapCanceled(ctx)
 	}
 	p.hasSlot = true
@@ -214,7 +232,7 @@ func (p *sealRun) acquireSlot(ctx context.Context) error {
 func (p *sealRun) releaseSlot() {
 	if p.hasSlot {
 		p.hasSlot = false
-		p.c.sealQueue.Release()
+		p.queue().Release()
 	}
 }
 
@@ -403,7 +421,7 @@ func (p *sealRun) extendReplica(
 	case <-ctx.Done():
 		return 0, 0, ctx.Err()
 	}
-	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
+	ctx, cancel := p.withTimeout(ctx, extendTimeout, o.Broker) // a hung broker must not hold all slots
 	defer cancel()
 	return w.Extend(ctx, p.seg.ID, o.Holder, o.Outcome.End)
 }
