@@ -32,8 +32,8 @@ func ListReplicas(due watch.Changes, disk Disk) (out []storage.SegmentID, _ erro
 }
 
 // WalkInterval returns the time between two walks over all local replicas: a second for each, but
-// at least least and at most an hour. Nothing announces that a file was lost or damaged, so a
-// broker with few replicas looks often.
+// at least least, and at most ten times that or an hour. Nothing announces that a file was lost or
+// damaged, so a broker with few replicas looks often.
 func WalkInterval(replicas int, least time.Duration) time.Duration {
-	return min(max(time.Duration(replicas)*time.Second, least), maxFullScanInterval)
+	return min(max(time.Duration(replicas)*time.Second, least), 10*least, maxFullScanInterval)
 }

@@ -25,11 +25,15 @@ func newOccupancy(records Records) *occupancy {
 func (o *occupancy) listLed() (out []controlplane.NamedGroup) {
 	o.applyChanges()
 	for id := range o.occupied {
+		v, known := o.records.VnodeOfTopic(id.Topic)
+		if known && !o.records.Leader(v) {
+			continue
+		}
 		g := o.records.CachedGroup(id)
 		t, ok := o.records.CachedTopicByUID(id.Topic) // second, so that it has every range that g names
 		if g == nil || !ok || len(g.Members) == 0 {
 			delete(o.occupied, id)
-		} else if v, ok := o.records.VnodeOfTopic(id.Topic); ok && o.records.Leader(v) {
+		} else if known {
 			out = append(out, controlplane.NamedGroup{Name: id.Name, Topic: t, Group: g})
 		}
 	}

@@ -94,7 +94,7 @@ func (b *idleBroker) runFor(t *testing.T, u *Upkeep, d time.Duration, change fun
 }
 
 func TestIdleBrokerWalksLessOftenWithMoreReplicas(t *testing.T) {
-	for replicas, want := range map[int]int{10: 120, 600: 12, 5000: 2} {
+	for replicas, want := range map[int]int{10: 120, 300: 24, 5000: 12} {
 		synctest.Test(t, func(t *testing.T) {
 			b, u := newIdleBroker(replicas)
 			walks, lists := b.runFor(t, u, 2*time.Hour, func() { b.ids = b.ids[1:] })
