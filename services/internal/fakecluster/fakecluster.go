@@ -83,6 +83,7 @@ type Broker struct {
 	Failed      bool // reports failed storage
 	Full        bool // reports a full disk
 	Degraded    bool
+	Skewed      bool
 	Vote        rangelog.Vote
 	FenceErr    error
 	ExtendErr   error
@@ -320,6 +321,7 @@ func (w *Cluster) listBrokers() (out []placement.Broker) {
 			Failed:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
 			Full:       w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
 			Degraded:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Degraded,
+			Skewed:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Skewed,
 		})
 	}
 	return out
