@@ -39,6 +39,7 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	defer w.Close()
 	all := time.NewTicker(time.Second)
 	defer all.Stop()
+	defer c.sealLog.summarize(ctx, c.log)
 	var steady steadyState
 	for {
 		select {
