@@ -375,6 +375,11 @@ func TestFailureEndsWithTheOutageOfTheBucket(t *testing.T) {
 		if b := f.service().Stats().Backlog; b.GetFailingTopics() != 0 {
 			t.Errorf("after the outage: %v", b)
 		}
+		for id, b := range f.Brokers { // all have tried the upload, and only one has made it
+			if failing := b.Service.Status().Buckets[0].Failing; strings.Contains(failing, "upload") {
+				t.Errorf("broker %s still reports: %s", id, failing)
+			}
+		}
 	})
 }
 

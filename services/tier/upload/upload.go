@@ -274,10 +274,12 @@ func (s *Service) uploadOne(
 		s.queue.backOffCorrupt(seg.ID, time.Now(), err)
 	case errors.Is(err, objectstore.ErrInvalid): // such as an unknown storage class; other topics continue
 		s.queue.deferTopic(t.UID, time.Now().Add(refusedPause))
+		s.queue.recordFailure(b, seg.ID)
 		b.Writes.SetError(err)
 		s.log.WarnContext(ctx, "the store rejected an upload; check the topic's policy",
 			"topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	default:
+		s.queue.recordFailure(b, seg.ID)
 		b.Writes.Trip(time.Now(), err)
 		s.log.WarnContext(ctx, "segment upload failed",
 			"topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
@@ -292,9 +294,10 @@ type queue struct {
 
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]slots
-	refused map[storage.TopicUID]time.Time       // retry times of topics that the store rejected
-	corrupt map[storage.SegmentID]*pause.Breaker // replicas that failed verification
-	freed   chan struct{}                        // an upload has ended
+	refused map[storage.TopicUID]time.Time        // retry times of topics that the store rejected
+	corrupt map[storage.SegmentID]*pause.Breaker  // replicas that failed verification
+	failed  map[*buckets.Bucket]storage.SegmentID // the last upload that failed in each
+	freed   chan struct{}                         // an upload has ended
 }
 
 // slots are those of one running upload.
@@ -347,6 +350,15 @@ func (u *queue) deferTopic(uid storage.TopicUID, until time.Time) {
 	u.refused[uid] = until
 }
 
+func (u *queue) recordFailure(b *buckets.Bucket, id storage.SegmentID) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.failed == nil {
+		u.failed = map[*buckets.Bucket]storage.SegmentID{}
+	}
+	u.failed[b] = id
+}
+
 // backOffCorrupt delays the next attempt for a corrupt replica.
 func (u *queue) backOffCorrupt(id storage.SegmentID, now time.Time, err error) {
 	u.mu.Lock()
@@ -361,4 +373,10 @@ func (u *queue) backOffCorrupt(id storage.SegmentID, now time.Time, err error) {
 func (u *queue) forgetSegment(id storage.SegmentID) {
 	delete(u.since, id)
 	delete(u.corrupt, id)
+	for b, failed := range u.failed {
+		if failed == id { // another replica may have uploaded it, and no retry would clear the error
+			b.Writes.Reset()
+			delete(u.failed, b)
+		}
+	}
 }
