@@ -142,7 +142,7 @@ func TestWaitingFetchReadsOnlyThePartitionsThatChange(t *testing.T) {
 		p.open(3)
 		p.wake(-1)
 		p.wantRead(3)
-		time.Sleep(pollInterval)
+		synctest.Sleep(pollInterval)
 		p.wantRead(0, 1, 2, 3)
 		if synctest.Sleep(pollInterval); len(p.watchers) > 0 {
 			t.Errorf("%d watches outlast the request", len(p.watchers))

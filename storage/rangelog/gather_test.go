@@ -19,11 +19,11 @@ func TestSmallAppendsAreWrittenTogetherUnlessTheyAreNeeded(t *testing.T) {
 		need  func(*testing.T, *Store)
 		takes time.Duration
 	}{
-		"idleness": {func(*testing.T, *Store) { time.Sleep(idleClose) }, idleClose},
+		"idleness": {func(*testing.T, *Store) { synctest.Sleep(idleClose) }, idleClose},
 		"time": {func(t *testing.T, s *Store) {
 			for base := range storage.Offset(2 * gatherDelay / idleClose) {
 				appendBatch(t, s, other, base, 1)
-				time.Sleep(idleClose / 2)
+				synctest.Sleep(idleClose / 2)
 			}
 		}, gatherDelay},
 		"a reader that is ahead": {func(t *testing.T, s *Store) {
