@@ -5,6 +5,7 @@ It prints the row of the only topic, edits the topic, and prints the row again.
 
 import asyncio
 import logging
+import os
 import sys
 
 from kaskade.admin import KaskadeAdmin
@@ -34,6 +35,8 @@ async def main():
         await until(lambda: app.focused and app.focused.id == "partitions")
         await pilot.press("3", "tab", *"86400000", "ctrl+s")  # a focused field is selected
         await print_row("3")
+        await until(lambda: all(worker.name != "update_topic" for worker in app.workers))
+        os._exit(0)  # a refresh that runs during an orderly exit fails on the closed screen
 
 
 logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
