@@ -370,6 +370,12 @@ func TestPartlyWrittenBatchIsResplitAfterMerge(t *testing.T) {
 	if o := <-behind; !errors.Is(o.err, storage.ErrStaleRoute) {
 		t.Errorf("what came behind it gets before its parts: %+v", o)
 	}
+	testwait.Until(t, "no more batches are refused", func() bool {
+		p := c.brokers[1].findPrimary(seg.ID)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return !p.dedup.holding
+	})
 	c.isDuplicate(<-part.send(c, 2, seg, 1), original.a)
 	if o := <-part.send(c, 2, seg, 1); o.a.OriginalRange != low.ID {
 		t.Errorf("the original is in %s, want the parent %s", o.a.OriginalRange, low.ID)
