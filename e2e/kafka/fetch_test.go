@@ -187,7 +187,10 @@ func TestFetchSessionRepeatsRecordsUntilItsOffsetMoves(t *testing.T) {
 	// fetch moves partitions to offsets, and checks which ones return records.
 	fetch := func(offsets map[int32]int64, want ...int32) {
 		t.Helper()
-		req.Topics, req.MaxWaitMillis = []kmsg.FetchRequestTopic{{Topic: "t"}}, int32(30_000*len(want))
+		req.Topics, req.MaxWaitMillis = []kmsg.FetchRequestTopic{{Topic: "t"}}, 0
+		if offsets == nil { // otherwise a wait would reread all partitions, and hide a forgotten one
+			req.MaxWaitMillis = 30_000
+		}
 		for p, at := range offsets {
 			req.Topics[0].Partitions = append(req.Topics[0].Partitions,
 				kmsg.FetchRequestTopicPartition{Partition: p, FetchOffset: at, PartitionMaxBytes: 1 << 20})

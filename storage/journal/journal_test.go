@@ -147,7 +147,7 @@ func TestAppendCopiesData(t *testing.T) {
 		for i, g := range held {
 			for k, e := range g.Entries {
 				if !bytes.Equal(e.Data, fill(byte(3*i+k))) {
-					t.Errorf("entry %d of group %d is %x..., not what was appended", k, i, e.Data[:4])
+					t.Errorf("entry %d of group %d is %.4x..., not what was appended", k, i, e.Data)
 				}
 			}
 			j.Applied(g)
