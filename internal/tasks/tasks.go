@@ -55,8 +55,8 @@ func Notify(c chan<- struct{}) {
 	}
 }
 
-// Waker is told of changes. It must be comparable. Wake can be called under the lock of what has
-// changed, so it must neither block nor call back.
+// Waker is notified of changes. It must be comparable. Wake can be called under the lock of what
+// has changed, so it must neither block nor call back.
 type Waker interface{ Wake() }
 
 // Signal is a Waker that notifies a channel.

@@ -16,7 +16,7 @@ const (
 	// maxSessionEntries limits the topics and partitions of all fetch sessions on a broker. One
 	// session has at most maxListed. A consumer without a session lists its partitions each time.
 	maxSessionEntries = 200_000
-	// maxSessionName is the longest topic name that a session keeps. No longer one is valid.
+	// maxSessionName is the longest topic name that a session keeps. Longer ones are invalid.
 	maxSessionName = 255
 )
 
@@ -64,7 +64,7 @@ func (b *sessionBudget) resize(s *fetchSession, n int) bool {
 }
 
 // subscribe returns the subscription that a request names, and its session or nil. The caller must
-// close a subscription without a session. Errors: Kafka's, after which the client starts anew.
+// close a subscription without a session. Errors: Kafka's, after which the client starts over.
 func (c *Call) subscribe(req *kmsg.FetchRequest) (*subscription, *fetchSession, error) {
 	s := c.conn.fetches
 	if !isIncremental(req) {
