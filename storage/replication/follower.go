@@ -124,8 +124,8 @@ type Follower struct {
 	paused         bool
 	behind         bool
 	gone           error
-	marks          [followerMarks]mark // a ring, oldest first from head
 	head, n        int
+	marks          [followerMarks]mark // a ring, oldest first from head
 }
 
 // Call identifies an append request in flight.
@@ -154,7 +154,10 @@ func (f *Follower) Appended(end storage.End, bytes int64) {
 		return
 	}
 	f.next, f.pos = end, f.pos+bytes
-	if last := f.newestMark(); f.n == 0 || f.pos-last.pos >= f.limits.Live/followerMarks {
+	if f.n == 0 {
+		f.head = 0 // so that a follower that keeps up touches only the first mark
+	}
+	if f.n == 0 || f.pos-f.newestMark().pos >= f.limits.Live/followerMarks {
 		if f.n == followerMarks {
 			f.head, f.n = (f.head+1)%followerMarks, f.n-1
 		}

@@ -27,9 +27,8 @@ type Primary struct {
 	next      storage.Offset
 	ends      []storage.End // what each member of set has confirmed to an append of this segment
 	committed storage.End
-	gone      []error       // each member's permanent failure, or nil
-	late      bool          // the oldest append that is not committed is older than the produce deadline
-	scratch   []storage.End // Confirm sorts here
+	gone      []error // each member's permanent failure, or nil
+	late      bool    // the oldest append that is not committed is older than the produce deadline
 	stopped   error
 	rules     rules
 }
@@ -51,7 +50,7 @@ func newPrimary(
 		return nil, fmt.Errorf("quorum of %d in a set of %d: %w", q, len(set), storage.ErrInvalid)
 	}
 	p := &Primary{set: set, q: q, next: base, committed: storage.EndBefore(base), ends: make([]storage.End, len(set)),
-		gone: make([]error, len(set)), scratch: make([]storage.End, len(set)), rules: r}
+		gone: make([]error, len(set)), rules: r}
 	for i := range p.ends {
 		p.ends[i] = p.committed
 	}
@@ -97,13 +96,13 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 		return p.committed
 	}
 	p.ends[i] = max(p.ends[i], end)
-	copy(p.scratch, p.ends)
-	slices.Sort(p.scratch)
-	k := len(p.scratch) - p.q
+	sorted := append(make([]storage.End, 0, 8), p.ends...) // on the stack
+	slices.Sort(sorted)
+	k := len(sorted) - p.q
 	if p.rules.off(ruleQuorumOfAcks) {
-		k = min(k+1, len(p.scratch)-1)
+		k = min(k+1, len(sorted)-1)
 	}
-	if c := p.scratch[k]; c > p.committed {
+	if c := sorted[k]; c > p.committed {
 		p.committed, p.late = c, false
 	}
 	return p.committed
