@@ -64,7 +64,7 @@ type Telemetry struct {
 	disk   fillEstimator
 	recent recentCounts
 
-	options sync.Map // callKey or outcome -> metric.MeasurementOption, so that recording allocates nothing
+	options sync.Map // the options by key or outcome, so that recording allocates nothing
 }
 
 type (
@@ -265,7 +265,7 @@ func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome
 	o, ok := t.options.Load(outcome)
 	if !ok {
 		o, _ = t.options.LoadOrStore(outcome,
-			metric.WithAttributeSet(attribute.NewSet(attribute.String("outcome", outcome))))
+			[]metric.AddOption{metric.WithAttributeSet(attribute.NewSet(attribute.String("outcome", outcome)))})
 	}
 	now, written := time.Now(), outcome == "ok"
 	t.recent.addBatch(now, outcome)
@@ -275,10 +275,10 @@ func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome
 		}
 		f.total.written.add(records, bytes, took, written)
 	})
-	opt := o.(metric.MeasurementOption)
-	t.produceBatches.Add(context.Background(), 1, opt)
-	t.produceRecords.Add(context.Background(), int64(records), opt)
-	t.produceBytes.Add(context.Background(), int64(bytes), opt)
+	options := o.([]metric.AddOption)
+	t.produceBatches.Add(context.Background(), 1, options...)
+	t.produceRecords.Add(context.Background(), int64(records), options...)
+	t.produceBytes.Add(context.Background(), int64(bytes), options...)
 }
 
 // ProducedIf records the outcome of one conditional append.
