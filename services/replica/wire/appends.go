@@ -12,15 +12,17 @@ import (
 )
 
 // A request can have an append for each of thousands of segments. The stream therefore encodes and
-// decodes ShipRequest without reflection, without allocations per append, and without copying
-// batches. The tests compare both with package proto.
+// decodes its messages without reflection, without allocations per append, and without copying
+// batches. The tests compare the results with those of package proto.
 
-// The numbers of the fields of ShipRequest, SegmentAppend, SegmentKey and RangeKey.
+// The numbers of the fields of ShipRequest, ShipResponse and the messages within them.
 const (
 	appendsField                             = 4
 	segmentField, firstField, batchesField   = 1, 2, 3
 	rangeField, segmentSeqField              = 1, 2
 	topicField, timelineField, rangeSeqField = 1, 2, 3
+	answersField                             = 1
+	refusalField, endField, textField        = 1, 2, 3
 )
 
 // writeAppends writes a ShipRequest frame. The stream identifies the sender and orders the
@@ -51,6 +53,20 @@ func writeAppends(w *bufio.Writer, appends []*intrav1.SegmentAppend) error {
 	return w.Flush()
 }
 
+// appendResponse appends the frame of a response to b.
+func appendResponse(b []byte, res *intrav1.ShipResponse) []byte {
+	at := len(b)
+	b = append(b, 0, 0, 0, 0)
+	for _, a := range res.GetAnswers() {
+		refusal := uint64(a.GetRefusal())
+		b = appendPrefix(b, answersField, sizeOfNumber(refusal)+sizeOfNumber(a.GetEnd())+sizeOfField(len(a.GetText())))
+		b = appendNumber(appendNumber(b, refusalField, refusal), endField, a.GetEnd())
+		b = append(appendPrefix(b, textField, len(a.GetText())), a.GetText()...)
+	}
+	binary.LittleEndian.PutUint32(b[at:], uint32(len(b)-at-4))
+	return b
+}
+
 // Every tag takes one byte.
 func sizeOfField(size int) int  { return 1 + protowire.SizeBytes(size) }
 func sizeOfNumber(n uint64) int { return 1 + protowire.SizeVarint(n) }
@@ -79,11 +95,13 @@ func appendNumber(b []byte, field protowire.Number, n uint64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), n)
 }
 
-// decoder decodes the requests of one stream, into memory that the next request reuses.
+// decoder decodes the messages of one stream, into memory that the next message reuses.
 type decoder struct {
-	request intrav1.ShipRequest
-	appends []*decodedAppend
-	invalid bool
+	request  intrav1.ShipRequest
+	appends  []*decodedAppend
+	response intrav1.ShipResponse
+	answers  []*intrav1.SegmentAnswer
+	invalid  bool
 }
 
 type decodedAppend struct {
@@ -109,6 +127,36 @@ func (d *decoder) decode(frame []byte) (*intrav1.ShipRequest, error) {
 		return nil, fmt.Errorf("malformed replication request: %w", storage.ErrCorrupt)
 	}
 	return &d.request, nil
+}
+
+// decodeResponse returns a response that is valid until the next call.
+func (d *decoder) decodeResponse(frame []byte) (*intrav1.ShipResponse, error) {
+	n := 0
+	for f := (field{rest: frame}); d.next(&f); {
+		if f.number != answersField {
+			continue
+		}
+		if n == len(d.answers) {
+			d.answers = append(d.answers, new(intrav1.SegmentAnswer))
+		}
+		a := d.answers[n]
+		n, a.Refusal, a.End, a.Text = n+1, 0, 0, ""
+		for g := (field{rest: f.bytes}); d.next(&g); {
+			switch g.number {
+			case refusalField:
+				a.Refusal = intrav1.Refusal(g.value)
+			case endField:
+				a.End = g.value
+			case textField:
+				a.Text = string(g.bytes)
+			}
+		}
+	}
+	if d.invalid {
+		return nil, fmt.Errorf("malformed replication response: %w", storage.ErrCorrupt)
+	}
+	d.response.Answers = d.answers[:n]
+	return &d.response, nil
 }
 
 // release drops all references to the frame.

@@ -7,8 +7,6 @@ import (
 	"io"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -23,16 +21,6 @@ const (
 	// the buffer.
 	frameBufferBytes = 16 << 10
 )
-
-// appendFrame appends the frame of a small message to b.
-func appendFrame(b []byte, m proto.Message) ([]byte, error) {
-	at := len(b)
-	b, err := proto.MarshalOptions{}.MarshalAppend(append(b, 0, 0, 0, 0), m)
-	if err == nil {
-		binary.LittleEndian.PutUint32(b[at:], uint32(len(b)-at-4))
-	}
-	return b, err
-}
 
 // readFrame reads the message of the next frame, into buf if that is large enough.
 func readFrame(r *bufio.Reader, buf []byte) ([]byte, error) {

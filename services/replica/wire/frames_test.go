@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -25,6 +26,7 @@ func encodeFrame(t testing.TB, appends ...*intrav1.SegmentAppend) []byte {
 func TestFrameIsAShipRequest(t *testing.T) {
 	for m, want := range map[proto.Message]int{
 		&intrav1.SegmentAppend{}: 3, &intrav1.SegmentKey{}: 2, &intrav1.RangeKey{}: 3,
+		&intrav1.ShipResponse{}: 1, &intrav1.SegmentAnswer{}: 3,
 	} {
 		if n := m.ProtoReflect().Descriptor().Fields().Len(); n != want {
 			t.Fatalf("%T has %d fields: add the new ones to appends.go", m, n)
@@ -59,6 +61,29 @@ func TestFrameIsAShipRequest(t *testing.T) {
 			reused.release()
 			if _, err := new(decoder).decode(encoded[:len(encoded)-1]); !errors.Is(err, storage.ErrCorrupt) {
 				t.Fatalf("a truncated request: %v", err)
+			}
+		}
+	}
+}
+
+func TestFrameIsAShipResponse(t *testing.T) {
+	var reused decoder
+	for size := range 200 {
+		all := []*intrav1.SegmentAnswer{
+			{Refusal: intrav1.Refusal(size % 9), End: 7 << (size % 60), Text: strings.Repeat("x", size)}, {}, {End: 1},
+		}
+		want, got := &intrav1.ShipResponse{Answers: all[size%len(all):]}, &intrav1.ShipResponse{}
+		frame, err := readFrame(bufio.NewReader(bytes.NewReader(appendResponse(nil, want))), nil)
+		if err := errors.Join(err, proto.Unmarshal(frame, got)); err != nil || !proto.Equal(got, want) {
+			t.Fatalf("got %v, want %v: %v", got, want, err)
+		}
+		standard, _ := proto.Marshal(want)
+		for _, encoded := range [][]byte{frame, standard} {
+			if got, err := reused.decodeResponse(encoded); err != nil || !proto.Equal(got, want) {
+				t.Fatalf("decoded %v, want %v: %v", got, want, err)
+			}
+			if _, err := new(decoder).decodeResponse(encoded[:len(encoded)-1]); !errors.Is(err, storage.ErrCorrupt) {
+				t.Fatalf("a truncated response: %v", err)
 			}
 		}
 	}

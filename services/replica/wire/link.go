@@ -31,7 +31,7 @@ const (
 )
 
 // Shipped receives one answer per append of a request, or nil and an error. After an error, the
-// follower may still have appended the batches.
+// follower may still have appended the batches. It must not keep the answers.
 type Shipped func([]*intrav1.SegmentAnswer, error)
 
 // Link pipelines requests to one follower: on a stream, or in numbered unary calls while there is

@@ -135,11 +135,8 @@ func (s *Receiver) respond(conn net.Conn, waiting <-chan *accepted) {
 	var frame []byte
 	for a := range waiting {
 		a.durable.Wait()
-		var err error
-		if frame, err = appendFrame(frame[:0], a.res); err == nil {
-			_, err = conn.Write(frame)
-		}
-		if err != nil {
+		frame = appendResponse(frame[:0], a.res)
+		if _, err := conn.Write(frame); err != nil {
 			abort(conn)
 		}
 		s.held.Add(-a.charge)

@@ -10,8 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
@@ -100,19 +98,20 @@ func (s *stream) run(ctx context.Context) error {
 
 func (s *stream) readResponses() (err error) {
 	in := bufio.NewReader(s.conn)
+	var responses decoder
 	for frame := []byte(nil); ; {
-		var res intrav1.ShipResponse
 		if frame, err = readFrame(in, frame); err != nil {
 			return err
 		}
-		if err := proto.Unmarshal(frame, &res); err != nil {
+		res, err := responses.decodeResponse(frame)
+		if err != nil {
 			return err
 		}
 		r, ok := s.takeOldest()
 		if !ok {
 			return fmt.Errorf("response without a request: %w", storage.ErrCorrupt)
 		}
-		answers, err := checkAnswers(&res, r.appends)
+		answers, err := checkAnswers(res, r.appends)
 		if r.done(answers, err); err != nil {
 			return err
 		}
