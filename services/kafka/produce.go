@@ -85,6 +85,7 @@ type write struct {
 	topic      string
 	target     *metadata.Topic // that the batch was built for
 	routed     *metadata.Topic // when the batch was last sent
+	routedTo   *metadata.Range
 	batch      []byte
 	order      batchOrder
 	idempotent bool
@@ -138,8 +139,8 @@ func (s *Server) appendBatches(ctx context.Context, c *Call, all []*write) {
 }
 
 // checkRange is produce.Request.CheckRange.
-func (w *write) checkRange(t *metadata.Topic, _ *metadata.Range) error {
-	w.routed = t
+func (w *write) checkRange(t *metadata.Topic, r *metadata.Range) error {
+	w.routed, w.routedTo = t, r
 	if now, built := t.Partitions, w.target.Partitions; t.UID != w.target.UID || now.Epoch != built.Epoch ||
 		now.Count < built.Count {
 		return produce.ErrConverted
@@ -165,8 +166,11 @@ func (s *Server) recordOutcome(w *write, item *produce.Item, took time.Duration)
 	}
 	if w.target.Partitions.Count > 0 {
 		s.blocked.Delete(id) // not for an elastic topic, whose other ranges may still be blocked
-		// The original of a duplicate can be in an earlier range of the partition.
-		w.response.BaseOffset = w.routed.Range(stored.Range).Partition.OffsetOf(stored.Base)
+		r := w.routedTo
+		if r.ID != stored.Range { // the original of a duplicate can be in an earlier range of the partition
+			r = w.routed.Range(stored.Range)
+		}
+		w.response.BaseOffset = r.Partition.OffsetOf(stored.Base)
 	}
 }
 

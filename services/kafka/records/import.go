@@ -56,6 +56,7 @@ type Importer struct {
 	Decoded int
 
 	buffer []byte
+	record batch.Record
 }
 
 // Import converts exactly one Kafka batch. The result shares no memory with it, and is compressed
@@ -70,7 +71,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now}
+	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now, &im.record}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
 		options.Slice = partition.WidestSlice(to.Partition)
@@ -164,16 +165,16 @@ type source struct {
 	count     int
 	firstTime int64
 	now       storage.Time
+	record    *batch.Record // receives each record in turn
 }
 
 // forEach visits the records. Each is valid only during its visit.
 func (s source) forEach(visit func(*batch.Record) error) error {
 	in := kbin.Reader{Src: s.payload}
-	var r batch.Record
 	for i := range s.count {
-		err := s.decodeRecord(in.VarintBytes(), &r)
+		err := s.decodeRecord(in.VarintBytes(), s.record)
 		if err == nil {
-			err = visit(&r)
+			err = visit(s.record)
 		}
 		if err != nil {
 			return fmt.Errorf("record %d: %w", i, err)

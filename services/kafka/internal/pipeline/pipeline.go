@@ -51,17 +51,23 @@ func (p *Pipeline) MayBegin() bool {
 
 // Begin adds a request.
 func (p *Pipeline) Begin() *Request {
-	r := &Request{segments: map[Partition]storage.SegmentID{}}
+	r := new(Request)
 	p.open = append(p.open, r)
 	return r
 }
 
 // Expect lets the next request begin once Appended or Stored was called for n batches, at most once
-// for each. Without it, the next request waits until this one has finished.
-func (r *Request) Expect(n int) { r.batches = n }
+// for each. It must precede those calls. Without it, the next request waits until this one has
+// finished.
+func (r *Request) Expect(n int) {
+	r.batches, r.segments = n, make(map[Partition]storage.SegmentID, n)
+}
 
 // Appended records that a whole batch has its offsets in a segment, but is not committed yet.
 func (r *Request) Appended(to Partition, segment storage.SegmentID) {
+	if r.batches == 0 { // no request will overlap it
+		return
+	}
 	if other, found := r.segments[to]; found && other != segment {
 		segment = storage.SegmentID{}
 	}
