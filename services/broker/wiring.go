@@ -186,6 +186,8 @@ func (b *Broker) wireAPI() {
 		Trace:       traceWrite,
 
 		IsUncommitted:    b.replicas.IsUncommitted,
+		Queue:            b.replicas.Queue,
+		Flush:            b.replicas.Flush,
 		ObserveCondition: b.telemetry.ProducedIf,
 		Former:           b.former,
 	})

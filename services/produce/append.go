@@ -95,7 +95,7 @@ func (r *Request) isStrict() bool {
 // It returns an error if nothing is stored. For records it also does if any is not stored, and then
 // returns the results too.
 func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic string, req Request) ([]Result, error) {
-	j := job{s: s, ticket: ticket, req: req, began: time.Now()}
+	j := job{s: s, ticket: ticket, req: &req, began: time.Now()}
 	if err := j.admit(ctx, topic); err != nil {
 		return nil, err
 	}
@@ -119,7 +119,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 type job struct {
 	s      *Service
 	ticket *admission.Ticket
-	req    Request
+	req    *Request
 	began  time.Time
 	// onResult, if not nil, is called on any goroutine when the call has a new result to process.
 	onResult func()
@@ -132,7 +132,7 @@ type job struct {
 // admit checks the caller and the broker, and finds the topic.
 func (j *job) admit(ctx context.Context, topic string) (err error) {
 	s := j.s
-	if err := s.checkWritable(ctx, j.ticket, topic, &j.req); err != nil {
+	if err := s.checkWritable(ctx, j.ticket, topic, j.req); err != nil {
 		return err
 	}
 	scope := j.ticket.ProducerScope()
@@ -145,7 +145,7 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 
 // submit sends the writes to their primaries. An error means that nothing was sent.
 func (j *job) submit(ctx context.Context) (err error) {
-	req := &j.req
+	req := j.req
 	if j.topic, err = j.s.checkNamed(ctx, j.topic, req); err != nil {
 		return err
 	}
@@ -184,7 +184,7 @@ func (j *job) finish(ctx context.Context) ([]Result, error) {
 
 // report returns the results of a finished call.
 func (j *job) report(ctx context.Context) ([]Result, error) {
-	s, t, req := j.s, j.topic, &j.req
+	s, t, req := j.s, j.topic, j.req
 	missed, err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes)
 	if err != nil {
 		return nil, err

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -86,7 +87,11 @@ type call struct {
 	mu            sync.Mutex
 	appendResults []appendResult
 	lookupResults []lookupResult
-	resultReady   chan struct{} // signaled when a result is posted
+	resultReady   chan struct{} // signaled when a result is posted; nil until the first wait
+
+	// Most calls have a single write.
+	oneInFlight [1]rangeInFlight
+	oneResult   [1]appendResult
 }
 
 // rangeInFlight counts the in-flight writes to one range, and names their segment.
@@ -120,10 +125,11 @@ func newCall(s *Service, t *metadata.Topic, writes []*write, strict bool) *call 
 		}
 		first = slices.DeleteFunc(first, func(w *write) bool { return w.state == written })
 	}
-	return &call{
+	c := &call{
 		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, firstRound: first, pending: len(first),
-		resultReady: make(chan struct{}, 1),
 	}
+	c.inFlight, c.appendResults = c.oneInFlight[:0], c.oneResult[:0]
+	return c
 }
 
 // waitsForBlocked reports whether a write to an unavailable range is still retried.
@@ -198,14 +204,14 @@ func (c *call) takeReadyRetries() (round []*write) {
 func (c *call) postResult(a appendResult) {
 	c.mu.Lock()
 	c.appendResults = append(c.appendResults, a)
-	c.mu.Unlock()
-	c.signalResult()
+	c.unlockAndSignal()
 }
 
-func (c *call) signalResult() {
-	select {
-	case c.resultReady <- struct{}{}:
-	default:
+func (c *call) unlockAndSignal() {
+	ready := c.resultReady
+	c.mu.Unlock()
+	if ready != nil {
+		tasks.Notify(ready)
 	}
 	if c.onResult != nil {
 		c.onResult()
@@ -214,6 +220,12 @@ func (c *call) signalResult() {
 
 // awaitResult waits for results and processes them. It returns false if ctx ends first.
 func (c *call) awaitResult(ctx context.Context) bool {
+	if c.resultReady == nil {
+		c.mu.Lock()
+		c.resultReady = make(chan struct{}, 1)
+		c.mu.Unlock()
+		tasks.Notify(c.resultReady) // for the results so far
+	}
 	select {
 	case <-c.resultReady:
 		c.drainResults()

@@ -17,6 +17,9 @@ import (
 // maxDetached limits the goroutines of one AppendEach.
 const maxDetached = 256
 
+// maxQueuedBytes is how much AppendEach submits before the primaries start to replicate it.
+const maxQueuedBytes = 256 << 10
+
 // Item is one of the independent requests of AppendEach. It has a single batch.
 type Item struct {
 	Topic string
@@ -26,9 +29,16 @@ type Item struct {
 	Err     error
 }
 
+func (i *Item) countBytes() int {
+	if len(i.Batches) > 0 {
+		return len(i.Batches[0])
+	}
+	return len(i.Transcoded)
+}
+
 // AppendEach is Append for each item, with a ticket that has paid for all. ctx must have a
 // deadline. It calls done on the caller's goroutine with the indexes of the items that have just
-// finished, and returns after the last.
+// finished, and returns after the last. It may change their requests.
 //
 // The caller's goroutine submits the items and waits for all together. Only an item that needs a
 // lookup or a retry is detached to a goroutine of its own, so that it delays no other.
@@ -38,10 +48,14 @@ func (s *Service) AppendEach(ctx context.Context, ticket *admission.Ticket, item
 		slots: make(chan struct{}, maxDetached), changed: make(chan struct{}, 1),
 	}
 	defer e.detached.Wait()
-	began := time.Now()
+	began, queued := time.Now(), 0
 	for i := range items {
-		e.members[i].job = job{s: s, ticket: ticket, req: items[i].Request, began: began}
+		e.members[i].job = job{s: s, ticket: ticket, req: &items[i].Request, began: began}
 		e.start(ctx, i)
+		if queued += items[i].countBytes(); queued >= maxQueuedBytes || i == len(items)-1 {
+			s.deps.Flush()
+			queued = 0
+		}
 	}
 	for left, expired := len(items), ctx.Done(); left > 0; {
 		if len(e.finished) > 0 {
@@ -136,6 +150,9 @@ func (e *each) advance(ctx context.Context, i int) {
 // detach waits for a slot, and completes an item on another goroutine.
 func (e *each) detach(i int, complete func() ([]Result, error)) {
 	e.members[i].ticket = e.members[i].ticket.Prepaid() // a ticket is for one goroutine
+	if len(e.slots) == cap(e.slots) {
+		e.members[i].s.deps.Flush()
+	}
 	e.slots <- struct{}{}
 	e.detached.Go(func() {
 		defer func() {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -106,5 +107,40 @@ func TestItemThatAwaitsItsTurnDelaysNoOther(t *testing.T) {
 		if items[0].Err != nil || items[1].Err != nil {
 			t.Errorf("got %+v", items)
 		}
+	})
+}
+
+func TestQueuedItemsAreFlushedBeforeAnyWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const n = 2*maxDetached + 4
+		w := newWorld(t, 2)
+		w.roll(w.rangeAt(0))
+		w.noHead = func(ctx context.Context) error { <-ctx.Done(); return storage.ErrUnavailable }
+		var queued []func(wire.Appended, error)
+		var flushes, stored atomic.Int32
+		s := w.service()
+		s.deps.Queue = func(_ storage.SegmentID, _ []byte, done func(wire.Appended, error)) error {
+			queued = append(queued, done)
+			return nil
+		}
+		s.deps.Flush = func() {
+			for _, done := range queued {
+				done(wire.Appended{}, nil)
+			}
+			flushes.Add(min(int32(len(queued)), 1))
+			stored.Add(int32(len(queued)))
+			queued = nil
+		}
+		items := make([]Item, n)
+		for i := range items {
+			items[i].Topic, items[i].Batches = "t", [][]byte{w.batch(fmt.Sprint(i), w.keyIn(i%2))}
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		go s.AppendEach(ctx, admission.Internal(), items, func([]int) {})
+		if synctest.Wait(); stored.Load() != maxDetached+1 || flushes.Load() != 1 {
+			t.Errorf("while an item waits for a slot, %d flushes have stored %d batches", flushes.Load(), stored.Load())
+		}
+		synctest.Sleep(time.Second)
 	})
 }

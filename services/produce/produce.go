@@ -73,6 +73,10 @@ type Deps struct {
 	Router Router
 	// IsUncommitted is replica.Service.IsUncommitted. It is required for Request.Order.
 	IsUncommitted func(storage.SegmentID, []byte) bool
+	// Queue and Flush are those of replica.Service. They let the items of AppendEach share an fsync.
+	// Both may be nil.
+	Queue func(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
+	Flush func()
 	// Cluster is required for tombstones and conditional appends.
 	Cluster Cluster
 	// AppendIf is router.Router.AppendIf, and ReadLast is fetch.Service.ReadLast. They are required
@@ -116,6 +120,9 @@ type Service struct {
 func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
+	}
+	if deps.Flush == nil {
+		deps.Flush = func() {}
 	}
 	return &Service{deps: deps, holders: holders.New(deps.Scan)}
 }

@@ -144,7 +144,7 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
 	for !c.unordered && c.wouldOvertake(r, head) {
-		if !c.awaitResult(ctx) {
+		if c.s.deps.Flush(); !c.awaitResult(ctx) {
 			return errEarlierBatchPending
 		}
 	}
@@ -160,9 +160,13 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 		c.postResult(appendResult{w, stored, err})
 		return nil
 	}
-	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) {
-		c.postResult(appendResult{w, a, err})
-	})
+	var err error
+	done := func(a wire.Appended, err error) { c.postResult(appendResult{w, a, err}) }
+	if deps := &c.s.deps; c.sharesGoroutine && deps.Queue != nil && head.Primary() == deps.Self {
+		err = deps.Queue(head.ID, w.data, done)
+	} else {
+		err = deps.Router.Append(head, w.data, done)
+	}
 	if err == nil {
 		c.markInFlight(w, r)
 		if c.order != nil && w.parent == nil && c.s.deps.IsUncommitted(head.ID, w.data) {
@@ -211,8 +215,7 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 		}
 		c.mu.Lock()
 		c.lookupResults = append(c.lookupResults, f)
-		c.mu.Unlock()
-		c.signalResult()
+		c.unlockAndSignal()
 	})
 }
 

@@ -54,7 +54,7 @@ func (sh *shipper) catchUpLoop(ctx context.Context) {
 func (sh *shipper) probe(ctx context.Context, feeds []*feed) {
 	appends := make([]*intrav1.SegmentAppend, len(feeds))
 	for i, f := range feeds {
-		appends[i] = &intrav1.SegmentAppend{Segment: f.p.key}
+		appends[i] = &intrav1.SegmentAppend{Segment: &f.p.key.segment}
 	}
 	answers, err := sh.link.Call(ctx, wire.ShipTimeout, appends...)
 	for i, f := range feeds {
@@ -89,7 +89,7 @@ func (sh *shipper) sendBacklog(ctx context.Context, window catchup.Window) {
 	outcome, began := catchup.OutcomeNone, time.Now()
 	if len(parts) > 0 {
 		var err error
-		answers, err = sh.link.Call(ctx, window.Timeout(size), appendsOf(parts)...)
+		answers, err = sh.link.Call(ctx, window.Timeout(size), (&request{parts: parts}).listAppends()...)
 		outcome = wire.Outcome(answers, err)
 	}
 	took := time.Since(began)
@@ -190,7 +190,7 @@ func (f *feed) leaveBacklog() {
 			f.to.backlog.Remove(f)
 		}
 	})
-	f.enqueueIfPending()
+	f.enqueueIfPending(true)
 }
 
 // behindAfter is how long a follower must be off the live path to count as behind. A single refused

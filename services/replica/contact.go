@@ -107,7 +107,7 @@ func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int
 	answers, pending := make(chan bool, len(p.feeds)), 0
 	ask := func(f *feed) {
 		if p.s.work.Start(func(context.Context) {
-			a, err := f.to.link.Call(ctx, wire.ShipTimeout, &intrav1.SegmentAppend{Segment: p.key})
+			a, err := f.to.link.Call(ctx, wire.ShipTimeout, &intrav1.SegmentAppend{Segment: &p.key.segment})
 			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {
 			pending++

@@ -37,6 +37,7 @@ type pendingAppend struct {
 	check *condition.Check // nil unless it is conditional
 	since time.Time        // when it began to wait for the table
 	done  func(wire.Appended, error)
+	more  bool // the caller calls Flush
 }
 
 // dedupState is a primary's deduplication state: the producer table of its range, and the appends

@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -15,15 +16,28 @@ const (
 
 // primarySet holds the primaries that a periodic job has to visit. It is safe for concurrent use,
 // and adding a member again takes no lock.
-type primarySet struct{ members sync.Map }
+type primarySet struct {
+	isMember func(*primary) *atomic.Bool
 
-func (s *primarySet) add(p *primary) { s.members.LoadOrStore(p, nil) }
+	mu      sync.Mutex
+	members []*primary
+}
+
+func (s *primarySet) add(p *primary) {
+	if in := s.isMember(p); !in.Load() && !in.Swap(true) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.members = append(s.members, p)
+	}
+}
 
 // takeAll empties the set. The visits follow, so they see every change that preceded an add.
 func (s *primarySet) takeAll() (out []*primary) {
-	for p := range s.members.Range {
-		s.members.Delete(p)
-		out = append(out, p.(*primary)) //nolint:forcetypeassert // add stores nothing else
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	out, s.members = s.members, nil
+	for _, p := range out {
+		s.isMember(p).Store(false)
 	}
 	return out
 }
@@ -57,6 +71,7 @@ func (s *Service) maintainLoop(ctx context.Context) {
 // runMaintenance checks the timeouts of the primaries that are due, and adjusts the follower
 // buffers to Config.MaxKept.
 func (s *Service) runMaintenance() {
+	s.Flush() // in case a caller of Queue waits for a slow disk
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
 	kept := int64(0)
 	keeping := int64(0)

@@ -5,13 +5,13 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/condition"
@@ -30,12 +30,14 @@ const maxWaiterAge = time.Minute
 type primary struct {
 	s      *Service
 	id     storage.SegmentID
-	key    *intrav1.SegmentKey // id on the wire
+	key    wireKey
 	slice  storage.Slice
 	base   storage.Offset
 	quorum int
 	opened time.Time
 	clock  storage.Time // wall clock at opened, not before the segment's creation time
+
+	maintained, metered atomic.Bool // it is in that set of the service
 
 	mu         sync.Mutex
 	machine    *replication.Primary
@@ -48,10 +50,11 @@ type primary struct {
 	// inflight is the number of uncommitted bytes. waiters holds those appends, ordered by end.
 	inflight        int64
 	waiters         []waiter
-	recent          []shipped // newest batches, for followers on the live path
-	tailCache       tailCache // newest batches, for readers
-	fenced          bool      // nothing is appended or shipped any more
-	sealRequested   bool      // a failover was requested and nothing has committed since
+	recent          []shipped  // newest batches, for followers on the live path
+	oneRecent       [1]shipped // backs recent while it is that short
+	tailCache       tailCache  // newest batches, for readers
+	fenced          bool       // nothing is appended or shipped any more
+	sealRequested   bool       // a failover was requested and nothing has committed since
 	sealRequestedAt time.Time
 	watchers        map[tasks.Waker]struct{}
 	contact         contact
@@ -63,6 +66,12 @@ type primary struct {
 	// When the local disk stopped making progress, and when it began to reject appends. Zero while
 	// it is healthy.
 	stalledSince, rejectingSince time.Time
+}
+
+// wireKey is a segment's ID on the wire, in one piece of memory.
+type wireKey struct {
+	segment intrav1.SegmentKey
+	of      intrav1.RangeKey
 }
 
 // waiter is an append that waits for its quorum.
@@ -90,7 +99,6 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 	p := &primary{
 		s:       s,
 		id:      h.ID,
-		key:     rpc.SegmentKey(h.ID),
 		slice:   h.Slice,
 		base:    h.Base,
 		opened:  now,
@@ -102,12 +110,14 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		meter:   traffic.NewMeter(h.Slice),
 		dedup:   dedupState{brokerInflight: &s.inflight},
 	}
+	p.key.segment.Range, p.key.segment.Seq = &p.key.of, p.id.Seq
+	p.key.of.Topic, p.key.of.Timeline, p.key.of.Seq = p.id.Range.Topic[:], uint64(p.id.Range.Timeline), p.id.Range.Seq
 	for _, b := range o.Set {
 		if b != s.cfg.Self {
 			p.feeds = append(p.feeds, &feed{
 				p:        p,
 				to:       s.shipperTo(b),
-				Follower: replication.NewFollower(h.Base, replication.Limits{Live: s.cfg.MaxLag}),
+				Follower: *replication.NewFollower(h.Base, replication.Limits{Live: s.cfg.MaxLag}),
 			})
 		}
 	}
@@ -129,6 +139,22 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 // ErrUnavailable (the deduplication state cannot be loaded).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	return s.AppendChecked(id, b, nil, done)
+}
+
+// Queue is Append for one of many batches that share an fsync and a request to each follower. The
+// caller must call Flush after the last, and before it waits.
+func (s *Service) Queue(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
+	return s.submit(id, pendingAppend{data: b, done: done, more: true})
+}
+
+// Flush starts to write and replicate the queued batches. It does not block.
+func (s *Service) Flush() {
+	s.deps.Store.Flush()
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, sh := range s.shippers {
+		sh.flush()
+	}
 }
 
 // IsUncommitted reports whether the slice b, which was passed to Append, has its offsets in a
@@ -174,15 +200,18 @@ func (s *Service) BeginCheck(id storage.SegmentID, cond condition.Condition) (_ 
 func (s *Service) AppendChecked(
 	id storage.SegmentID, b []byte, check *condition.Check, done func(wire.Appended, error),
 ) error {
+	return s.submit(id, pendingAppend{data: b, check: check, done: done})
+}
+
+func (s *Service) submit(id storage.SegmentID, a pendingAppend) error {
 	p, err := s.requirePrimary(id)
 	if err != nil {
 		return err
 	}
-	h, err := batch.ParseHeader(b)
-	if err != nil {
+	if a.h, err = batch.ParseHeader(a.data); err != nil {
 		return err
 	}
-	return p.append(pendingAppend{h: h, data: b, check: check, done: done}, false)
+	return p.append(a, false)
 }
 
 // append appends a batch, growing the file if necessary. It does that outside the lock, so that a
@@ -191,6 +220,9 @@ func (s *Service) AppendChecked(
 func (p *primary) append(a pendingAppend, first bool) error {
 	for {
 		err := p.tryAppend(a, first)
+		if !a.more || first { // also after an error, because the producer table may be queued
+			p.flush()
+		}
 		if err == nil {
 			return nil
 		}
@@ -204,6 +236,14 @@ func (p *primary) append(a pendingAppend, first bool) error {
 			}
 			return err
 		}
+	}
+}
+
+// flush starts to write and replicate what the segment has queued.
+func (p *primary) flush() {
+	p.s.deps.Store.Flush()
+	for _, f := range p.feeds {
+		f.to.flush()
 	}
 }
 
@@ -266,7 +306,7 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 		return err
 	}
 	a := wire.Appended{Base: base, End: h.End(), AppendTime: at}
-	err = p.s.deps.Store.AppendInRoom(p.id, h, b, func(err error) { p.onLocalSync(a.End, err) })
+	err = p.s.deps.Store.QueueInRoom(p.id, h, b, func(err error) { p.onLocalSync(a.End, err) })
 	if err != nil {
 		p.machine.ReleaseOffsets(base)
 		p.handleStoreError(now, err)
@@ -342,10 +382,12 @@ func (p *primary) queueForFollowers(b shipped) {
 	if len(p.feeds) == 0 {
 		return
 	}
-	p.recent = append(p.recent, b)
+	if p.recent = append(p.recent, b); len(p.recent) > 1 {
+		p.oneRecent[0].data = nil
+	}
 	for _, f := range p.feeds {
 		f.Appended(b.end, int64(len(b.data)))
-		f.enqueueIfPending()
+		f.enqueueIfPending(false)
 	}
 	p.trimRecent()
 }
@@ -367,7 +409,7 @@ func (p *primary) trimRecent() {
 		n++
 	}
 	if p.recent = p.recent[n:]; len(p.recent) == 0 {
-		p.recent = nil
+		p.recent = p.oneRecent[:0]
 	}
 }
 
@@ -465,7 +507,7 @@ func (p *primary) stopAppends() (waiting bool, table *history.Table) {
 		p.dedup.cancelLoad()
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
-	p.recent, p.tailCache = nil, tailCache{}
+	p.recent, p.oneRecent[0].data, p.tailCache = nil, nil, tailCache{}
 	for _, f := range p.feeds {
 		f.leaveBacklog()
 	}

@@ -194,6 +194,8 @@ func New(cfg Config, deps Deps) *Service {
 		pastTraffic:         map[storage.RangeID]traffic.Volume{},
 		opening:             map[storage.SegmentID]bool{},
 	}
+	s.maintained.isMember = func(p *primary) *atomic.Bool { return &p.maintained }
+	s.metered.isMember = func(p *primary) *atomic.Bool { return &p.metered }
 	s.history = history.New(history.Config{
 		Self: cfg.Self, TableEvery: cfg.TableEvery, ProducerExpiry: cfg.ProducerExpiry,
 	}, history.Deps{

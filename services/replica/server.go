@@ -73,6 +73,7 @@ func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup
 		}
 		mu.Unlock()
 	}
+	s.deps.Store.Flush()
 	return out
 }
 
@@ -92,7 +93,7 @@ func (s *Service) appendAsFollower(
 		h, err := batch.ParseHeader(b)
 		if err == nil {
 			durable.Add(1)
-			if err = s.deps.Store.Append(id, &h, b, done); err != nil {
+			if err = s.deps.Store.Queue(id, &h, b, done); err != nil {
 				durable.Done()
 			}
 		}

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"slices"
 	"sort"
 	"sync"
 	"sync/atomic"
@@ -21,10 +22,12 @@ const shipBytes = 4 << 20 // per live request, unless a single batch is larger
 type feed struct {
 	p  *primary
 	to *shipper
-	*replication.Follower
 
-	queued  bool // for a live request; guarded by the shipper's mu
-	lagging bool // off the live path: see catchup.go; guarded by the primary's mu
+	queued     bool  // for a live request; guarded by the shipper's mu
+	nextQueued *feed // in that queue
+	lagging    bool  // off the live path: see catchup.go; guarded by the primary's mu
+
+	replication.Follower
 }
 
 // shipper replicates all segments served here to one other broker. It combines pending batches into
@@ -35,12 +38,13 @@ type shipper struct {
 	wake        chan struct{}
 	wakeCatchUp chan struct{}
 	offline     atomic.Bool // a copy of backlog.Offline
+	requests    sync.Pool   // of *request
 
-	mu       sync.Mutex // taken after a primary's mu
-	queue    []*feed    // feeds with pending batches
-	inFlight int        // live requests
-	backlog  catchup.Backlog[*feed]
-	behind   map[*feed]time.Time // the lagging feeds, and since when
+	mu             sync.Mutex // taken after a primary's mu
+	oldest, newest *feed      // of the queue of feeds with pending batches
+	inFlight       int        // live requests
+	backlog        catchup.Backlog[*feed]
+	behind         map[*feed]time.Time // the lagging feeds, and since when
 }
 
 func (s *Service) shipperTo(b storage.BrokerID) *shipper {
@@ -52,6 +56,7 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 			Peers: s.deps.Peers, Work: s.work, Logger: s.deps.Logger, From: s.cfg.Self, Boot: s.cfg.Boot, To: b,
 		}}
 		sh.wakeCatchUp, sh.behind = make(chan struct{}, 1), map[*feed]time.Time{}
+		sh.requests.New = func() any { return new(request) }
 		s.shippers[b] = sh
 		s.work.Start(sh.sendLoop)
 		s.work.Start(sh.catchUpLoop)
@@ -59,9 +64,9 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	return sh
 }
 
-// enqueueIfPending queues the feed if it has batches to send. The caller must hold the primary's
-// mu.
-func (f *feed) enqueueIfPending() {
+// enqueueIfPending queues the feed if it has batches to send. Without wake, they may wait for
+// flush. The caller must hold the primary's mu.
+func (f *feed) enqueueIfPending(wake bool) {
 	if f.p.fenced || f.lagging {
 		return
 	}
@@ -71,11 +76,23 @@ func (f *feed) enqueueIfPending() {
 	sh := f.to
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	if f.queued {
-		return
+	if !f.queued {
+		if sh.newest == nil {
+			sh.oldest = f
+		} else {
+			sh.newest.nextQueued = f
+		}
+		sh.newest, f.queued = f, true
 	}
-	f.queued = true
-	sh.queue = append(sh.queue, f)
+	if wake {
+		sh.wakeIfReady()
+	}
+}
+
+// flush starts to send the queued feeds.
+func (sh *shipper) flush() {
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
 	sh.wakeIfReady()
 }
 
@@ -86,7 +103,7 @@ func (sh *shipper) wakeIfReady() {
 	}
 }
 
-func (sh *shipper) canSend() bool { return len(sh.queue) > 0 && sh.inFlight < wire.Window }
+func (sh *shipper) canSend() bool { return sh.oldest != nil && sh.inFlight < wire.Window }
 
 // part is one segment's share of a request.
 type part struct {
@@ -98,13 +115,34 @@ type part struct {
 	last    bool // it includes the newest batch
 }
 
-func appendsOf(parts []part) []*intrav1.SegmentAppend {
-	messages, appends := make([]intrav1.SegmentAppend, len(parts)), make([]*intrav1.SegmentAppend, len(parts))
-	for i := range parts {
-		p, a := &parts[i], &messages[i]
-		a.Segment, a.First, a.Batches, appends[i] = p.f.p.key, uint64(p.from), p.batches, a
+// request is the memory of one request to a follower.
+type request struct {
+	parts    []part
+	messages []intrav1.SegmentAppend
+	appends  []*intrav1.SegmentAppend
+	users    atomic.Int32 // the writer and the receiver of the answers, which can finish first
+}
+
+// listAppends returns the parts as messages.
+func (r *request) listAppends() []*intrav1.SegmentAppend {
+	r.messages = slices.Grow(r.messages, len(r.parts))[:len(r.parts)]
+	for i := range r.parts {
+		p, a := &r.parts[i], &r.messages[i]
+		a.Segment, a.First, a.Batches = &p.f.p.key.segment, uint64(p.from), p.batches
+		r.appends = append(r.appends, a)
 	}
-	return appends
+	return r.appends
+}
+
+// release recycles a request after its last user.
+func (sh *shipper) release(r *request) {
+	if r.users.Add(-1) > 0 {
+		return
+	}
+	clear(r.parts)
+	clear(r.messages)
+	r.parts, r.messages, r.appends = r.parts[:0], r.messages[:0], r.appends[:0]
+	sh.requests.Put(r)
 }
 
 // sendLoop sends requests until ctx is done.
@@ -122,15 +160,19 @@ func (sh *shipper) sendLoop(ctx context.Context) {
 // sendQueued sends requests until the queue is empty or the window is full.
 func (sh *shipper) sendQueued() {
 	for sh.enterWindow() {
-		parts := sh.collectRequest()
-		if len(parts) == 0 {
+		r := sh.requests.Get().(*request)
+		r.users.Store(2)
+		done := func(answers []*intrav1.SegmentAnswer, err error) {
+			sh.handleAnswers(r.parts, answers, err)
+			sh.release(r)
 			sh.leaveWindow()
-			continue
 		}
-		sh.link.Ship(appendsOf(parts), func(answers []*intrav1.SegmentAnswer, err error) {
-			sh.handleAnswers(parts, answers, err)
-			sh.leaveWindow()
-		})
+		if sh.collectParts(r); len(r.parts) == 0 {
+			done(nil, nil)
+		} else {
+			sh.link.Ship(r.listAppends(), done)
+		}
+		sh.release(r)
 	}
 }
 
@@ -152,29 +194,24 @@ func (sh *shipper) leaveWindow() {
 	sh.wakeIfReady()
 }
 
-// collectRequest takes up to shipBytes from the queued feeds.
-func (sh *shipper) collectRequest() (parts []part) {
+// collectParts takes up to shipBytes from the queued feeds.
+func (sh *shipper) collectParts(r *request) {
 	for size := 0; size < shipBytes; {
 		sh.mu.Lock()
-		if len(sh.queue) == 0 {
+		f := sh.oldest
+		if f == nil {
 			sh.mu.Unlock()
-			break
+			return
 		}
-		if parts == nil {
-			parts = make([]part, 0, len(sh.queue))
+		sh.oldest, f.nextQueued, f.queued = f.nextQueued, nil, false
+		if sh.oldest == nil {
+			sh.newest = nil
 		}
-		f := sh.queue[0]
-		sh.queue[0] = nil
-		if sh.queue = sh.queue[1:]; len(sh.queue) == 0 {
-			sh.queue = nil
-		}
-		f.queued = false
 		sh.mu.Unlock()
 		if p, ok := f.takeLive(shipBytes - size); ok {
-			parts, size = append(parts, p), size+p.size
+			r.parts, size = append(r.parts, p), size+p.size
 		}
 	}
-	return parts
 }
 
 // takeLive returns the feed's next batches from memory. If they are no longer buffered, or the
@@ -193,7 +230,7 @@ func (f *feed) takeLive(room int) (out part, ok bool) {
 	if !ok {
 		f.joinBacklog()
 	}
-	f.enqueueIfPending() // what did not fit
+	f.enqueueIfPending(false) // what did not fit
 	return out, ok
 }
 
@@ -264,7 +301,7 @@ func (f *feed) unlockAndApply(verdict replication.Verdict, end storage.End) {
 		f.joinBacklog()
 	}
 	p.trimRecent()
-	f.enqueueIfPending()
+	f.enqueueIfPending(true)
 	p.unlockAndNotify(ready)
 	if verdict == replication.VerdictGone {
 		p.maybeRequestSeal()

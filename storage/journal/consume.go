@@ -8,7 +8,7 @@ import (
 
 const (
 	// GatherBytes is how much of small appends makes the consumer stop waiting for more.
-	GatherBytes = 2 << 20
+	GatherBytes = 8 << 20
 	// smallBytes is the mean size of appends below which the number of writes decides their cost.
 	smallBytes = 16 << 10
 )

@@ -98,6 +98,8 @@ type Entry struct {
 	Extent Extent
 	// Placed is set for the consumer: the part of the file that the Placer has already written.
 	Placed Span
+	// More lets a small entry wait for the next Flush or entry without More, to share its barrier.
+	More bool
 	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier,
 	// or with storage.ErrStorageFailed if durability is unknown. It must not block and may call
 	// Append.
@@ -133,9 +135,8 @@ type group struct {
 	placed  []*Run
 }
 
-// maxLent is how many groups the consumer may hold with the buffers they were written from. A
-// consumer that lags gets copies of exactly their size instead: a buffer is much larger than a
-// small group.
+// maxLent is how many groups of any size the consumer may hold with the buffers they were written
+// from. Beyond that, it gets a copy of each group that fills less than a quarter of its buffer.
 const maxLent = 3
 
 // Journal is an open journal. See the package comment for its goroutines.
@@ -154,6 +155,7 @@ type Journal struct {
 	mu           sync.Mutex
 	queue        []*group // the last one is filled by Append
 	spare        []*group
+	spareBytes   int     // of their buffers
 	lent         int     // buffers that the consumer holds
 	durable      []Group // for the consumer
 	gathered     int64   // bytes in durable
@@ -239,10 +241,22 @@ func (j *Journal) Append(e Entry) error {
 	if e.Kind == KindAppend {
 		j.stats.Appended += uint64(len(e.Data))
 	}
-	if !j.writing {
+	if !j.writing && (!e.More || g.bytes >= maxHeldBytes) {
 		j.signal(j.wake)
 	}
 	return nil
+}
+
+// maxHeldBytes is the size from which a group does not wait for Flush.
+const maxHeldBytes = 256 << 10
+
+// Flush starts the write of the entries that were appended with More.
+func (j *Journal) Flush() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if !j.writing && len(j.queue) > 0 {
+		j.signal(j.wake)
+	}
 }
 
 // tailGroupWithRoom returns the last queued group if it has room for need more bytes, or nil.
@@ -301,7 +315,7 @@ func (j *Journal) usedBytes() int64 { return int64(len(j.inUse)) * j.cfg.FileByt
 func (j *Journal) newGroup() *group {
 	if n := len(j.spare); n > 0 {
 		g := j.spare[n-1]
-		j.spare = j.spare[:n-1]
+		j.spare, j.spareBytes = slices.Delete(j.spare, n-1, n), j.spareBytes-len(g.buf)
 		return g
 	}
 	return &group{buf: vfs.AlignedBuffer(min(64<<10, roundUp(j.cfg.GroupBytes))), n: groupHeaderSize}
@@ -428,7 +442,7 @@ func (j *Journal) WriteGroup() (bool, error) {
 	f.pos -= int64(roundUp(g.n) - size) // the blocks that placing has saved
 	j.recordWrite(f, number, size, g)
 	j.lastEmpty = len(g.entries) == 0
-	lend := j.lent < maxLent
+	lend := j.lent < maxLent || 4*g.n >= len(g.buf)
 	if lend {
 		j.lent++
 	}
@@ -570,8 +584,8 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 func (j *Journal) recycleBuffer(g *group) {
 	clear(g.entries)
 	*g = group{buf: g.buf, n: groupHeaderSize, entries: g.entries[:0]}
-	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
-		j.spare = append(j.spare, g)
+	if most := roundUp(j.cfg.GroupBytes); len(g.buf) <= most && j.spareBytes+len(g.buf) <= (maxLent+1)*most {
+		j.spare, j.spareBytes = append(j.spare, g), j.spareBytes+len(g.buf)
 	}
 }
 

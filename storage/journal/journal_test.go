@@ -2,6 +2,7 @@ package journal
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
@@ -492,4 +494,24 @@ func FuzzFileHeader(f *testing.F) {
 // resumHeader gives a changed file header its right CRC.
 func resumHeader(b []byte) {
 	binary.LittleEndian.PutUint32(b[44:], crc32.Checksum(b[:44], castagnoli))
+}
+
+func TestEntriesWithMoreShareOneGroup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		j, _ := openJournal(t, memfs.New(memfs.Options{Direct: true}))
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		go func() { _ = j.Run(ctx) }()
+		synctest.Wait()
+		before := j.Stats()
+		for range 3 {
+			must(t, j.Append(Entry{Kind: KindAppend, Segment: testSegment, Data: []byte("a"), More: true}))
+			synctest.Wait()
+		}
+		j.Flush()
+		synctest.Wait()
+		if now := j.Stats(); now.Groups != before.Groups+1 || now.Entries != before.Entries+3 {
+			t.Errorf("the statistics went from %+v to %+v", before, now)
+		}
+	})
 }

@@ -23,7 +23,7 @@ const (
 	maxReserve   = 16 << 20
 )
 
-// ErrNoRoom is returned by AppendInRoom when the caller must call MakeRoom first.
+// ErrNoRoom is returned by QueueInRoom when the caller must call MakeRoom first.
 var ErrNoRoom = errors.New("no space is reserved for the batch")
 
 // Create opens a replica from the coordinator's encoded header. done is called when the open entry
@@ -227,12 +227,21 @@ func (s *Store) checkSealedFile(id storage.SegmentID) error {
 // ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull,
 // ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
 func (s *Store) Append(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
+	defer s.Flush()
+	return s.Queue(id, h, b, done)
+}
+
+// Queue is Append for one of several batches that share an fsync. Its write may wait for Flush.
+func (s *Store) Queue(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.verifyAndAppend(id, replication.FromPrimary, h, b, done)
 }
 
-// AppendInRoom is Append for a primary, which holds a lock and has verified the batch on arrival.
+// Flush starts the write of the queued batches. It does not wait for it.
+func (s *Store) Flush() { s.j.Flush() }
+
+// QueueInRoom is Queue for a primary, which holds a lock and has verified the batch on arrival.
 // It does no I/O, and returns ErrNoRoom where the segment's file has no room for the batch.
-func (s *Store) AppendInRoom(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
+func (s *Store) QueueInRoom(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.appendBatch(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
 }
 
@@ -329,6 +338,7 @@ func (s *Store) tryAppendBatch(
 		r.markDurable(end, err)
 		done(err)
 	}}
+	e.More = from == replication.FromPrimary
 	switch {
 	case from == replication.FromSealer:
 		e.Kind = journal.KindRecovered

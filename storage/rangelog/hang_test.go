@@ -62,7 +62,7 @@ func TestHangingReservation(t *testing.T) {
 		if d := took(func() error { return s.MakeRoom(segB, len(b)) }); d != 10*time.Millisecond {
 			t.Errorf("another segment waits %v", d)
 		}
-		if err := s.AppendInRoom(segB, h, b, nil); !errors.Is(err, ErrNoRoom) {
+		if err := s.QueueInRoom(segB, h, b, nil); !errors.Is(err, ErrNoRoom) {
 			t.Errorf("without room: %v", err)
 		}
 		if v, err := s.Fence(t.Context(), segB, nil); err != nil || v.End != 1 {
@@ -74,9 +74,10 @@ func TestHangingReservation(t *testing.T) {
 			t.Error(err)
 		}
 		done := make(chan error, 1)
-		if err := s.AppendInRoom(segA, h, b, func(err error) { done <- err }); err != nil {
+		if err := s.QueueInRoom(segA, h, b, func(err error) { done <- err }); err != nil {
 			t.Fatal(err)
 		}
+		s.Flush()
 		if err := <-done; err != nil {
 			t.Error(err)
 		}

@@ -125,7 +125,6 @@ type RecoveryReport struct {
 type replica struct {
 	admin chan struct{} // semaphore for verifying, sealing and dropping
 
-	id     storage.SegmentID
 	header segment.Header
 	raw    []byte // complete header bytes
 	name   string // of the file
@@ -134,8 +133,11 @@ type replica struct {
 
 	gathered []*journal.Entry // appends that are about to be written; guarded by Store.applyMu
 
+	ioMu sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
+
+	// The fields from here to awaited are adjacent, because every append uses them.
+	id       storage.SegmentID
 	reserved atomic.Int64
-	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
 
 	mu          sync.Mutex
 	reservation *reservation // nil if none is in progress
@@ -147,18 +149,18 @@ type replica struct {
 	queuedDigest storage.Digest
 	queuedTime   storage.Time // append time of the newest batch
 	controls     uint64       // queued control batches; 0 after a restart, until the file is verified
+	waiters      []waiter
+	awaited      bool // a reader was ahead of the durable end, so the next barrier wakes the watchers
 	// tally is what the applier has written to the file.
 	tally        segment.Tally
 	fenceApplied bool
 	live         bool // opened and not sealed or dropped, as applied; included in checkpoints
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
-	awaited      bool // a reader was ahead of the durable end, so the next barrier wakes the watchers
 	dirty        bool // the file has bytes that no sync has covered
 
 	cutTo    *segment.Tally // verified state after the queued truncation; nil once applied
 	missing  error          // during replay: the file is shorter than the checkpoint says
 	size     int64          // during recovery: the file's initial size
-	waiters  []waiter
 	watchers map[tasks.Waker]int
 	hints    reader.Hints
 }
