@@ -117,7 +117,7 @@ func (b *Broker) start(reportExit func(error)) {
 	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, exited: make(chan struct{})}
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
 	if !b.ExactJoin {
-		cfg.Join = append(b.cluster.listAddresses("", rpcPort), cfg.Join...)
+		cfg.Join = append(b.cluster.listSeeds(), cfg.Join...)
 	}
 	b.process.Store(p)
 	go func() {

@@ -45,10 +45,12 @@ func (w *World) NewCluster(cfg ClusterConfig) (_ *Cluster, err error) {
 	for i := range cmp.Or(cfg.Brokers, 3) {
 		c.newBroker(cfg.Zones[i%len(cfg.Zones)])
 	}
-	founders := c.listAddresses("", rpcPort)
-	for _, b := range c.Brokers() {
-		b.Config.BootstrapExpect = len(founders)
-		b.Config.Founders = founders
+	founders := c.listSeeds()
+	for i, b := range c.Brokers() {
+		if i < len(founders) {
+			b.Config.BootstrapExpect = len(founders)
+			b.Config.Founders = founders
+		}
 		b.Start()
 	}
 	if c.Client, err = c.NewClient(client.Config{}); err != nil {
@@ -127,4 +129,13 @@ func (c *Cluster) AwaitSettled() error {
 		}
 		return nil
 	})
+}
+
+// maxSeeds keeps the founders and join settings of a large cluster well within their limit.
+const maxSeeds = 32
+
+// listSeeds returns the RPC addresses of the first brokers.
+func (c *Cluster) listSeeds() []string {
+	all := c.listAddresses("", rpcPort)
+	return all[:min(len(all), maxSeeds)]
 }
