@@ -3,14 +3,19 @@ package controlplane
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
 
 // ExpireGroups applies group_max_idle once to the topics whose metadata this
 // broker leads. It stops at the first error; the caller retries periodically.
 func (c ConsumerGroups) ExpireGroups(ctx context.Context) error {
+	if !slices.ContainsFunc(c.core.CachedState().Policies, func(p root.NamedPolicy) bool { return p.GroupMaxIdle.On }) {
+		return nil
+	}
 	for _, r := range c.core.routes.Load().vnodes {
 		if !c.core.Leader(r.vnode) {
 			continue
