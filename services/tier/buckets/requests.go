@@ -77,6 +77,7 @@ func (f *requestFaults) list(now time.Time, isOwn bool) map[string]error {
 // describe names the failing requests, the causes and the fixes, or returns "".
 func (f *requestFaults) describe(now time.Time, isOwn bool) string {
 	var all []string
+	recent := f.list(now, false)
 	for op, err := range f.list(now, isOwn) {
 		text := doctor.Explain(err)
 		if !strings.HasPrefix(text, op+" ") {
@@ -84,6 +85,10 @@ func (f *requestFaults) describe(now time.Time, isOwn bool) string {
 		}
 		if op == "delete" && errors.Is(err, objectstore.ErrDenied) { // the next one may be an hour away
 			text += ", then run `malachi sweep`"
+		}
+		// A probe could not clear it, because a bucket can refuse only some keys or storage classes.
+		if recent[op] == nil {
+			text += " (this broker has not retried in the last 2 minutes)"
 		}
 		all = append(all, text)
 	}

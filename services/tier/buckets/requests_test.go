@@ -30,9 +30,13 @@ func TestStatusNamesTheRequestsThatKeepFailing(t *testing.T) {
 	fail("put", objectstore.ErrThrottled, nil, 1)
 	expect("put is throttled")
 	fail("delete", objectstore.ErrDenied, nil, 1)
+	if got := f.describe(now, true); strings.Contains(got, "not retried") {
+		t.Errorf("a new refusal is shown as %q", got)
+	}
 	now = now.Add(time.Hour)
 	f.observe("list", nil, now)
 	expect("delete is denied: check the credentials")
+	expect("has not retried")
 	f.observe("delete", nil, now)
 	expect("")
 }
