@@ -108,6 +108,20 @@ func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) 
 	})
 }
 
+// CachedGroupsOf returns the groups of a topic by name, as this broker has applied them.
+func (c ConsumerGroups) CachedGroupsOf(uid storage.TopicUID) (groups []NamedGroup) {
+	if t, view, _ := c.core.routes.Load().CachedByUID(uid); t != nil {
+		view.GroupsOf(uid, "", "", func(name string, g *group.Group) bool {
+			groups = append(groups, NamedGroup{name, t, g})
+			return true
+		})
+	}
+	return groups
+}
+
+// WatchGroupsByTopic is Core.Watch for the topics whose consumer groups change.
+func (c ConsumerGroups) WatchGroupsByTopic() *watch.Watcher { return c.core.groupTopicChanges.Watch() }
+
 // WatchGroups is Core.Watch for consumer groups. It reports each one as its metadata.GroupID.Key.
 func (c ConsumerGroups) WatchGroups() *watch.Watcher { return c.core.groupChanges.Watch() }
 

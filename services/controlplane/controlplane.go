@@ -61,10 +61,11 @@ type Core struct {
 
 	quota   quota.Ranges
 	changes watch.Hub
-	// groupChanges is keyed by metadata.GroupID.Key.
-	groupChanges watch.Hub
-	roots        watch.Signal // fired after each change of the root state
-	rerouted     watch.Signal // fired when the ring or the arcs of a local replica change
+	// groupChanges is keyed by metadata.GroupID.Key, and groupTopicChanges by the group's topic.
+	groupChanges, groupTopicChanges watch.Hub
+
+	roots    watch.Signal // fired after each change of the root state
+	rerouted watch.Signal // fired when the ring or the arcs of a local replica change
 
 	stopOnce sync.Once
 	stopped  chan struct{} // closed when a replica has stopped; then stopErr is set

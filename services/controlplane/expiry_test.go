@@ -1,10 +1,12 @@
 package controlplane
 
 import (
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage/group"
@@ -44,5 +46,9 @@ func TestGroupsExpireOnlyByPolicy(t *testing.T) {
 	}
 	checkAt(1000, true)
 	checkAt(1023, true)
+	changes := c.WatchGroupsByTopic()
+	defer changes.Close()
+	changes.Take()
 	checkAt(1025, false)
+	testwait.Until(t, "the expiry is announced", func() bool { return slices.Contains(changes.Take().Topics, topic.UID) })
 }

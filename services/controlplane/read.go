@@ -148,6 +148,7 @@ func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()
 	c.groupChanges.PublishAll()
+	c.groupTopicChanges.PublishAll()
 }
 
 // notifyRerouted announces that topics may have another vnode, and so another coordinator.

@@ -113,6 +113,7 @@ type vnodeApplier struct {
 	*metadata.Machine
 	r              *vnodeReplica
 	topics, groups []storage.TopicUID // watch keys changed since NotifyApplied
+	groupTopics    []storage.TopicUID
 	segments       []storage.SegmentID
 }
 
@@ -130,10 +131,8 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 	default:
 		m.segments = append(m.segments, res.Segment.ID, res.Next.ID)
 	}
-	for _, g := range res.Groups {
-		if g.Outcome == metadata.OutcomeOK {
-			m.groups = append(m.groups, g.Changed.Key())
-		}
+	for _, id := range res.ChangedGroups() {
+		m.groups, m.groupTopics = append(m.groups, id.Key()), append(m.groupTopics, id.Topic)
 	}
 	return sm.Result{Value: uint64(res.Outcome), Data: res.Encode()}, nil
 }
@@ -141,7 +140,8 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 func (m *vnodeApplier) NotifyApplied() {
 	m.r.c.changes.Publish(m.topics, m.segments...)
 	m.r.c.groupChanges.Publish(m.groups)
-	m.topics, m.groups, m.segments = nil, nil, nil
+	m.r.c.groupTopicChanges.Publish(m.groupTopics)
+	m.topics, m.groups, m.groupTopics, m.segments = nil, nil, nil, nil
 }
 
 func (m *vnodeApplier) State() *metadata.View { return m.View() }

@@ -99,6 +99,53 @@ func TestConsumerGroupsAreBackedUp(t *testing.T) {
 	})
 }
 
+// None of these waits for a full scan, although no group commits.
+func TestGroupBackupFollowsOtherChanges(t *testing.T) {
+	expire := func(w *World, t *metadata.Topic) {
+		for at := range storage.Time(2) { // the first only marks the group
+			w.MustApply(&metadata.ExpireGroups{TopicName: t.Name, Topic: t.UID, Time: 1 + at, MaxIdle: 1})
+		}
+	}
+	for name, c := range map[string]struct {
+		before       func(*World)
+		then         func(*World, *metadata.Topic)
+		had, becomes int
+	}{
+		"expiry": {func(*World) {}, expire, 1, 0},
+		"new policy": {
+			func(w *World) { w.Policy.Tiering = false },
+			func(w *World, _ *metadata.Topic) { w.Do(func() { w.Policy.Tiering = true }) }, 0, 1,
+		},
+		"new coordinator": {
+			func(w *World) { w.Coordinator = BrokerC },
+			func(w *World, _ *metadata.Topic) { w.Do(func() { w.Coordinator = BrokerB }) }, 0, 1,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			Bubble(t, func(t *testing.T, w *World) {
+				c.before(w)
+				topic := w.CreateTopic("orders", 1)
+				reset(w, topic, "readers", 0)
+				w.Brokers[BrokerA].Start()
+				w.Brokers[BrokerB].Start()
+				count := func() int {
+					if _, g := groups(w, topic); g != nil {
+						return len(g.Groups)
+					}
+					return 0
+				}
+				if Pass(3 * time.Minute); count() != c.had {
+					t.Fatalf("the backup has %d groups before the change", count())
+				}
+				c.then(w, topic)
+				if Pass(10 * time.Second); count() != c.becomes {
+					t.Errorf("the backup has %d groups after the change", count())
+				}
+			})
+		})
+	}
+}
+
 // Positions are also restored under a new topic name. A corrupt backup does not block the topic.
 func TestRestoreRecoversConsumerGroups(t *testing.T) {
 	inv.Covers(t, "INV-G10")

@@ -16,13 +16,19 @@ func TestIdleTopicsAreVisitedOnlyInFullScans(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		w.Policy.RetentionAge, w.Policy.Compaction = tiering.Max(7*24*time.Hour), true
 		for i := range 20 {
-			w.Seal(w.CreateTopic(strconv.Itoa(i), 1), 0, 2, BrokerA, BrokerB)
+			topic := w.CreateTopic(strconv.Itoa(i), 1)
+			w.Seal(topic, 0, 2, BrokerA, BrokerB)
+			reset(w, topic, "readers", 1)
 		}
 		w.StartAll()
 		Pass(due.FullScanInterval + due.FullScanInterval/2)
 		w.PolicyReads.Store(0)
+		w.GroupReads.Store(0)
 		if Pass(due.FullScanInterval / 3); !w.Tiered() || w.PolicyReads.Load() > 0 {
 			t.Errorf("uploaded: %t; %d policies were resolved while idle", w.Tiered(), w.PolicyReads.Load())
+		}
+		if n := w.GroupReads.Load(); n > 0 {
+			t.Errorf("the consumer groups of %d topics were read while idle", n)
 		}
 	})
 }

@@ -311,6 +311,7 @@ type Result struct {
 	Detail      string   // the reason for a rejection
 	RingVersion uint64
 	Groups      []GroupResult // ChangeGroups: one for each change
+	Expired     []GroupID     // ExpireGroups: the deleted groups; not in Raft results
 }
 
 // State limits. A command that would exceed one is rejected with OutcomeLimit.

@@ -69,10 +69,12 @@ func (s *state) expireGroups(c *ExpireGroups) Result {
 		e.idleSince = c.Time
 		s.storeGroup(e)
 	}
+	r := Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
 	for _, e := range expired {
 		s.dropGroup(e)
+		r.Expired = append(r.Expired, e.GroupID)
 	}
-	return Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
+	return r
 }
 
 func expiryToProto(c *ExpireGroups) *intrav1.ExpireGroups {

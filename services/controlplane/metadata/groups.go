@@ -52,6 +52,18 @@ func (id GroupID) Key() storage.TopicUID {
 	return key
 }
 
+// ChangedGroups returns the groups that a command has changed or deleted. It needs the result of
+// Machine.Apply, not a decoded one.
+func (r Result) ChangedGroups() []GroupID {
+	changed := slices.Clone(r.Expired)
+	for _, g := range r.Groups {
+		if g.Outcome == OutcomeOK {
+			changed = append(changed, g.Changed)
+		}
+	}
+	return changed
+}
+
 // LevelGroups is the level that introduced ChangeGroups.
 const LevelGroups storage.Level = 3
 

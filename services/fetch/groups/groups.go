@@ -41,7 +41,10 @@ type Records interface {
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())
+	Watch() *watch.Watcher
 	WatchGroups() *watch.Watcher
+	WatchGroupsByTopic() *watch.Watcher
+	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
 	NewNonce() (metadata.Nonce, error)
 	Vnodes() []uint32
 	Leader(vnode uint32) bool

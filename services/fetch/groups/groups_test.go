@@ -29,8 +29,9 @@ type cluster struct {
 	twice   bool
 	before  func() // is called before the next change is applied
 	now     time.Time
-	changes watch.Hub
 	lookups int // of groups in the cache
+
+	topicChanges, groupChanges, groupTopicChanges watch.Hub
 }
 
 var topic = storage.TopicUID{1}
@@ -57,8 +58,12 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 	if err != nil || r.Outcome != metadata.OutcomeOK {
 		c.t.Fatalf("%T: %+v, %v", cmd, r, err)
 	}
-	for _, g := range r.Groups {
-		c.changes.Publish([]storage.TopicUID{g.Changed.Key()})
+	if !r.UID.IsZero() {
+		c.topicChanges.Publish([]storage.TopicUID{r.UID})
+	}
+	for _, id := range r.ChangedGroups() {
+		c.groupChanges.Publish([]storage.TopicUID{id.Key()})
+		c.groupTopicChanges.Publish([]storage.TopicUID{id.Topic})
 	}
 	return r
 }
@@ -99,8 +104,9 @@ func (c *cluster) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return c.machine.View().TopicByUID(topic), nil
 }
 
-func (c *cluster) CachedTopic(string) (*metadata.Topic, bool) {
-	return c.machine.View().TopicByUID(topic), true
+func (c *cluster) CachedTopic(name string) (*metadata.Topic, bool) {
+	t, outcome := c.machine.View().Topic(name)
+	return t, outcome == metadata.OutcomeOK
 }
 
 func (c *cluster) CheckContact(string) error { return nil }
@@ -121,7 +127,19 @@ func (c *cluster) CachedGroup(id metadata.GroupID) *group.Group {
 	return c.machine.View().Group(id)
 }
 
-func (c *cluster) WatchGroups() *watch.Watcher { return c.changes.Watch() }
+func (c *cluster) CachedGroupsOf(uid storage.TopicUID) (out []controlplane.NamedGroup) {
+	c.CachedGroups(0, func(g controlplane.NamedGroup) bool {
+		if g.Topic.UID == uid {
+			out = append(out, g)
+		}
+		return true
+	})
+	return out
+}
+
+func (c *cluster) Watch() *watch.Watcher              { return c.topicChanges.Watch() }
+func (c *cluster) WatchGroups() *watch.Watcher        { return c.groupChanges.Watch() }
+func (c *cluster) WatchGroupsByTopic() *watch.Watcher { return c.groupTopicChanges.Watch() }
 
 func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
@@ -343,6 +361,8 @@ func TestStuckBrokerIsAskedOnce(t *testing.T) {
 	})
 }
 
-func (*cluster) CachedKafkaGroups(func(string, classic.Record) bool) {}
+func (c *cluster) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+	c.machine.View().KafkaGroups(yield)
+}
 
 func (*cluster) VnodeOfTopic(storage.TopicUID) (uint32, bool) { return 0, true }

@@ -74,7 +74,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 			out.LagMs = new(age.Milliseconds())
 		}
 	}
-	stalls := s.measureStalls(g, lag)
+	stalls := s.measureStalls(t.UID, g, lag)
 	has := map[group.MemberID]int32{}
 	for _, p := range g.Positions {
 		info := &v1.GroupPositionInfo{

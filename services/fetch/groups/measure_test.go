@@ -115,13 +115,14 @@ func TestLagFromRangeLostInRestore(t *testing.T) {
 
 func TestStalledMemberIsVisible(t *testing.T) {
 	c, s, r := startBacklog(t)
+	changes := newSampler(c)
 	expect := func(after, want time.Duration) {
 		t.Helper()
 		c.now = c.now.Add(after)
 		if got := describeBills(t, s).GetMembers()[0].GetStalledMs(); got != want.Milliseconds() {
 			t.Errorf("stalled for %d ms, want %v", got, want)
 		}
-		s.sampleProgress()
+		s.sampleProgress(changes)
 	}
 	commit := func(offset uint64) {
 		t.Helper()

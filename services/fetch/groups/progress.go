@@ -2,10 +2,13 @@ package groups
 
 import (
 	"hash/maphash"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/due"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 )
 
@@ -16,54 +19,167 @@ const sampleEvery = 2 * time.Second
 // The replicated state has no commit time per member. It is only for display.
 type progress struct {
 	seed    maphash.Seed
-	members atomic.Pointer[map[group.MemberID]sample]
+	byTopic sync.Map // storage.TopicUID -> samples, which are replaced and never modified
 }
+
+type samples map[group.MemberID]sample
 
 type sample struct {
 	positions uint64 // a hash
 	since     time.Time
 }
 
-// sampleGroup adds the members of g to samples.
-func (p *progress) sampleGroup(g *group.Group, now time.Time, samples map[group.MemberID]sample) {
+// sampleGroup adds the members of g to out.
+func (p *progress) sampleGroup(topic storage.TopicUID, g *group.Group, now time.Time, out samples) {
 	hashes := map[group.MemberID]uint64{}
 	for _, at := range g.Positions {
 		hashes[at.Owner] += maphash.Comparable(p.seed, at.Position)
 	}
-	earlier := p.members.Load()
+	stored, _ := p.byTopic.Load(topic)
+	earlier, _ := stored.(samples)
 	for id, hash := range hashes {
-		samples[id] = sample{hash, now}
-		if earlier != nil && (*earlier)[id].positions == hash {
-			samples[id] = (*earlier)[id]
+		out[id] = sample{hash, now}
+		if old, found := earlier[id]; found && old.positions == hash {
+			out[id] = old
 		}
 	}
 }
 
-// sampleProgress looks at all groups, because any broker may be asked about one.
-func (s *Service) sampleProgress() {
-	now, samples, active := s.deps.Now(), map[group.MemberID]sample{}, s.listUncommitted()
-	for _, v := range s.deps.Records.Vnodes() {
-		s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
-			if len(g.Members) > 0 || g.IsKafka() && len(s.deps.Records.CachedKafkaGroup(g.Name).Members) > 0 {
-				active = append(active, g)
+// sampler finds the topics in which a member's positions may have changed. Those of a Kafka group
+// also depend on its membership, and on the start and the ranges of the topic. A sampler belongs to
+// one goroutine.
+type sampler struct {
+	records     Records
+	groups      *due.Queue
+	topics      *watch.Watcher
+	memberships map[string]*membership     // of the Kafka groups with members
+	assigned    map[string]map[string]bool // their names, by topic name
+}
+
+type membership struct {
+	stamp  uint64
+	topics []string
+}
+
+// newSampler returns a sampler that the caller must close.
+func newSampler(records Records) *sampler {
+	return &sampler{
+		records: records, groups: due.NewQueue(records.WatchGroupsByTopic(), 0), topics: records.Watch(),
+		assigned: map[string]map[string]bool{},
+	}
+}
+
+func (c *sampler) close() {
+	c.groups.Close()
+	c.topics.Close()
+}
+
+// takeDue returns the topics to sample.
+func (c *sampler) takeDue() watch.Changes {
+	left := c.memberships
+	c.memberships = make(map[string]*membership, len(left))
+	for name, record := range c.records.CachedKafkaGroups {
+		if len(record.Members) == 0 || c.memberships[name] != nil { // a split can repeat one
+			continue
+		}
+		m := left[name]
+		if delete(left, name); m == nil || m.stamp != record.Stamp {
+			c.indexMembership(name, m, false)
+			m = &membership{record.Stamp, listAssigned(record)}
+			c.indexMembership(name, m, true)
+		}
+		c.memberships[name] = m
+	}
+	for name, m := range left {
+		c.indexMembership(name, m, false)
+	}
+	return due.Join(c.groups.Take(nil), c.topics.Take())
+}
+
+// indexMembership adds m to assigned or removes it, and makes its topics due. m may be nil.
+func (c *sampler) indexMembership(name string, m *membership, add bool) {
+	if m == nil {
+		return
+	}
+	for _, topic := range m.topics {
+		if add {
+			if c.assigned[topic] == nil {
+				c.assigned[topic] = map[string]bool{}
 			}
-			return true
-		})
+			c.assigned[topic][name] = true
+		} else if delete(c.assigned[topic], name); len(c.assigned[topic]) == 0 {
+			delete(c.assigned, topic)
+		}
+		if t, ok := c.records.CachedTopic(topic); ok {
+			c.groups.Schedule(t.UID, due.Again)
+		}
 	}
-	for _, g := range s.present(active) {
-		s.progress.sampleGroup(g, now, samples)
+}
+
+// sampleProgress samples the topics that are due, also those of other coordinators, because any
+// broker may be asked about a group.
+func (s *Service) sampleProgress(c *sampler) {
+	changes := c.takeDue()
+	now, next, active := s.deps.Now(), map[storage.TopicUID]samples{}, s.listActive(c, changes)
+	for i, g := range s.present(active) {
+		uid := active[i].Topic.UID
+		if next[uid] == nil {
+			next[uid] = samples{}
+		}
+		s.progress.sampleGroup(uid, g, now, next[uid])
 	}
-	s.progress.members.Store(&samples)
+	for uid, members := range next {
+		s.progress.byTopic.Store(uid, members)
+	}
+	if changes.All {
+		for uid := range s.progress.byTopic.Range {
+			changes.Topics = append(changes.Topics, uid.(storage.TopicUID))
+		}
+	}
+	for _, uid := range changes.Topics {
+		if next[uid] == nil {
+			s.progress.byTopic.Delete(uid)
+		}
+	}
+}
+
+// listActive returns the groups with members, in the topics that are due.
+func (s *Service) listActive(c *sampler, changes watch.Changes) (active []controlplane.NamedGroup) {
+	add := func(g controlplane.NamedGroup) bool {
+		if len(g.Members) > 0 || g.IsKafka() && c.memberships[g.Name] != nil {
+			active = append(active, g)
+		}
+		return true
+	}
+	if changes.All {
+		for _, v := range s.deps.Records.Vnodes() {
+			s.deps.Records.CachedGroups(v, add)
+		}
+		return append(active, s.listUncommitted()...)
+	}
+	for t := range due.Topics(changes, s.deps.Records, nil) {
+		for _, g := range s.deps.Records.CachedGroupsOf(t.UID) {
+			add(g)
+		}
+		for name := range c.assigned[t.Name] {
+			if s.isUncommitted(t, name) {
+				add(controlplane.NamedGroup{Name: name, Topic: t, Group: newUncommitted()})
+			}
+		}
+	}
+	return active
 }
 
 // measureStalls returns how long each member has committed nothing while
 // records were waiting for it.
-func (s *Service) measureStalls(g *group.Group, lag *lagReport) map[group.MemberID]time.Duration {
-	samples := map[group.MemberID]sample{}
-	s.progress.sampleGroup(g, s.deps.Now(), samples)
+func (s *Service) measureStalls(
+	topic storage.TopicUID, g *group.Group, lag *lagReport,
+) map[group.MemberID]time.Duration {
+	members := samples{}
+	s.progress.sampleGroup(topic, g, s.deps.Now(), members)
 	stalls := map[group.MemberID]time.Duration{}
 	for _, p := range g.Positions {
-		stall := min(s.computeAge(samples[p.Owner].since), s.computeAge(lag.next[p.Position]))
+		stall := min(s.computeAge(members[p.Owner].since), s.computeAge(lag.next[p.Position]))
 		stalls[p.Owner] = max(stalls[p.Owner], stall)
 	}
 	return stalls

@@ -28,11 +28,13 @@ func (s *Service) Run(ctx context.Context) {
 	began := time.Now()
 	tick := time.NewTicker(sessionCheckInterval)
 	defer tick.Stop()
-	var sampler sync.WaitGroup
-	defer sampler.Wait()
-	sampler.Go(func() { // a large sample must not delay evictions
+	var sampling sync.WaitGroup
+	defer sampling.Wait()
+	sampling.Go(func() { // a large sample must not delay evictions
+		changes := newSampler(s.deps.Records)
+		defer changes.close()
 		for pause.For(ctx, sampleEvery) == nil {
-			s.sampleProgress()
+			s.sampleProgress(changes)
 		}
 	})
 	for {

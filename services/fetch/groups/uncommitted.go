@@ -62,25 +62,34 @@ func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name s
 func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 	seen := map[metadata.GroupID]bool{}
 	for name, record := range s.deps.Records.CachedKafkaGroups {
-		if record.ProtocolType != classic.ConsumerType {
-			continue
-		}
-		var topics []string
-		for _, m := range record.Members {
-			for topic := range classic.Assigned(m.Assignment) {
-				topics = append(topics, topic)
-			}
-		}
-		for _, topic := range topics {
+		for _, topic := range listAssigned(record) {
 			t, ok := s.deps.Records.CachedTopic(topic)
-			if !ok || t.Partitions.Count == 0 {
+			if !ok {
 				continue
 			}
-			if id := (metadata.GroupID{Topic: t.UID, Name: name}); !seen[id] && s.deps.Records.CachedGroup(id) == nil {
+			if id := (metadata.GroupID{Topic: t.UID, Name: name}); !seen[id] && s.isUncommitted(t, name) {
 				seen[id] = true
 				out = append(out, controlplane.NamedGroup{Name: name, Topic: t, Group: newUncommitted()})
 			}
 		}
 	}
 	return out
+}
+
+// isUncommitted reports whether a Kafka group that is assigned partitions of t has no commit there.
+func (s *Service) isUncommitted(t *metadata.Topic, name string) bool {
+	return t.Partitions.Count > 0 && s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: name}) == nil
+}
+
+// listAssigned returns the topics of a Kafka group's assignments. It can repeat a topic.
+func listAssigned(record classic.Record) (topics []string) {
+	if record.ProtocolType != classic.ConsumerType {
+		return nil
+	}
+	for _, m := range record.Members {
+		for topic := range classic.Assigned(m.Assignment) {
+			topics = append(topics, topic)
+		}
+	}
+	return topics
 }

@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -23,7 +24,7 @@ import (
 // costs a request per consumed topic.
 const groupBackupInterval = 30 * time.Second
 
-// groupPollInterval is how often consumer groups are checked for changes.
+// groupPollInterval is how often changed consumer groups are compared with their backup.
 const groupPollInterval = 5 * time.Second
 
 // keepGroups is the number of backups kept, for concurrent readers and in case the latest is
@@ -39,15 +40,14 @@ type groupBackup struct {
 	changed bool                      // since the backup
 }
 
-// isCurrent reports whether a restore from the backup would put g where a new backup would.
-func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
-	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int {
-		return strings.Compare(old.Name, name)
+// isCurrent reports whether a restore from the backup would put each group where a new backup would.
+func (p *groupBackup) isCurrent(groups []controlplane.NamedGroup) bool {
+	return slices.EqualFunc(p.groups, groups, func(old, g controlplane.NamedGroup) bool {
+		return old.Name == g.Name && isRestoredAlike(old.Group, g)
 	})
-	if !there {
-		return false
-	}
-	old := p.groups[i].Group
+}
+
+func isRestoredAlike(old *group.Group, g controlplane.NamedGroup) bool {
 	return old == g.Group || old.Generation == g.Generation &&
 		slices.EqualFunc(old.Offsets, g.Offsets, func(a, b group.Offset) bool {
 			return a == b || clampOffset(g.Topic, a) == clampOffset(g.Topic, b)
@@ -75,43 +75,48 @@ func clampOffset(t *metadata.Topic, o group.Offset) group.Offset {
 	return o
 }
 
-// enqueueChangedGroups queues the topics whose consumer groups differ from their backup.
-func (s *Service) enqueueChangedGroups(ctx context.Context) {
+// enqueueChangedGroups queues the topics whose consumer groups differ from their backup. It also
+// checks the topics that were scanned, because a seal can outdate a backup, and so can a new policy
+// or coordinator.
+func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Changes) {
 	u := &s.syncer
+	if scanned.All {
+		u.fullScans++
+	}
+	for _, uid := range scanned.Topics {
+		u.groupChecks.Schedule(uid, due.Again)
+	}
 	if since := time.Since(u.lastGroupPoll); since >= 0 && since < groupPollInterval {
 		return
 	}
 	u.lastGroupPoll = time.Now()
-	count, due := map[storage.TopicUID]int{}, map[storage.TopicUID]bool{}
-	u.mu.Lock()
-	for _, vnode := range s.topics.Vnodes() {
-		if !s.topics.Leader(vnode) {
+	changes := u.groupChecks.Take(u.fullScans)
+	s.forgetDeletedTopics(changes) // a backup can end after its topic was deleted
+	for t := range due.Topics(changes, s.topics, s.topics.All()) {
+		if !s.topics.Leads(t.UID) {
+			u.forgetTopic(t.UID)
 			continue
 		}
-		s.deps.ControlPlane.CachedGroups(vnode, func(g controlplane.NamedGroup) bool {
-			uid := g.Topic.UID
-			count[uid]++
-			if p := u.groups[uid]; p == nil || !p.isCurrent(g) {
-				due[uid] = true
-			}
-			return true
-		})
-	}
-	for uid, p := range u.groups {
-		if len(p.groups) != count[uid] { // some were deleted
-			due[uid] = true
+		if !u.markOutdated(t.UID, s.deps.ControlPlane.CachedGroupsOf(t.UID)) {
+			continue
 		}
-		p.changed = due[uid]
-	}
-	u.mu.Unlock()
-	for uid := range due {
-		t := s.topics.Active(uid)
-		if t == nil {
-			s.syncer.forgetTopic(uid)
-		} else if p := s.topics.Policy(t); p.Tiering {
-			s.syncs.add(ctx, uid, s.topics.Place(p.Bucket), s.runSync)
+		if p := s.topics.Policy(t); p.Tiering {
+			s.syncs.add(ctx, t.UID, s.topics.Place(p.Bucket), s.runSync)
+			u.groupChecks.Schedule(t.UID, due.Again) // the backup may be postponed, or fail
 		}
 	}
+}
+
+// markOutdated records and reports whether a topic's consumer groups differ from their backup.
+func (u *syncer) markOutdated(uid storage.TopicUID, groups []controlplane.NamedGroup) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	p := u.groups[uid]
+	if p == nil {
+		return len(groups) > 0
+	}
+	p.changed = !p.isCurrent(groups)
+	return p.changed
 }
 
 // syncGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a
@@ -136,6 +141,7 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	}
 	u.mu.Unlock()
 	version, groups, err := s.putGroups(ctx, to, t, last)
+	defer u.groupChecks.Schedule(t.UID, due.Again) // a check in the meantime saw the previous backup
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if delete(u.groups, t.UID); err == nil {

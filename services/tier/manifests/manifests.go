@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -48,8 +49,9 @@ type ControlPlane interface {
 	ReadGroups(
 		ctx context.Context, topic, prefix, after string, limit int,
 	) (groups []controlplane.NamedGroup, more bool, err error)
-	// CachedGroups iterates over a metadata shard's consumer groups, which may be stale.
-	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
+	// CachedGroupsOf returns a topic's consumer groups by name. They may be stale.
+	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
+	WatchGroupsByTopic() *watch.Watcher
 	CachedKafkaGroup(name string) classic.Record
 }
 

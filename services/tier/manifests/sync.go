@@ -29,9 +29,14 @@ type syncer struct {
 	failedRemovals map[storage.TopicUID]*pause.Breaker
 	groups         map[storage.TopicUID]*groupBackup // of the topics that this broker leads
 
-	warnings      pause.Limiter
-	scanner       topics.Scanner // set by Run before it starts a worker
-	lastGroupPoll time.Time      // owned by Run
+	warnings pause.Limiter
+	// Set by Run before it starts a worker.
+	scanner     topics.Scanner
+	groupChecks *due.Queue // the topics whose consumer groups may differ from their backup
+
+	// Owned by Run.
+	lastGroupPoll time.Time
+	fullScans     uint64
 
 	// Owned by the worker that syncs the cluster manifest.
 	cluster  manifestState
@@ -47,6 +52,8 @@ var clusterKey storage.TopicUID
 func (s *Service) Run(ctx context.Context) {
 	s.syncer.scanner = s.topics.NewScanner()
 	defer s.syncer.scanner.Close()
+	s.syncer.groupChecks = due.NewQueue(s.deps.ControlPlane.WatchGroupsByTopic(), 0)
+	defer s.syncer.groupChecks.Close()
 	defer s.removals.workers.Wait()
 	defer s.syncs.workers.Wait()
 	s.syncer.scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
@@ -60,7 +67,7 @@ func (s *Service) Run(ctx context.Context) {
 		if s.topics.LeadsCluster() {
 			s.syncs.add(ctx, clusterKey, s.topics.Place(s.topics.Bucket), s.runSync)
 		}
-		s.enqueueChangedGroups(ctx)
+		s.enqueueChangedGroups(ctx, scanned)
 		s.forgetDeletedTopics(scanned)
 	}, nil)
 }

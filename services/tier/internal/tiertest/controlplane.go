@@ -152,13 +152,19 @@ func (w *World) ReadGroups(
 	return out, false, nil
 }
 
-// CachedGroups implements tier.ControlPlane.
-func (w *World) CachedGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
+// CachedGroupsOf implements tier.ControlPlane.
+func (w *World) CachedGroupsOf(uid storage.TopicUID) (out []controlplane.NamedGroup) {
+	w.GroupReads.Add(1)
 	v := w.View()
-	v.Groups(func(id metadata.GroupID, g *group.Group) bool {
-		return yield(controlplane.NamedGroup{Name: id.Name, Topic: v.TopicByUID(id.Topic), Group: g})
+	v.GroupsOf(uid, "", "", func(name string, g *group.Group) bool {
+		out = append(out, controlplane.NamedGroup{Name: name, Topic: v.TopicByUID(uid), Group: g})
+		return true
 	})
+	return out
 }
+
+// WatchGroupsByTopic implements tier.ControlPlane.
+func (w *World) WatchGroupsByTopic() *watch.Watcher { return w.groupChanges.Watch() }
 
 // ReadState implements tier.ControlPlane.
 func (w *World) ReadState(context.Context) (*root.State, error) {

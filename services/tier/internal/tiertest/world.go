@@ -57,6 +57,7 @@ type World struct {
 	RecordKey func(storage.Offset) []byte
 
 	PolicyReads atomic.Int64 // nearly every visit of a topic makes one
+	GroupReads  atomic.Int64 // of the cached consumer groups of a topic
 	VnodeDown   atomic.Bool  // ReadAll fails
 	CatchUp     func()       // applies what a linearizable read of root reveals
 
@@ -76,6 +77,7 @@ type World struct {
 	asked              []storage.SegmentID
 	Root               root.State
 	changes            watch.Hub
+	groupChanges       watch.Hub
 	announced          unwatched
 	Examine            func(context.Context, objectstore.Bucket) string
 	Log                *slog.Logger
@@ -258,6 +260,9 @@ func (w *World) Apply(cmd metadata.Command) (metadata.Result, error) {
 	r, err := w.Machine.Apply(raw)
 	if err == nil && r.Outcome == metadata.OutcomeOK && !r.Already && !r.UID.IsZero() {
 		w.changes.Publish([]storage.TopicUID{r.UID})
+	}
+	for _, id := range r.ChangedGroups() {
+		w.groupChanges.Publish([]storage.TopicUID{id.Topic})
 	}
 	switch {
 	case err != nil:
