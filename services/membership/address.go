@@ -131,6 +131,7 @@ func (m *Membership) clearView() {
 		}
 	}
 	clear(m.nodes)
+	m.indexNodes()
 	m.notifyChanged()
 }
 
@@ -139,11 +140,8 @@ func (m *Membership) IsAt(host string, ip net.IP) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	at := ip.String()
-	for _, n := range m.nodes {
-		if hostOf(n.meta.RPC) != host || hostOf(n.gossip) != at {
-			continue
-		}
-		if _, current := m.currentNode(n.id); current == n {
+	for _, n := range m.current {
+		if hostOf(n.meta.RPC) == host && hostOf(n.gossip) == at {
 			return true
 		}
 	}

@@ -100,9 +100,10 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 		return
 	}
 	now := time.Now()
-	_, before := d.currentNode(id)
-	p := &node{id: id, boot: boot, meta: meta, gossip: n.Address(), since: now, seen: now}
+	before := d.current[id]
+	p := &node{name: n.Name, id: id, boot: boot, meta: meta, gossip: n.Address(), since: now, seen: now}
 	d.nodes[n.Name] = p
+	d.indexNodes()
 	d.recordAddresses(p)
 	if n.Name != d.name {
 		d.keyMismatch = "" // the keys evidently match now
@@ -144,7 +145,8 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 		return
 	}
 	delete(d.nodes, n.Name)
-	_, left := d.currentNode(p.id)
+	d.indexNodes()
+	left := d.current[p.id]
 	switch e := d.addressBook[p.id]; {
 	case e == nil:
 	case left == nil:
@@ -179,8 +181,8 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
 		p.skew, p.skewKnown = theirs.Sub(now.Add(-rtt/2).Round(0)), true
 	}
-	name, h := d.currentNode(p.id)
-	rival := h != nil && name != n.Name && now.Sub(h.since) > duplicateAfter
+	h := d.current[p.id]
+	rival := h != p && now.Sub(h.since) > duplicateAfter
 	var boot storage.Boot
 	var at string
 	if rival {

@@ -178,6 +178,7 @@ type Membership struct {
 	encoded     []byte
 	resend      bool // meta is to be sent
 	nodes       map[string]*node
+	current     map[storage.BrokerID]*node // see indexNodes
 	addressBook map[storage.BrokerID]*entry
 	dirty       bool // the book is to be written
 	// keyMismatch is the last peer whose gossip could not be decrypted.

@@ -122,7 +122,7 @@ func (m *Membership) missingBrokers() (addresses []string, alone bool, there map
 		if id == m.cfg.Self {
 			continue
 		}
-		if _, n := m.currentNode(id); n != nil {
+		if m.current[id] != nil {
 			alone = false
 		} else {
 			addresses = append(addresses, e.Gossip, e.registered)

@@ -18,6 +18,7 @@ const maxMeta = 512
 
 // node is one process that gossips.
 type node struct {
+	name      string
 	id        storage.BrokerID
 	boot      storage.Boot
 	meta      Meta
@@ -91,19 +92,17 @@ func decodeMeta(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storag
 	}, nil
 }
 
-// currentNode returns a broker's process with the highest boot, preferring the one seen first.
-// Called with mu held.
-func (m *Membership) currentNode(id storage.BrokerID) (name string, best *node) {
-	for k, n := range m.nodes {
-		if n.id != id {
-			continue
-		}
-		if best == nil || n.boot > best.boot ||
-			n.boot == best.boot && (n.since.Before(best.since) || n.since.Equal(best.since) && k < name) {
-			name, best = k, n
+// indexNodes finds each broker's process with the highest boot, preferring the one seen first.
+// Called with mu held, after each change of the set of nodes.
+func (m *Membership) indexNodes() {
+	m.current = make(map[storage.BrokerID]*node, len(m.nodes))
+	for _, n := range m.nodes {
+		best := m.current[n.id]
+		if best == nil ||
+			cmp.Or(cmp.Compare(best.boot, n.boot), n.since.Compare(best.since), cmp.Compare(n.name, best.name)) < 0 {
+			m.current[n.id] = n
 		}
 	}
-	return name, best
 }
 
 // updateSelf applies m.meta to this broker's node and entry. Called with mu held.
@@ -132,7 +131,7 @@ func (m *Membership) recordAddresses(n *node) {
 		e.returns++
 	}
 	e.gone = time.Time{}
-	if _, head := m.currentNode(n.id); head != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
+	if m.current[n.id] != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
 		return
 	}
 	now := entry{
@@ -149,14 +148,8 @@ func (m *Membership) recordAddresses(n *node) {
 func (m *Membership) Members() []Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	heads := map[storage.BrokerID]*node{}
-	for _, n := range m.nodes {
-		if heads[n.id] == nil {
-			_, heads[n.id] = m.currentNode(n.id)
-		}
-	}
-	out := make([]Member, 0, len(heads))
-	for id, n := range heads {
+	out := make([]Member, 0, len(m.current))
+	for id, n := range m.current {
 		b := Member{
 			ID:        id,
 			Boot:      n.boot,
@@ -211,7 +204,7 @@ func findSkewed(clocks map[storage.BrokerID]time.Duration, limit time.Duration) 
 func (m *Membership) State(id storage.BrokerID) string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if _, n := m.currentNode(id); n != nil {
+	if n := m.current[id]; n != nil {
 		return n.meta.State
 	}
 	return ""
@@ -251,10 +244,7 @@ func (m *Membership) address(id storage.BrokerID, of func(*entry) string) (strin
 func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if id == m.cfg.Self {
-		return 0
-	}
-	if _, n := m.currentNode(id); n != nil {
+	if id == m.cfg.Self || m.current[id] != nil {
 		return 0
 	}
 	since := m.opened
