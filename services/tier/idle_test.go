@@ -33,6 +33,22 @@ func TestIdleTopicsAreVisitedOnlyInFullScans(t *testing.T) {
 	})
 }
 
+// Every scrape computes both.
+func TestStatusOfIdleTopicsResolvesFewPolicies(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		for i := range 20 {
+			w.Seal(w.CreateTopic(strconv.Itoa(i), 1), 0, 2, BrokerA, BrokerB)
+		}
+		w.StartAll()
+		Pass(due.FullScanInterval / 2)
+		w.PolicyReads.Store(0)
+		follower := w.Brokers[BrokerB].Service
+		if follower.Compact.Stats(); follower.Status().Tiered != 20 || w.PolicyReads.Load() > 0 {
+			t.Errorf("%d policies were resolved for %+v", w.PolicyReads.Load(), follower.Status())
+		}
+	})
+}
+
 // None of these waits for a full scan.
 func TestIdleTopicIsVisitedWhenWorkFallsDue(t *testing.T) {
 	const after = 2*due.FullScanInterval + 3*time.Minute

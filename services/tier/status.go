@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"slices"
 	"sync"
 	"time"
 
@@ -59,8 +60,14 @@ func (s *Service) Status() Status {
 		}
 	}
 	for t := range s.Topics.All() {
-		policy := s.Topics.Policy(t)
-		tiering := policy.Tiering || !policy.Resolved && policy.Bucket != "" // its uploads wait for a policy
+		var isTiered, resolved bool
+		tiering := func() bool { // most topics do not need it, and it is the larger part of a visit
+			if !resolved {
+				p := s.Topics.Policy(t)
+				isTiered, resolved = p.Tiering || !p.Resolved && p.Bucket != "", true // uploads wait for a policy
+			}
+			return isTiered
+		}
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
 				if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&
@@ -76,16 +83,19 @@ func (s *Service) Status() Status {
 				case seg.Object != nil && !seg.Outdated():
 					out.Tiered++
 					out.TieredBytes += seg.Object.Bytes
-				case tiering && seg.HasData() && seg.DeleteTime() == 0:
+				case seg.HasData() && seg.DeleteTime() == 0 && tiering():
 					out.Waiting++
 					out.Bytes += seg.DataBytes
 					from(seg.CreateTime)
 				}
 			}
-			if tiering && r.Open != nil {
-				if here, err := s.deps.Disk.Info(r.Open.ID); err == nil && here.First > 0 {
-					from(here.First)
-				}
+			// Looking for a replica that this broker does not have would go to the disk.
+			if r.Open == nil || !slices.Contains(r.Open.Replicas, s.Topics.Self) {
+				continue
+			}
+			if here, err := s.deps.Disk.Info(r.Open.ID); err == nil && here.First > 0 &&
+				(oldest == 0 || here.First < oldest) && tiering() {
+				oldest = here.First
 			}
 		}
 	}

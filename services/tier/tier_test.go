@@ -387,5 +387,10 @@ func TestOldestAgeIgnoresEmptySegments(t *testing.T) {
 		if st := a.Service.Status(); st.Oldest != time.Minute {
 			t.Errorf("a record waits for %v", st.Oldest)
 		}
+		b := w.Brokers[BrokerB]
+		b.InfoCalls.Store(0)
+		if b.Service.Status(); b.InfoCalls.Load() > 0 {
+			t.Error("a broker without a replica looked for one")
+		}
 	})
 }

@@ -19,7 +19,7 @@ type Stats struct {
 // Stats reads only the cached metadata.
 func (s *Service) Stats() Stats {
 	b, c := &intrav1.CompactionBacklog{}, &s.Counters
-	for t := range s.topics.All() {
+	for t := range s.topics.Led() {
 		in := s.inputOf(t)
 		if t.Compaction.Attempt == 0 && !in.policy.Compaction || t.State != metadata.TopicActive ||
 			!s.topics.Leads(t.UID) {

@@ -123,9 +123,17 @@ func (v *View) WithDefaults(p tiering.Policy) tiering.Policy {
 }
 
 // All iterates over the active topics.
-func (v *View) All() iter.Seq[*metadata.Topic] {
+func (v *View) All() iter.Seq[*metadata.Topic] { return v.list(func(uint32) bool { return true }) }
+
+// Led iterates over the active topics of the metadata shards that this broker leads.
+func (v *View) Led() iter.Seq[*metadata.Topic] { return v.list(v.Leader) }
+
+func (v *View) list(wanted func(vnode uint32) bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, vnode := range v.Vnodes() {
+			if !wanted(vnode) {
+				continue
+			}
 			for _, t := range v.CachedTopics(vnode) {
 				if !yield(t) {
 					return

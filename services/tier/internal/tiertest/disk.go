@@ -27,6 +27,7 @@ func (b *Broker) OpenSealed(id storage.SegmentID) (io.ReaderAt, int64, func(), e
 func (b *Broker) Info(id storage.SegmentID) (rangelog.Info, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.InfoCalls.Add(1)
 	first, ok := b.First[id]
 	if !ok {
 		return rangelog.Info{}, storage.ErrUnknownSegment

@@ -102,8 +102,9 @@ type Broker struct {
 	Own       *memstore.Store
 	Copying   []storage.SegmentID // see Busy
 	Scrubs    atomic.Int32        // of its journal
-	Unmounted bool                // its directory is not a bucket yet
-	Stale     *metadata.View      // see cached
+	InfoCalls atomic.Int32
+	Unmounted bool           // its directory is not a bucket yet
+	Stale     *metadata.View // see cached
 	// Narrow, if not nil, is the key index of Fetcher.
 	Narrow func(context.Context, storage.RangeID, *keyindex.Query) bool
 
