@@ -20,17 +20,20 @@ var scaleBrokers = flag.Int("sim.brokers", 4, "the cluster size of TestCostOfAFa
 // cost is what some brokers have sent, and the Raft entries that the first has applied.
 type cost struct {
 	world.Traffic
-	commands int
+	busiestRaft int // the most Raft messages of one broker
+	commands    int
 }
 
 func (f *fixture) measure(brokers []*world.Broker, during func()) (c cost) {
+	raft := make([]int, len(brokers))
 	add := func(sign int) {
-		for _, b := range brokers {
+		for i, b := range brokers {
 			sent := b.Sent()
 			c.RPC += sign * sent.RPC
 			c.Raft += sign * sent.Raft
 			c.Gossip += sign * sent.Gossip
 			c.Dials += sign * sent.Dials
+			raft[i] += sign * sent.Raft
 		}
 		for _, g := range call(f, f.adminOf(brokers[0]).GetClusterStatus, &v1.GetClusterStatusRequest{}).GetGroups() {
 			c.commands += sign * int(g.GetApplied())
@@ -39,6 +42,7 @@ func (f *fixture) measure(brokers []*world.Broker, during func()) (c cost) {
 	add(-1)
 	during()
 	add(1)
+	c.busiestRaft = slices.Max(raft)
 	return c
 }
 
@@ -75,8 +79,11 @@ func TestCostOfAFailover(t *testing.T) {
 			simulate(t, setup{brokers: *scaleBrokers}, func(f *fixture) {
 				const partitions, window = 600, 10 * time.Second
 				f.writePartitions(partitions)
-				victim := f.findPrimary(topic)
-				others, ranges := without(f.Brokers(), victim), f.countPrimaries()[idOf(victim)]
+				primaries := f.countPrimaries()
+				victim := slices.MaxFunc(f.Brokers(), func(a, b *world.Broker) int {
+					return primaries[idOf(a)] - primaries[idOf(b)]
+				})
+				others, ranges := without(f.Brokers(), victim), primaries[idOf(victim)]
 				f.Sleep(window)
 				idle := f.measure(others, func() { f.Sleep(window) })
 				busy := f.measure(others, func() {
@@ -84,14 +91,8 @@ func TestCostOfAFailover(t *testing.T) {
 					stop(f, victim)
 					f.Sleep(time.Until(end))
 				})
-				f.t.Logf(
-					"%d brokers in %v: idle %+v, with %d ranges to move %+v",
-					len(others),
-					window,
-					idle,
-					ranges,
-					busy,
-				)
+				f.t.Logf("%d brokers in %v: idle %+v, with %d ranges to move %+v",
+					len(others), window, idle, ranges, busy)
 				if after := f.countPrimaries(); after[idOf(victim)] > 0 || after.sum() != partitions {
 					f.t.Fatalf("the primaries are %v", after)
 				}
