@@ -86,7 +86,7 @@ func (f *requestFaults) describe(now time.Time, isOwn bool) string {
 		if op == "delete" && errors.Is(err, objectstore.ErrDenied) { // the next one may be an hour away
 			text += ", then run `malachi sweep`"
 		}
-		// A probe could not clear it, because a bucket can refuse only some keys or storage classes.
+		// A probe must not clear it: a bucket can refuse only some keys or storage classes.
 		if recent[op] == nil {
 			text += " (this broker has not retried in the last 2 minutes)"
 		}

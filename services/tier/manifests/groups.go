@@ -40,7 +40,7 @@ type groupBackup struct {
 	changed bool                      // since the backup
 }
 
-// isCurrent reports whether a restore from the backup would put each group where a new backup would.
+// isCurrent reports whether a restore from the backup would put each group where a new one would.
 func (p *groupBackup) isCurrent(groups []controlplane.NamedGroup) bool {
 	return slices.EqualFunc(p.groups, groups, func(old, g controlplane.NamedGroup) bool {
 		return old.Name == g.Name && isRestoredAlike(old.Group, g)
