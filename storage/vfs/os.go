@@ -12,7 +12,6 @@ import (
 	"os"
 	"path"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 
@@ -58,13 +57,30 @@ func NewOS(root string) (*OS, error) {
 // Close releases the root directory. Files that are open stay usable.
 func (o *OS) Close() error { return errors.Join(o.top.Close(), o.root.Close()) }
 
+// openInRoot opens a clean name. os.Root needs several system calls for each element of a name, so
+// it runs only where the kernel cannot confine the name itself, and to report unusual errors.
+func (o *OS) openInRoot(clean string, flag int) (*os.File, error) {
+	fd := -1
+	err := onFD(o.top, clean, "openat", func(top int) (err error) {
+		fd, err = openBeneath(top, clean, flag)
+		return err
+	})
+	switch {
+	case err == nil:
+		return os.NewFile(uintptr(fd), path.Join(o.root.Name(), clean)), nil
+	case errors.Is(err, syscall.ENOENT), errors.Is(err, syscall.EEXIST):
+		return nil, err
+	}
+	return o.root.OpenFile(clean, flag, filePerm)
+}
+
 // open opens a regular file.
 func (o *OS) open(name string, flag int) (*os.File, error) {
 	clean, err := CleanName(name)
 	if err != nil {
 		return nil, err
 	}
-	f, err := o.root.OpenFile(clean, flag, filePerm)
+	f, err := o.openInRoot(clean, flag)
 	if err != nil {
 		return nil, mapOpenErr(err)
 	}
@@ -238,6 +254,9 @@ func (o *OS) MkdirAll(name string) error {
 	if err != nil {
 		return err
 	}
+	if d, err := o.openDir(clean); err == nil {
+		return d.Close()
+	}
 	return mapErr(o.root.MkdirAll(clean, dirPerm))
 }
 
@@ -247,7 +266,7 @@ func (o *OS) openDir(name string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	f, err := o.root.OpenFile(clean, os.O_RDONLY|syscall.O_DIRECTORY, 0)
+	f, err := o.openInRoot(clean, os.O_RDONLY|syscall.O_DIRECTORY)
 	return f, mapOpenErr(err)
 }
 
@@ -257,35 +276,29 @@ func (o *OS) List(name string) ([]DirEntry, error) {
 	if err != nil {
 		return nil, err
 	}
-	entries, err := d.ReadDir(-1)
-	if err = errors.Join(mapErr(err), d.Close()); err != nil {
-		return nil, err
+	defer d.Close() //nolint:errcheck // it was only read
+	names, err := d.Readdirnames(-1)
+	if err != nil {
+		return nil, mapErr(err)
 	}
-	out := make([]DirEntry, 0, len(entries))
-	for _, e := range entries {
-		if e.IsDir() { // needs no stat, so thousands of directories cost one read
-			out = append(out, DirEntry{Name: e.Name(), Dir: true})
-			continue
+	slices.Sort(names)
+	out := make([]DirEntry, 0, len(names))
+	for _, entry := range names {
+		var st unix.Stat_t
+		err := onFD(d, path.Join(name, entry), "statat", func(fd int) error {
+			return retry(func() error { return unix.Fstatat(fd, entry, &st, unix.AT_SYMLINK_NOFOLLOW) })
+		})
+		switch {
+		case IsNotExist(err): // removed since
+		case err != nil:
+			return nil, err
+		case st.Mode&unix.S_IFMT == unix.S_IFDIR:
+			out = append(out, DirEntry{Name: entry, Dir: true})
+		default:
+			out = append(out, DirEntry{Name: entry, Size: st.Size})
 		}
-		info, err := o.root.Lstat(path.Join(path.Clean(name), e.Name()))
-		if IsNotExist(err) {
-			continue // removed since
-		}
-		if err != nil {
-			return nil, mapErr(err)
-		}
-		out = append(out, dirEntry(info))
 	}
-	slices.SortFunc(out, func(a, b DirEntry) int { return strings.Compare(a.Name, b.Name) })
 	return out, nil
-}
-
-func dirEntry(info fs.FileInfo) DirEntry {
-	e := DirEntry{Name: info.Name(), Size: info.Size(), Dir: info.IsDir()}
-	if e.Dir {
-		e.Size = 0
-	}
-	return e
 }
 
 // Stat implements FS.
@@ -298,9 +311,10 @@ func (o *OS) Stat(name string) (DirEntry, error) {
 	if err != nil {
 		return DirEntry{}, mapErr(err)
 	}
-	e := dirEntry(info)
-	e.Name = path.Base(clean)
-	return e, nil
+	if info.IsDir() {
+		return DirEntry{Name: path.Base(clean), Dir: true}, nil
+	}
+	return DirEntry{Name: path.Base(clean), Size: info.Size()}, nil
 }
 
 // SyncDir implements FS.

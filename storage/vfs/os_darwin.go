@@ -11,6 +11,8 @@ import (
 
 const directFlags = 0
 
+func openBeneath(int, string, int) (int, error) { return -1, errors.ErrUnsupported }
+
 func dataSync(fd int) error {
 	return syncWithFallback(func() error {
 		_, err := unix.FcntlInt(uintptr(fd), unix.F_FULLFSYNC, 0)

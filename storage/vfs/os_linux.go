@@ -11,6 +11,18 @@ import (
 // directFlags make each write durable when it returns.
 const directFlags = unix.O_DIRECT | unix.O_DSYNC
 
+// openBeneath opens a name that must resolve within dir, in one system call. It needs Linux 5.6.
+func openBeneath(dir int, name string, flag int) (fd int, err error) {
+	how := unix.OpenHow{
+		Flags:   uint64(flag | unix.O_CLOEXEC | unix.O_LARGEFILE),
+		Resolve: unix.RESOLVE_BENEATH | unix.RESOLVE_NO_SYMLINKS, // os.Root decides about links
+	}
+	if flag&unix.O_CREAT != 0 {
+		how.Mode = filePerm
+	}
+	return unix.Openat2(dir, name, &how)
+}
+
 // dataSync makes the bytes and the size durable.
 func dataSync(fd int) error {
 	return retry(func() error { return unix.Fdatasync(fd) })
