@@ -47,7 +47,7 @@ func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica, epoch time.Time
 		}
 		wait = contactInterval / 100
 		if !r.stale.Swap(true) {
-			c.notifyAllWatchers() // ends the long polls
+			c.notifyLeaderChanged() // ends the long polls
 		}
 	}
 }

@@ -151,6 +151,12 @@ func (c *Core) notifyAllWatchers() {
 	c.groupTopicChanges.PublishAll()
 }
 
+// notifyLeaderChanged is notifyAllWatchers for a shard whose topics are unchanged.
+func (c *Core) notifyLeaderChanged() {
+	c.changes.PublishLeaders()
+	c.groupChanges.PublishLeaders()
+}
+
 // notifyRerouted announces that topics may have another vnode, and so another coordinator.
 func (c *Core) notifyRerouted() {
 	c.rerouted.Fire()

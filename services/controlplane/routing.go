@@ -160,7 +160,7 @@ func (c *Core) leaderChanged(shard, leader uint64) {
 	if r := c.routes.Load().vnode(uint32(shard - raft.VnodeShard)); r != nil {
 		r.leader.Store(leader)
 		c.Reconciler.Invalidate(shard)
-		c.notifyAllWatchers()
+		c.notifyLeaderChanged()
 	}
 }
 

@@ -173,8 +173,8 @@ func (s *Store) initFile(r *replica, reserve int64) error {
 }
 
 func (s *Store) newFile(r *replica) (vfs.File, error) {
-	s.dirMu.Lock()
-	defer s.dirMu.Unlock()
+	s.dirMu.RLock()
+	defer s.dirMu.RUnlock()
 	if err := s.fs.MkdirAll(path.Dir(r.name)); err != nil {
 		return nil, s.handleIOError(err)
 	}

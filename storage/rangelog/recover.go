@@ -29,16 +29,18 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		cfg.CheckpointEvery = defaultCheckpointEvery
 	}
 	s := &Store{
-		cfg: cfg, deps: deps, fs: deps.FS, log: deps.Logger,
+		cfg: cfg, deps: deps, log: deps.Logger,
 		replicas:     map[storage.SegmentID]*replica{},
 		busy:         map[storage.SegmentID]struct{}{},
 		unsyncedDirs: map[string]struct{}{},
 		index:        newLiveIndex(),
 		verifying:    make(chan struct{}, diskWorkers),
+		sealSyncs:    make(chan struct{}, maxSealSyncs),
 		failedSignal: make(chan struct{}),
 		placeWorkers: diskWorkers,
 		joinBuffers:  sync.Pool{New: func() any { return new([]byte) }},
 	}
+	s.fs = serialSyncFS{deps.FS, s, make(chan struct{}, 1)}
 	s.files = openfiles.New(s.fs, cfg.OpenFiles, s.fail)
 	s.recovered.Damaged = map[storage.SegmentID]error{}
 	cfg.Journal.Reserve = s.CheckSpace()

@@ -410,10 +410,7 @@ func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	}
 	r.reserved.Store(size)
 	if err == nil {
-		err = r.file.Sync()
-	}
-	if err == nil {
-		err = s.syncName(r)
+		err = s.syncSealed(r)
 	}
 	if err != nil {
 		return s.handleIOError(fmt.Errorf("complete %s: %w", r.name, err))

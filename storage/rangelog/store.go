@@ -52,7 +52,7 @@ type Config struct {
 	// not block all callers. Default 2 s.
 	ReserveTimeout time.Duration
 	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter
-	// of what the process may open, and at most 4,096.
+	// of what the process may open.
 	OpenFiles int
 	// MustExist makes Open fail if the journal is missing.
 	MustExist bool
@@ -87,6 +87,7 @@ type Store struct {
 	busy         map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
 	index        liveIndex                      // of replicas
 	unsyncedDirs map[string]struct{}            // directories with entries that no SyncDir has made durable yet
+	nextSealSync *syncBatch                     // waits for one of sealSyncs; nil if none does
 
 	// applyMu is held while commit groups are applied and while a checkpoint is captured, so a
 	// checkpoint never reflects part of a group.
@@ -100,9 +101,10 @@ type Store struct {
 	joinBuffers  sync.Pool   // of *[]byte
 
 	verifying chan struct{} // limits the files that are verified at a time
+	sealSyncs chan struct{} // see maxSealSyncs
 
-	dirMu            sync.Mutex  // making and removing of directories
-	applying         atomic.Bool // the applier is running
+	dirMu            sync.RWMutex // held exclusively to remove directories, which a new file may need
+	applying         atomic.Bool  // the applier is running
 	checkpointing    atomic.Bool
 	diskFull         atomic.Bool
 	refusedBytes     atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
@@ -416,6 +418,13 @@ func (s *Store) List() ([]storage.SegmentID, error) {
 func (s *Store) ListTopic(topic storage.TopicUID) ([]storage.SegmentID, error) {
 	var out []storage.SegmentID
 	err := layout.WalkTopic(s.fs, topic, func(id storage.SegmentID) { out = append(out, id) })
+	return out, err
+}
+
+// ListRange is List for one range.
+func (s *Store) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
+	var out []storage.SegmentID
+	err := layout.WalkRange(s.fs, r, func(id storage.SegmentID) { out = append(out, id) })
 	return out, err
 }
 

@@ -14,19 +14,30 @@ const maxFullScanInterval = time.Hour
 type Disk interface {
 	List() ([]storage.SegmentID, error)
 	ListTopic(storage.TopicUID) ([]storage.SegmentID, error)
+	ListRange(storage.RangeID) ([]storage.SegmentID, error)
 }
 
-// ListReplicas returns the local replicas of the topics that are due.
+// ListReplicas returns the local replicas of the ranges that may have changed. due must come from
+// Join.
 func ListReplicas(due watch.Changes, disk Disk) (out []storage.SegmentID, _ error) {
 	if due.All {
 		return disk.List()
 	}
 	for _, uid := range due.Topics {
-		ids, err := disk.ListTopic(uid)
-		if err != nil {
-			return nil, err
+		if due.Segments[uid] == nil {
+			ids, err := disk.ListTopic(uid)
+			if err != nil {
+				return nil, err
+			}
+			out = append(out, ids...)
 		}
-		out = append(out, ids...)
+		for _, changed := range due.Segments[uid] {
+			ids, err := disk.ListRange(changed.Range)
+			if err != nil {
+				return nil, err
+			}
+			out = append(out, ids...)
+		}
 	}
 	return out, nil
 }

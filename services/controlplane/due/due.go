@@ -136,14 +136,45 @@ func ReadConditions(cp Shards) any {
 	return out
 }
 
-// Join returns the topics that are in a or b.
+// Join returns the changes that are in a or b. Of the segments of one range, it keeps only one.
 func Join(a, b watch.Changes) watch.Changes {
 	if a.All || b.All {
 		return watch.Changes{All: true}
 	}
 	uids := slices.Concat(a.Topics, b.Topics)
 	slices.SortFunc(uids, func(a, b storage.TopicUID) int { return bytes.Compare(a[:], b[:]) })
-	return watch.Changes{Topics: slices.Compact(uids)}
+	out := watch.Changes{Topics: slices.Compact(uids), Segments: map[storage.TopicUID][]storage.SegmentID{}}
+	seen := map[storage.RangeID]bool{}
+	for _, uid := range out.Topics {
+		for _, id := range slices.Concat(a.Segments[uid], b.Segments[uid]) {
+			if !seen[id.Range] {
+				seen[id.Range] = true
+				out.Segments[uid] = append(out.Segments[uid], id)
+			}
+		}
+	}
+	for _, side := range []watch.Changes{a, b} {
+		for _, uid := range side.Topics {
+			if side.Segments[uid] == nil {
+				delete(out.Segments, uid)
+			}
+		}
+	}
+	return out
+}
+
+// Ranges iterates over the ranges of a due topic that may have changed. due must come from Join.
+func Ranges(due watch.Changes, t *metadata.Topic) iter.Seq[*metadata.Range] {
+	if due.Segments[t.UID] == nil {
+		return slices.Values(t.Ranges())
+	}
+	return func(yield func(*metadata.Range) bool) {
+		for _, id := range due.Segments[t.UID] {
+			if r := t.Range(id.Range); r != nil && !yield(r) {
+				return
+			}
+		}
+	}
 }
 
 // Cache looks up topics, including those that are being deleted.

@@ -32,6 +32,8 @@ type Watcher struct {
 	of *Hub
 	ch chan struct{}
 
+	ignoresLeaders bool // guarded by of.mu
+
 	mu     sync.Mutex
 	all    bool
 	topics map[storage.TopicUID][]storage.SegmentID // nil if more than those segments has changed
@@ -59,6 +61,15 @@ func (h *Hub) Watch() *Watcher {
 
 // C returns a channel that is ready when there are changes to Take.
 func (w *Watcher) C() <-chan struct{} { return w.ch }
+
+// IgnoreLeaders makes a change of leaders no reason to report All, for a loop that does the same
+// work under any leader. It returns w.
+func (w *Watcher) IgnoreLeaders() *Watcher {
+	w.of.mu.Lock()
+	defer w.of.mu.Unlock()
+	w.ignoresLeaders = true
+	return w
+}
 
 // Take returns what changed since the last Take. The local view holds those changes already.
 func (w *Watcher) Take() Changes {
@@ -129,11 +140,18 @@ func (h *Hub) Publish(uids []storage.TopicUID, segments ...storage.SegmentID) {
 }
 
 // PublishAll wakes all watchers and waiters.
-func (h *Hub) PublishAll() {
+func (h *Hub) PublishAll() { h.publishAll(false) }
+
+// PublishLeaders is PublishAll for a leader that has changed or was lost.
+func (h *Hub) PublishLeaders() { h.publishAll(true) }
+
+func (h *Hub) publishAll(onlyLeaders bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for w := range h.loops {
-		w.add(nil, nil, true)
+		if !onlyLeaders || !w.ignoresLeaders {
+			w.add(nil, nil, true)
+		}
 	}
 	for _, wakers := range h.waiters {
 		for w := range wakers {

@@ -613,6 +613,11 @@ func (w *Cluster) ListTopic(topic storage.TopicUID) (out []storage.SegmentID, er
 	return out, nil
 }
 
+// ListRange fakes the store method.
+func (w *Cluster) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
+	return slices.DeleteFunc(slices.Clone(w.Listed), func(id storage.SegmentID) bool { return id.Range != r }), nil
+}
+
 // answer counts a call, or fails if the broker is unreachable.
 func (b *Broker) answer(count *int) error {
 	if b.Unreachable {

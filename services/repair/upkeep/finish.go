@@ -21,12 +21,17 @@ import (
 // without a metadata change.
 const finishEvery = 5 * time.Second
 
-// finishConcurrency keeps one slow catch-up from delaying the appends that wait on other replicas.
-const finishConcurrency = 8
+const (
+	// finishConcurrency keeps one slow catch-up from delaying the appends that wait on other
+	// replicas, and lets the seals of a failover share their fsyncs.
+	finishConcurrency = 256
+	// maxCatchUps limits the replicas among those that fetch missing data, which takes memory.
+	maxCatchUps = 8
+)
 
 // FinishLoop runs Finish for the replicas whose metadata or state changes, until ctx is done.
 func (u *Upkeep) FinishLoop(ctx context.Context) {
-	w := u.deps.ControlPlane.Watch()
+	w := u.deps.ControlPlane.Watch().IgnoreLeaders()
 	defer w.Close()
 	tick := time.NewTicker(finishEvery)
 	defer tick.Stop()
@@ -172,6 +177,8 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 		// It verifies a restarted replica before it is extended.
 		return ferr
 	}
+	u.catchUps <- struct{}{} // every holder returns when ctx is done
+	defer func() { <-u.catchUps }()
 	for _, b := range seg.Replicas {
 		if b == u.deps.Self {
 			continue

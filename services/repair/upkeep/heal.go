@@ -72,10 +72,10 @@ func (s *suspects) takeAll() map[storage.SegmentID]bool {
 	return out
 }
 
-// healLoop runs Heal for the topics that change, have a damaged replica or have work left. It scans
+// healLoop runs Heal for the ranges that change, have a damaged replica or have work left. It scans
 // all replicas only to find files that were lost.
 func (u *Upkeep) healLoop(ctx context.Context) {
-	queue := due.NewQueue(u.deps.ControlPlane.Watch(), 0)
+	queue := due.NewQueue(u.deps.ControlPlane.Watch().IgnoreLeaders(), 0)
 	defer queue.Close()
 	queue.FullScanInterval = minWalkInterval
 	next := time.NewTimer(healEvery)
@@ -112,17 +112,17 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 type HealResult struct {
 	// Listed is the number of replicas that were on the disk.
 	Listed int
-	// Left holds the topics that had work, which another scan must confirm or retry.
+	// Left holds the ranges that had work, which another scan must confirm or retry.
 	Left watch.Changes
 	// Busy means that the next scan should follow soon.
 	Busy bool
 }
 
-// Heal scans the local replicas of some topics, and of those with a damaged replica. It rebuilds
+// Heal scans the local replicas of some ranges, and of those with a damaged replica. It rebuilds
 // missing or damaged ones and deletes those that were reassigned.
 func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	damaged := u.suspects.takeAll()
-	topics = due.Join(topics, findTopicsOf(maps.Keys(damaged)))
+	topics = due.Join(topics, describeAsChanges(maps.Keys(damaged)))
 	if !topics.All && len(topics.Topics) == 0 {
 		return HealResult{}
 	}
@@ -143,7 +143,7 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 		found = here
 	}
 	var repairs []repair
-	for t, seg := range Sealed(due.Topics(topics, u.deps.ControlPlane, u.deps.Topics)) {
+	for t, seg := range listSealed(due.Topics(topics, u.deps.ControlPlane, u.deps.Topics), topics) {
 		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
 		switch {
 		case seg.DeleteTime() != 0: // retention deletes it
@@ -162,15 +162,16 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 		}
 	}
 	found = append(found, u.dropFolded(ctx, held)...)
-	return HealResult{len(here), findTopicsOf(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
+	return HealResult{len(here), describeAsChanges(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
 }
 
-// findTopicsOf returns the topics of segments, possibly with duplicates.
-func findTopicsOf(ids iter.Seq[storage.SegmentID]) (out watch.Changes) {
+// describeAsChanges returns changes that make the ranges of segments due.
+func describeAsChanges(ids iter.Seq[storage.SegmentID]) watch.Changes {
+	segments := map[storage.TopicUID][]storage.SegmentID{}
 	for id := range ids {
-		out.Topics = append(out.Topics, id.Range.Topic)
+		segments[id.Range.Topic] = append(segments[id.Range.Topic], id)
 	}
-	return out
+	return watch.Changes{Topics: slices.Collect(maps.Keys(segments)), Segments: segments}
 }
 
 // collectOmitted saves the records that a cluster recovery left out, and reports success.

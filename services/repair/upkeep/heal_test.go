@@ -18,8 +18,8 @@ import (
 // disk counts how often it is listed.
 type disk struct {
 	Store
-	ids               []storage.SegmentID
-	walks, topicLists int
+	ids                           []storage.SegmentID
+	walks, topicLists, rangeLists int
 }
 
 func (d *disk) Live() []storage.SegmentID { return nil }
@@ -33,6 +33,11 @@ func (d *disk) List() ([]storage.SegmentID, error) { d.walks++; return d.ids, ni
 func (d *disk) ListTopic(uid storage.TopicUID) ([]storage.SegmentID, error) {
 	d.topicLists++
 	return slices.DeleteFunc(slices.Clone(d.ids), func(id storage.SegmentID) bool { return id.Range.Topic != uid }), nil
+}
+
+func (d *disk) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
+	d.rangeLists++
+	return slices.DeleteFunc(slices.Clone(d.ids), func(id storage.SegmentID) bool { return id.Range != r }), nil
 }
 
 // idleBroker has topics with one sealed segment each.
@@ -106,24 +111,47 @@ func TestIdleBrokerWalksLessOftenWithMoreReplicas(t *testing.T) {
 	}
 }
 
-func TestOnlyChangedAndDamagedTopicsAreListed(t *testing.T) {
-	for name, report := range map[string]func(*idleBroker, *Upkeep, storage.SegmentID){
-		"changed": func(b *idleBroker, _ *Upkeep, id storage.SegmentID) {
-			b.hub.Publish([]storage.TopicUID{id.Range.Topic})
-		},
-		"damaged": func(_ *idleBroker, u *Upkeep, id storage.SegmentID) { u.suspects.retryLater(id) },
+func TestOnlyWhatChangedOrIsDamagedIsListed(t *testing.T) {
+	for name, c := range map[string]struct {
+		report func(*idleBroker, *Upkeep, storage.SegmentID)
+		topics int
+	}{
+		"topic": {func(b *idleBroker, _ *Upkeep, id storage.SegmentID) {
+			b.hub.Publish([]storage.TopicUID{id.Range.Topic}, id)
+		}, 1},
+		"segment": {func(b *idleBroker, _ *Upkeep, id storage.SegmentID) {
+			b.hub.PublishLeaders()
+			b.hub.Publish(nil, id, id)
+		}, 0},
+		"damaged": {func(_ *idleBroker, u *Upkeep, id storage.SegmentID) { u.suspects.retryLater(id) }, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			const replicas, failures = 1000, 2
 			b, u := newIdleBroker(replicas)
 			walks, lists := b.runFor(t, u, time.Minute, func() {
-				report(b, u, b.ids[0])
+				c.report(b, u, b.ids[0])
 				b.ids, b.failures = b.ids[1:], failures
 			})
-			if walks != 0 || lists != failures+2 || len(b.ids) != replicas {
-				t.Errorf("%s: %d walks, %d topics listed, %d replicas", name, walks, lists, len(b.ids))
+			if walks != 0 || lists != c.topics || lists+b.rangeLists != failures+2 || len(b.ids) != replicas {
+				t.Errorf("%s: %d walks, %d topics and %d ranges listed, %d replicas",
+					name, walks, lists, b.rangeLists, len(b.ids))
 			}
 		})
+	}
+}
+
+func TestRangeThatWasNotListedIsNotRepaired(t *testing.T) {
+	b, u := newIdleBroker(1)
+	listed := b.ids[0]
+	topic := b.topics[listed.Range.Topic]
+	other := *topic.Segment(listed)
+	other.ID.Range.Seq++
+	b.topics[topic.UID] = topic.WithRecoveredRanges([]*metadata.Range{
+		topic.Ranges()[0], {ID: other.ID.Range, State: metadata.RangeActive, Closed: []*metadata.Segment{&other}},
+	}, 1)
+	b.ids = append(b.ids, other.ID)
+	if got := u.Heal(t.Context(), describeAsChanges(slices.Values(b.ids[:1]))); got.Listed != 1 || len(b.ids) != 2 {
+		t.Errorf("%d replicas were listed, and %d repaired", got.Listed, len(b.ids)-2)
 	}
 }
 

@@ -107,6 +107,7 @@ type Upkeep struct {
 	deps     Deps
 	suspects suspects
 	settled  atomic.Bool
+	catchUps chan struct{} // see maxCatchUps
 }
 
 // New returns the upkeep of a broker. It does no I/O.
@@ -114,7 +115,11 @@ func New(deps Deps) *Upkeep {
 	if deps.Keeper == nil {
 		deps.Keeper = keepNothing{}
 	}
-	return &Upkeep{deps: deps, suspects: suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)}}
+	return &Upkeep{
+		deps:     deps,
+		suspects: suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)},
+		catchUps: make(chan struct{}, maxCatchUps),
+	}
 }
 
 // Run runs the loops until ctx ends.
@@ -128,9 +133,14 @@ func (u *Upkeep) Run(ctx context.Context) error {
 
 // Sealed iterates over the non-empty sealed segments of topics.
 func Sealed(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topic, *metadata.Segment] {
+	return listSealed(topics, watch.Changes{All: true})
+}
+
+// listSealed is Sealed for the ranges that may have changed.
+func listSealed(topics iter.Seq[*metadata.Topic], changes watch.Changes) iter.Seq2[*metadata.Topic, *metadata.Segment] {
 	return func(yield func(*metadata.Topic, *metadata.Segment) bool) {
 		for t := range topics {
-			for _, r := range t.Ranges() {
+			for r := range due.Ranges(changes, t) {
 				for _, seg := range r.Closed {
 					if seg.HasData() && !yield(t, seg) {
 						return

@@ -300,9 +300,9 @@ const (
 )
 
 // sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets. Only a
-// change of the metadata makes a replica obsolete, so it lists the topics that have changed.
+// change of the metadata makes a replica obsolete, so it lists the ranges that have changed.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
-	queue := due.NewQueue(s.topics.Watch(), 0)
+	queue := due.NewQueue(s.topics.Watch().IgnoreLeaders(), 0)
 	defer queue.Close()
 	var again watch.Changes // one more sweep finds the replicas that were being created during the last
 	for wait := minLocalInterval; pause.For(ctx, wait) == nil; {

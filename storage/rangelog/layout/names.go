@@ -76,21 +76,27 @@ func walkTopicDir(fsys vfs.FS, topic string, fn func(storage.SegmentID), suffix 
 		if err != nil {
 			continue
 		}
-		files, err := fsys.List(rangeDir(id))
-		if vfs.IsNotExist(err) {
-			continue // removed since
+		if err := walkRangeDir(fsys, id, fn, suffix); err != nil {
+			return err
 		}
-		if err != nil {
-			return fmt.Errorf("list %s: %w", id, err)
-		}
-		for _, f := range files {
-			name, found := strings.CutSuffix(f.Name, suffix)
-			if !found {
-				continue
-			}
-			if seq, ok := parseFileName(name); ok && !f.Dir {
-				fn(storage.SegmentID{Range: id, Seq: seq})
-			}
+	}
+	return nil
+}
+
+// WalkRange is Walk for the segments of one range.
+func WalkRange(fsys vfs.FS, id storage.RangeID, fn func(storage.SegmentID)) error {
+	return walkRangeDir(fsys, id, fn, "")
+}
+
+func walkRangeDir(fsys vfs.FS, id storage.RangeID, fn func(storage.SegmentID), suffix string) error {
+	files, err := fsys.List(rangeDir(id))
+	if err != nil && !vfs.IsNotExist(err) {
+		return fmt.Errorf("list %s: %w", id, err)
+	}
+	for _, f := range files {
+		name, found := strings.CutSuffix(f.Name, suffix)
+		if seq, ok := parseFileName(name); found && ok && !f.Dir {
+			fn(storage.SegmentID{Range: id, Seq: seq})
 		}
 	}
 	return nil

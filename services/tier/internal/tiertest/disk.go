@@ -48,6 +48,12 @@ func (b *Broker) ListTopic(uid storage.TopicUID) ([]storage.SegmentID, error) {
 	return slices.DeleteFunc(all, func(id storage.SegmentID) bool { return id.Range.Topic != uid }), err
 }
 
+// ListRange implements tier.Disk.
+func (b *Broker) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
+	all, err := b.List()
+	return slices.DeleteFunc(all, func(id storage.SegmentID) bool { return id.Range != r }), err
+}
+
 // Damaged implements tier.Disk.
 func (b *Broker) Damaged(id storage.SegmentID) { b.Do(func() { b.damaged = append(b.damaged, id) }) }
 

@@ -1,0 +1,79 @@
+package rangelog
+
+import (
+	"errors"
+	"path"
+
+	"github.com/malachilog/malachi/storage/vfs"
+)
+
+// maxSealSyncs limits the concurrent sync batches. With two, a large file does not delay all seals.
+const maxSealSyncs = 2
+
+// syncBatch holds sealed files that are made durable together.
+type syncBatch struct {
+	files []*replica
+	done  chan struct{}
+	err   error // once done is closed
+}
+
+// syncSealed makes a file and its name durable. Calls that wait for a slot share it, so that
+// a failover needs a few syncs of the file system instead of several fsyncs for each segment.
+func (s *Store) syncSealed(r *replica) error {
+	s.mu.Lock()
+	b, leads := s.nextSealSync, s.nextSealSync == nil
+	if leads {
+		b = &syncBatch{done: make(chan struct{})}
+		s.nextSealSync = b
+	}
+	b.files = append(b.files, r)
+	s.mu.Unlock()
+	if leads {
+		s.sealSyncs <- struct{}{}
+		s.mu.Lock()
+		s.nextSealSync = nil // before the sync, which may miss what is written after it has begun
+		s.mu.Unlock()
+		b.err = s.syncWithNames(b.files)
+		<-s.sealSyncs
+		close(b.done)
+	}
+	<-b.done
+	return b.err
+}
+
+// syncWithNames makes files durable, and their names unless they already are.
+func (s *Store) syncWithNames(files []*replica) error {
+	work, listed := &unsynced{files: files}, map[string]bool{}
+	for _, r := range files {
+		if r.nameDurable.Load() {
+			continue
+		}
+		for d := path.Dir(r.name); !listed[d]; d = path.Dir(d) { // "." is its own parent
+			listed[d] = true
+			work.dirs = append(work.dirs, d)
+		}
+	}
+	return s.syncWork(work)
+}
+
+// serialSyncFS runs one SyncFS at a time, and fails the store before the next. The kernel reports a
+// write error to only one call, so another could otherwise succeed although its data is lost
+// (INV-D8).
+type serialSyncFS struct {
+	vfs.FS
+	store *Store
+	turn  chan struct{}
+}
+
+func (f serialSyncFS) SyncFS(name string) error {
+	f.turn <- struct{}{}
+	defer func() { <-f.turn }()
+	if err := f.store.Failed(); err != nil {
+		return err
+	}
+	err := f.FS.SyncFS(name)
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) && !isOutOfDescriptors(err) {
+		f.store.fail(err)
+	}
+	return err
+}
