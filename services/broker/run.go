@@ -117,7 +117,8 @@ func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
 	}
 }
 
-// handOver moves primaries and Raft leaderships to other brokers, using at most half of DrainGrace.
+// handOver moves Raft leaderships and primaries to other brokers, using at most half of DrainGrace.
+// The leaderships go first, so that the seals run on brokers that stay and can complete them.
 func (b *Broker) handOver(ctx context.Context) {
 	others := false
 	for _, o := range b.listPlacementBrokers() {
@@ -128,7 +129,13 @@ func (b *Broker) handOver(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, b.cfg.DrainGrace/2)
 	defer cancel()
-	b.coord.HandOver(ctx)
+	first, cancelFirst := context.WithTimeout(ctx, b.cfg.DrainGrace/10)
+	defer cancelFirst()
+	_ = b.cp.Reconciler.HandOver(first) // it is repeated below
+	if left := b.coord.HandOver(ctx); left > 0 {
+		b.log.WarnContext(ctx, "not every primary was handed over in time; the other brokers will take them over. "+
+			"With many ranges, raise drain_grace", "segments", left)
+	}
 	if err := b.cp.Reconciler.HandOver(ctx); err != nil {
 		b.log.InfoContext(ctx, "not every metadata group was handed over", "error", err)
 	}

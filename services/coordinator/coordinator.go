@@ -3,6 +3,7 @@
 //
 //   - reconcile.go and triggers.go find the segments to seal, and seal.go runs the seal protocol.
 //   - leaders.go moves the primaries of Kafka partitions back to their leaders.
+//   - handover.go moves the primaries of this broker away before it stops.
 //   - placement.go chooses the replicas of the next segment, and open.go opens it.
 //   - replace.go splits and merges ranges. Every primary requests splits through package autosplit.
 //   - remove.go deletes the data of deleted topics.
@@ -21,6 +22,7 @@ import (
 	"iter"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -161,6 +163,7 @@ type Coordinator struct {
 	extends      chan struct{}    // see maxExtends
 	running      chan struct{}    // closed by Run
 	sealLog      sealLog
+	sealFailed   atomic.Bool // a background seal has left its segment open since the last full pass
 
 	mu          sync.Mutex
 	group       *errgroup.Group // of Run; nil before it
@@ -170,11 +173,14 @@ type Coordinator struct {
 	changes     map[storage.RangeID]chan struct{} // closed when the range's split or merge ends
 	eagerOpens  chan struct{}                     // limits concurrent background opens
 	avoid       map[storage.RangeID]map[storage.BrokerID]avoidance
+	stopping    map[storage.BrokerID]avoidance  // avoided for all ranges
 	asked       map[storage.SegmentID]time.Time // time of the last seal request
 	askedPruned time.Time
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
+
+	lateOpens map[storage.BrokerID]map[storage.SegmentID]wire.Open // see addLateOpen
 }
 
 // New returns a coordinator. It does no I/O.
@@ -197,9 +203,11 @@ func New(cfg Config, deps Deps) *Coordinator {
 		busy:         map[string]bool{},
 		changes:      map[storage.RangeID]chan struct{}{},
 		avoid:        map[storage.RangeID]map[storage.BrokerID]avoidance{},
+		stopping:     map[storage.BrokerID]avoidance{},
 		asked:        map[storage.SegmentID]time.Time{},
 		unconfirmed:  map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},
+		lateOpens:    map[storage.BrokerID]map[storage.SegmentID]wire.Open{},
 	}
 	return c
 }

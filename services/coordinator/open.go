@@ -4,8 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -24,6 +27,8 @@ const (
 	openRetryDelay = 500 * time.Millisecond
 	// maxSealsPerOpen limits the segments that one call seals before it fails.
 	maxSealsPerOpen = 5
+	// maxLateOpens limits the concurrent retries at one follower.
+	maxLateOpens = 16
 )
 
 // ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none,
@@ -270,35 +275,82 @@ func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	return failing && c.deps.Now().Sub(since) >= 3*openTimeout
 }
 
-// retryLateFollowers retries the idempotent open until all followers have confirmed or the segment
-// is sealed. late have already failed, and pending more results will arrive on answers.
+// retryLateFollowers has the idempotent open retried until all followers have confirmed or the
+// segment is sealed. late have already failed, and pending more results will arrive on answers.
 func (c *Coordinator) retryLateFollowers(
 	seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int,
 ) {
-	if len(late)+pending == 0 {
+	for _, b := range late {
+		c.addLateOpen(b, seg.ID, o)
+	}
+	if pending == 0 {
 		return
 	}
-	c.spawnOne("open "+seg.ID.String(), func(ctx context.Context) {
+	c.spawn(func(context.Context) {
 		for range pending {
 			if a := <-answers; a.err != nil {
-				late = append(late, a.b)
+				c.addLateOpen(a.b, seg.ID, o)
 			}
-		}
-		for len(late) > 0 && ctx.Err() == nil {
-			_ = pause.For(ctx, openRetryDelay)
-			if !c.stillOpen(seg.ID) {
-				return
-			}
-			brokers := c.brokersByID()
-			late = slices.DeleteFunc(late, func(b storage.BrokerID) bool {
-				if brokers[b].Absent {
-					return false
-				}
-				err := c.openReplica(ctx, b, o)
-				return err == nil || isFencedOrSealed(err)
-			})
 		}
 	})
+}
+
+// addLateOpen queues an open for a follower. One goroutine retries all opens of a broker, so that
+// an outage costs the same for any number of segments.
+func (c *Coordinator) addLateOpen(b storage.BrokerID, id storage.SegmentID, o wire.Open) {
+	c.mu.Lock()
+	first := c.lateOpens[b] == nil
+	if first {
+		c.lateOpens[b] = map[storage.SegmentID]wire.Open{}
+	}
+	c.lateOpens[b][id] = o
+	c.mu.Unlock()
+	if first {
+		c.spawn(func(ctx context.Context) {
+			for more := true; more && pause.For(ctx, openRetryDelay) == nil; {
+				more = c.retryLateOpens(ctx, b)
+			}
+		})
+	}
+}
+
+// retryLateOpens retries the opens of a follower in random order, until one fails. It reports
+// whether any are left.
+func (c *Coordinator) retryLateOpens(ctx context.Context, b storage.BrokerID) (more bool) {
+	c.mu.Lock()
+	opens := maps.Clone(c.lateOpens[b])
+	c.mu.Unlock()
+	forget := func(id storage.SegmentID) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.lateOpens[b], id)
+	}
+	absent := c.brokersByID()[b].Absent
+	calls, failed := errgroup.WithContext(ctx)
+	calls.SetLimit(maxLateOpens)
+	for id, o := range opens {
+		if !c.stillOpen(id) {
+			forget(id)
+			continue
+		}
+		if absent || failed.Err() != nil {
+			break
+		}
+		calls.Go(func() error {
+			if err := c.openReplica(ctx, b, o); err != nil && !isFencedOrSealed(err) {
+				return err
+			}
+			forget(id)
+			return nil
+		})
+	}
+	_ = calls.Wait() // the next round retries
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if more = len(c.lateOpens[b]) > 0; !more {
+		delete(c.lateOpens, b)
+	}
+	return more
 }
 
 func (c *Coordinator) stillOpen(id storage.SegmentID) bool {

@@ -2,7 +2,9 @@ package coordinator
 
 import (
 	"context"
+	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -74,6 +76,36 @@ func TestPrimaryThatCannotOpenIsReplaced(t *testing.T) {
 		head := w.Topic(seg.ID.Range.Topic).Owners()[0].Open
 		if head == nil || head.Primary() == brokerB || len(c.AllBlocked()) > 0 {
 			t.Errorf("head: %+v; blocked: %v", head, c.AllBlocked())
+		}
+	})
+}
+
+func TestUnreachableFollowerIsRetriedForFewSegmentsUntilItResponds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const segments = 10 * maxLateOpens
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c, follower := w.coordinator(), w.Brokers[brokerC]
+		follower.OpenErr = storage.ErrUnavailable
+		for i := range segments {
+			seg := w.AddOpen(w.AddTopic(fmt.Sprint("t", i)), 2, brokerA, brokerB, brokerC)
+			if _, err := c.openReplicas(t.Context(), seg); err != nil {
+				t.Fatal(err)
+			}
+		}
+		countOpens := func(within time.Duration) (n int) {
+			synctest.Wait()
+			w.Do(func() { follower.Opened = 0 })
+			after(within)
+			synctest.Wait()
+			w.Do(func() { n = follower.Opened })
+			return n
+		}
+		if n := countOpens(openRetryDelay); n == 0 || n > maxLateOpens+1 {
+			t.Errorf("%d retries while the follower fails", n)
+		}
+		w.Do(func() { follower.OpenErr = nil })
+		if n := countOpens(time.Minute); n != segments {
+			t.Errorf("%d opens of %d segments once it responds", n, segments)
 		}
 	})
 }

@@ -110,17 +110,25 @@ func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.Broker
 	}
 }
 
+func (c *Coordinator) avoidStopping(b storage.BrokerID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.stopping[b] = avoidance{c.deps.Now().Add(avoidFor), c.bootOf(b)}
+}
+
 func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, out := c.deps.Now(), map[storage.BrokerID]bool{}
-	maps.DeleteFunc(c.avoid[id], func(b storage.BrokerID, a avoidance) bool {
-		return now.After(a.until) || c.bootOf(b) != a.boot
-	})
-	for b := range c.avoid[id] {
-		out[b] = true
+	for _, avoided := range []map[storage.BrokerID]avoidance{c.avoid[id], c.stopping} {
+		maps.DeleteFunc(avoided, func(b storage.BrokerID, a avoidance) bool {
+			return now.After(a.until) || c.bootOf(b) != a.boot
+		})
+		for b := range avoided {
+			out[b] = true
+		}
 	}
-	if len(out) == 0 {
+	if len(c.avoid[id]) == 0 {
 		delete(c.avoid, id)
 	}
 	return out

@@ -3,9 +3,9 @@ package coordinator
 import (
 	"context"
 	"maps"
+	"reflect"
 	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -15,17 +15,14 @@ import (
 )
 
 const (
-	// steadyInterval is how often all topics are reconciled while the cluster is steady.
+	// steadyInterval is how often all topics are reconciled while nothing changes.
 	steadyInterval = 10 * time.Second
 	// See rollDueSegments.
 	rollDelayPerSegment = 10 * time.Millisecond
 	maxRollDelay        = 3 * time.Second
-	// handOverPerSegment is the time that the coordinators get for each segment before a handover
-	// repeats its requests.
-	handOverPerSegment = 500 * time.Microsecond
 )
 
-// steadyState holds the inputs of a pass over all topics that found nothing to do.
+// steadyState holds the inputs of a pass over all topics that left nothing to do.
 type steadyState struct {
 	at      time.Time // zero if there has been work since
 	state   *root.State
@@ -56,8 +53,8 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	}
 }
 
-// reconcileChanges reconciles the topics and ranges that changed. It reports whether there was
-// work.
+// reconcileChanges reconciles the topics and ranges that changed. It reports whether work is
+// left.
 func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
 	if changes.All {
 		return c.reconcileAll()
@@ -81,14 +78,14 @@ func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
 	return busy
 }
 
-// reconcileUnlessSteady reconciles all topics, unless all brokers are healthy, the root state is
-// unchanged, and there has been nothing to do in the last pass or since.
+// reconcileUnlessSteady reconciles all topics, unless the brokers and the root state are unchanged,
+// and no work has been left in the last pass or since. A seal in progress needs no further pass.
 func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
 	same := func(a, b placement.Broker) bool {
-		return a.Stable() && b.Stable() && int64(a.SettledAt) <= last.at.UnixNano()
+		return reflect.DeepEqual(a, b) && int64(a.SettledAt) <= last.at.UnixNano()
 	}
-	if now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
+	if !c.sealFailed.Swap(false) && now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
 		maps.EqualFunc(now.brokers, last.brokers, same) {
 		c.retryUnconfirmed()
 		return
@@ -99,7 +96,7 @@ func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	}
 }
 
-// reconcileAll reports whether it found work.
+// reconcileAll reports whether work is left.
 func (c *Coordinator) reconcileAll() (busy bool) {
 	cp, brokers := c.deps.ControlPlane, c.brokersByID()
 	c.retryUnconfirmed()
@@ -118,7 +115,7 @@ func (c *Coordinator) reconcileAll() (busy bool) {
 }
 
 // reconcileTopic seals the open segments that need it, or removes a deleted topic. It reports
-// whether there was work.
+// whether work is left.
 func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.BrokerID]placement.Broker) (busy bool) {
 	if t.State == metadata.TopicDeleting {
 		c.startRemove(t.UID)
@@ -137,11 +134,10 @@ func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.Brok
 		}
 		return busy
 	}
-	why := c.findSealReason(r, brokers)
-	if why != "" {
+	if why := c.findSealReason(r, brokers); why != "" {
 		c.startSeal(r.Open.ID, why)
 	}
-	return why != ""
+	return false
 }
 
 // findSealReason returns why the open segment of a range must be sealed, or "".
@@ -185,6 +181,9 @@ func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 		if err := c.sealSegment(ctx, id, why); err != nil && c.ctx.Err() == nil {
 			c.log.WarnContext(ctx, "failed to seal the segment",
 				"segment", id.String(), "reason", string(why), "error", err)
+		}
+		if !c.isSealed(id) {
+			c.sealFailed.Store(true)
 		}
 	})
 }
@@ -240,21 +239,4 @@ func findLowestLimits(st *root.State) (bytes uint64, age time.Duration) {
 		bytes, age = min(bytes, st.Policies[i].SegmentMaxBytes), min(age, st.Policies[i].SegmentMaxAge)
 	}
 	return bytes, age
-}
-
-// HandOver moves this broker's primaries to other brokers by sealing their segments. It returns
-// when none is left or ctx is done.
-func (c *Coordinator) HandOver(ctx context.Context) {
-	for requestAt := c.deps.Now(); ctx.Err() == nil; _ = pause.For(ctx, 50*time.Millisecond) {
-		serving := c.deps.Local.Serving()
-		if len(serving) == 0 {
-			return
-		}
-		if now := c.deps.Now(); !now.Before(requestAt) {
-			requestAt = now.Add(time.Duration(len(serving)) * handOverPerSegment)
-			for _, l := range serving {
-				c.RequestSeal(l.Segment, replication.ReasonDrain)
-			}
-		}
-	}
 }

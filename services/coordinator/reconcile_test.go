@@ -29,7 +29,7 @@ func (c *countedScans) CachedTopics(vnode uint32) []*metadata.Topic {
 	return c.ControlPlane.CachedTopics(vnode)
 }
 
-func TestOnlyASteadyClusterIsScannedLessOften(t *testing.T) {
+func TestAllTopicsAreScannedOnlyAfterAChangeOrAFailure(t *testing.T) {
 	const seconds = 5
 	for name, c := range map[string]struct {
 		change func(*world)
@@ -37,11 +37,14 @@ func TestOnlyASteadyClusterIsScannedLessOften(t *testing.T) {
 	}{
 		"steady":      {func(*world) {}, 0},
 		"root state":  {func(w *world) { w.State = new(*w.State) }, 1},
-		"offline":     {func(w *world) { w.Absent[brokerD] = time.Second }, seconds},
-		"full disk":   {func(w *world) { w.Brokers[brokerD].Full = true }, seconds},
-		"degraded":    {func(w *world) { w.Brokers[brokerD].Degraded = true }, seconds},
-		"failed disk": {func(w *world) { w.Brokers[brokerD].Failed = true }, seconds},
-		"much later":  {func(*world) { after(steadyInterval) }, 1},
+		"offline":     {func(w *world) { w.Absent[brokerD] = time.Second }, 1},
+		"full disk":   {func(w *world) { w.Brokers[brokerD].Full = true }, 1},
+		"degraded":    {func(w *world) { w.Brokers[brokerD].Degraded = true }, 1},
+		"failed disk": {func(w *world) { w.Brokers[brokerD].Failed = true }, 1},
+		"offline primary that serves": {func(w *world) {
+			w.Absent[brokerA], w.Brokers[brokerA].Serves = time.Second, true
+		}, seconds},
+		"much later": {func(*world) { after(steadyInterval) }, 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC, brokerD)

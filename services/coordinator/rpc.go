@@ -202,8 +202,8 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 	if !c.stillOpen(id) {
 		return nil
 	}
-	if why == replication.ReasonDrain { // the sender is stopping, so it must not be the next primary
-		c.avoidBrokers(id.Range, from)
+	if why == replication.ReasonDrain { // the sender is stopping or full, which affects every range
+		c.avoidStopping(from)
 	}
 	if why == replication.ReasonNoQuorum { // the sender may be partitioned, so prefer another primary
 		c.avoidBrokers(id.Range, from)

@@ -174,33 +174,36 @@ func (p *sealRun) canSkipUnhealthy(brokers map[storage.BrokerID]placement.Broker
 	return healthy >= p.seg.N()-quorum+1 && healthy+spare >= quorum
 }
 
-// awaitTimeout waits for the usual timeout of a call to brokers, or until ctx is done. If one of
-// them is or becomes degraded or offline and can be skipped, it returns at the next tenth of the
-// timeout, because every range would pay the whole in turn.
-func (p *sealRun) awaitTimeout(ctx context.Context, usual time.Duration, called ...storage.BrokerID) {
+// afterTimeout calls expire after the usual timeout of a call to brokers, unless ctx is done. If
+// one of them is or becomes degraded or offline and can be skipped, it does so at the next tenth of
+// the timeout, because every range would pay the whole in turn. Stopping the timer only saves work.
+func (p *sealRun) afterTimeout(
+	ctx context.Context, usual time.Duration, expire func(), called ...storage.BrokerID,
+) *time.Timer {
 	const steps = 10
-	for range steps {
-		if pause.For(ctx, usual/steps) != nil {
-			return
+	return time.AfterFunc(usual/steps, func() { // most calls end sooner, and need no goroutine
+		for step := 1; ctx.Err() == nil; step++ {
+			brokers := p.c.brokersByID()
+			isUnhealthy := func(b storage.BrokerID) bool { return brokers[b].Degraded || brokers[b].Absent }
+			if step == steps || slices.ContainsFunc(called, isUnhealthy) && p.canSkipUnhealthy(brokers) {
+				expire()
+				return
+			}
+			_ = pause.For(ctx, usual/steps)
 		}
-		brokers := p.c.brokersByID()
-		isUnhealthy := func(b storage.BrokerID) bool { return brokers[b].Degraded || brokers[b].Absent }
-		if slices.ContainsFunc(called, isUnhealthy) && p.canSkipUnhealthy(brokers) {
-			return
-		}
-	}
+	})
 }
 
-// withTimeout returns a context for a call to b that is cancelled when awaitTimeout returns.
+// withTimeout returns a context for a call to b that afterTimeout cancels.
 func (p *sealRun) withTimeout(
 	ctx context.Context, usual time.Duration, b storage.BrokerID,
 ) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, usual)
-	p.c.spawn(func(context.Context) {
-		p.awaitTimeout(ctx, usual, b)
+	timer := p.afterTimeout(ctx, usual, cancel, b)
+	return ctx, func() {
+		timer.Stop()
 		cancel()
-	})
-	return ctx, cancel
+	}
 }
 
 func (p *sealRun) queue() *sealqueue.Queue {
@@ -346,13 +349,12 @@ func (p *sealRun) awaitQuorum(ctx context.Context) {
 // scheduleOverdue ends the grace period for fence responses after stragglerWait.
 func (p *sealRun) scheduleOverdue(ctx context.Context) {
 	p.pending++
-	p.c.spawn(func(context.Context) {
-		p.awaitTimeout(ctx, stragglerWait, p.seg.Replicas...)
+	p.afterTimeout(ctx, stragglerWait, func() {
 		select {
 		case p.events <- p.machine.Overdue:
 		case <-ctx.Done():
 		}
-	})
+	}, p.seg.Replicas...)
 }
 
 func (p *sealRun) postEvent(f func() []replication.Order) {
