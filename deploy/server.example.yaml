@@ -225,7 +225,8 @@ fold_segments: 64
 # Minimum time from a segment's seal until its metadata entry is folded into a page.
 fold_after: 1h
 
-# How long a shutdown waits for calls in flight.
+# How long a shutdown waits for calls in flight. Up to half of it is for moving primaries to other
+# brokers, so raise it for a broker with thousands.
 drain_grace: 10s
 
 # OpenTelemetry collector for metrics, traces and logs. The standard `OTEL_` environment variables

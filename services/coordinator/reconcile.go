@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -17,6 +18,8 @@ import (
 const (
 	// steadyInterval is how often all topics are reconciled while nothing changes.
 	steadyInterval = 10 * time.Second
+	// maxHealthySets is how many replica sets the visit of a topic remembers as needing no seal.
+	maxHealthySets = 32
 	// See rollDueSegments.
 	rollDelayPerSegment = 10 * time.Millisecond
 	maxRollDelay        = 3 * time.Second
@@ -121,10 +124,28 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 		c.startRemove(t.UID)
 		return true
 	}
+	var healthy []*metadata.Segment // the many ranges of a topic have few distinct replica sets
 	for _, r := range t.Owners() {
-		busy = c.reconcileRange(r, brokers) || busy
+		if r.Open == nil || r.State != metadata.RangeActive {
+			busy = c.reconcileRange(r, brokers) || busy
+			continue
+		}
+		if slices.ContainsFunc(healthy, func(seg *metadata.Segment) bool { return isReplicatedAlike(seg, r.Open) }) {
+			continue
+		}
+		if why, placed := c.findSealReason(r, brokers); why != "" {
+			c.startSeal(r.Open.ID, why)
+		} else if !placed && len(healthy) < maxHealthySets {
+			healthy = append(healthy, r.Open)
+		}
 	}
 	return busy
+}
+
+// isReplicatedAlike reports whether two open segments agree in all that findSealReason reads.
+func isReplicatedAlike(a, b *metadata.Segment) bool {
+	return slices.Equal(a.Replicas, b.Replicas) && a.Quorum == b.Quorum &&
+		a.ReplicationFactor == b.ReplicationFactor && a.PrimaryBoot() == b.PrimaryBoot()
 }
 
 func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) (busy bool) {
@@ -134,27 +155,32 @@ func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.Brok
 		}
 		return busy
 	}
-	if why := c.findSealReason(r, brokers); why != "" {
+	if why, _ := c.findSealReason(r, brokers); why != "" {
 		c.startSeal(r.Open.ID, why)
 	}
 	return false
 }
 
-// findSealReason returns why the open segment of a range must be sealed, or "".
+// findSealReason returns why the open segment of a range must be sealed, or "". placed
+// reports that the result depends on where the next segment of this very range would go.
 func (c *Coordinator) findSealReason(
 	r *metadata.Range, brokers map[storage.BrokerID]placement.Broker,
-) replication.Reason {
+) (why replication.Reason, placed bool) {
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
-		return replication.ReasonRestart
+		return replication.ReasonRestart, false
 	}
 	policy, err := c.NextPolicy(r)
 	s := sealInputs{
 		brokers: brokers,
 		boot:    c.bootOf(r.Open.Primary()),
 		resize:  err == nil && shouldResize(r.Open, policy, brokers),
-		next:    func() (root.Policy, []storage.BrokerID, error) { return c.chooseNextReplicas(r) },
+		next: func() (root.Policy, []storage.BrokerID, error) {
+			placed = true
+			return c.chooseNextReplicas(r)
+		},
 	}
-	return s.findSealReason(r.Open)
+	why = s.findSealReason(r.Open)
+	return why, placed
 }
 
 // startOpen opens a segment for a range in the background, unless that is in progress.

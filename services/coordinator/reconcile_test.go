@@ -166,6 +166,42 @@ func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
 	})
 }
 
+func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const partitions, orders = 20, 6 // of three brokers
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		uid, c := w.AddTopic("t").UID, w.coordinator()
+		for count := range uint32(partitions) {
+			if !slices.ContainsFunc(w.Topic(uid).Owners(), func(r *metadata.Range) bool {
+				return c.Repartition(t.Context(), count+1, r.ID) == nil
+			}) {
+				t.Fatalf("no split leads to %d partitions", count+1)
+			}
+		}
+		for _, r := range w.Topic(uid).Owners() {
+			if _, err := c.EnsureHead(t.Context(), uid, r.ID); err != nil {
+				t.Fatal(err)
+			}
+		}
+		synctest.Wait()
+		plane := &countedPolicies{ControlPlane: w}
+		c.deps.ControlPlane = plane
+		if c.reconcileAll(); plane.lookups > orders {
+			t.Errorf("%d ranges were judged", plane.lookups)
+		}
+		c.deps.ControlPlane = w
+		w.Do(func() { w.Absent[brokerB] = time.Second })
+		before := w.Topic(uid).Owners()
+		c.reconcileAll()
+		synctest.Wait()
+		for _, r := range before {
+			if sealed := c.isSealed(r.Open.ID); sealed != (r.Open.Primary() == brokerB) {
+				t.Errorf("the segment on %v is sealed: %v", r.Open.Replicas, sealed)
+			}
+		}
+	})
+}
+
 func TestMassSealsAreSummarizedInTheLog(t *testing.T) {
 	var l sealLog
 	var out strings.Builder

@@ -424,7 +424,7 @@ func TestSegmentNeverOpensBelowMinReplicas(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDraining })
-		if why := c.findSealReason(w.Topic(topic.UID).Owners()[0], c.brokersByID()); why != "" {
+		if why, _ := c.findSealReason(w.Topic(topic.UID).Owners()[0], c.brokersByID()); why != "" {
 			t.Errorf("a head that serves is closed (%s), and no other can be placed", why)
 		}
 	})

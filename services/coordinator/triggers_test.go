@@ -102,7 +102,7 @@ func TestSealTriggers(t *testing.T) {
 func (w *world) tick(c *Coordinator, topic *metadata.Topic) (rolled bool) {
 	after(time.Second)
 	r := w.Topic(topic.UID).Owners()[0]
-	why := c.findSealReason(r, c.brokersByID())
+	why, _ := c.findSealReason(r, c.brokersByID())
 	if why == "" {
 		return false
 	}
@@ -236,11 +236,11 @@ func TestActivatedBrokerIsUsedImmediately(t *testing.T) {
 		}
 		for range 3 {
 			state(root.BrokerDraining)
-			if why := c.findSealReason(r, c.brokersByID()); why != "" {
+			if why, _ := c.findSealReason(r, c.brokersByID()); why != "" {
 				t.Fatalf("there is no third broker to take it, and the range is rolled: %s", why)
 			}
 			state(root.BrokerActive)
-			if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
+			if why, _ := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 				t.Fatalf("the broker is back by order, and the set stays too small: %q", why)
 			}
 		}
@@ -258,7 +258,7 @@ func TestPolicyChangeRollsImmediately(t *testing.T) {
 		w.SetReplicationFactor(3)
 		after(time.Second)
 		r := w.Topic(topic.UID).Owners()[0]
-		if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
+		if why, _ := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 			t.Fatalf("wanting %q", why)
 		}
 		// The seal uses the segment's own quorum, not the current policy's.
