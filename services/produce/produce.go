@@ -73,8 +73,8 @@ type Deps struct {
 	Router Router
 	// IsUncommitted is replica.Service.IsUncommitted. It is required for Request.Order.
 	IsUncommitted func(storage.SegmentID, []byte) bool
-	// Queue and Flush are those of replica.Service. They let the items of AppendEach share an fsync.
-	// Both may be nil.
+	// Queue and Flush are those of replica.Service, or nil. They let the items of AppendEach share
+	// an fsync.
 	Queue func(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
 	Flush func()
 	// Cluster is required for tombstones and conditional appends.
