@@ -54,6 +54,7 @@ import (
 	"connectrpc.com/connect/v2/connectproto"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/malachilog/malachi/client/internal/inlinehttp"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
@@ -306,7 +307,9 @@ func New(cfg Config) (*Client, error) {
 	c.start = func(run func(context.Context)) { c.lanes.Go(func() { run(ctx) }) }
 	hc := cfg.HTTPClient
 	if hc == nil {
-		t := newHTTPTransport(cfg.TLS)
+		t := &inlinehttp.Transport{Base: newHTTPTransport(cfg.TLS), Selects: func(r *http.Request) bool {
+			return strings.HasSuffix(r.URL.Path, malachiv1connect.ProduceServiceProduceProcedure)
+		}}
 		hc, c.close = &http.Client{Transport: codec.CoalesceWrites(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
 	c.brokers = newBrokers(cfg, hc, c.start)

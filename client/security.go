@@ -28,7 +28,7 @@ var errHalfRead = errors.New("the broker closed the connection before it read th
 
 // diagnosingTransport turns TLS mismatches and plain-text HTTP errors into errors that name the
 // cause.
-type diagnosingTransport struct{ next *http.Transport }
+type diagnosingTransport struct{ next http.RoundTripper }
 
 // RoundTrip implements http.RoundTripper.
 func (t diagnosingTransport) RoundTrip(r *http.Request) (*http.Response, error) {

@@ -150,7 +150,7 @@ func violations(all []pkg) (out []string) {
 					out = append(out, from+" imports "+to+", which is for tests")
 				case from == "client" || strings.HasPrefix(from, "client/"):
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
-						to == "internal/pause" || to == "client" ||
+						to == "internal/pause" || to == "client" || strings.HasPrefix(to, "client/internal/") ||
 						from == "client/clienttest" && (to == "services/broker" || to == "services/access")
 					if !allowed {
 						out = append(out,
