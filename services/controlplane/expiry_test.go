@@ -50,5 +50,7 @@ func TestGroupsExpireOnlyByPolicy(t *testing.T) {
 	defer changes.Close()
 	changes.Take()
 	checkAt(1025, false)
-	testwait.Until(t, "the expiry is announced", func() bool { return slices.Contains(changes.Take().Topics, topic.UID) })
+	testwait.Until(t, "the expiry is announced", func() bool {
+		return slices.Contains(changes.Take().Topics, topic.UID)
+	})
 }
