@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 	"strconv"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -16,8 +18,8 @@ type bareRoot struct{ topics.ControlPlane }
 
 func (bareRoot) CachedState() *root.State { return &root.State{} }
 
-// BenchmarkBacklog scans a topic whose segments all wait for upload. The cost must be linear.
-func BenchmarkBacklog(b *testing.B) {
+// newBacklog returns a service, and a function that seals segments of a topic until it has n.
+func newBacklog(b testing.TB) (*Service, func(n int) *metadata.Topic) {
 	m, uid, set, count := metadata.New(storage.CurrentLevel), storage.TopicUID{1}, []storage.BrokerID{1}, uint64(0)
 	nonce := func() (n metadata.Nonce) { count++; binary.BigEndian.PutUint64(n[:], count); return n }
 	must := func(c metadata.Command) metadata.Result {
@@ -38,7 +40,7 @@ func BenchmarkBacklog(b *testing.B) {
 		},
 	})
 	i := 0
-	for _, n := range []int{9_900, 99_000} {
+	return s, func(n int) *metadata.Topic {
 		for ; i < n; i++ {
 			r := m.View().TopicByUID(uid).Owners()[i%16]
 			seg := must(&metadata.OpenSegment{
@@ -50,13 +52,66 @@ func BenchmarkBacklog(b *testing.B) {
 				DataBytes: 9, Digest: 1, Votes: set, Time: storage.Time(i + 1), Reason: metadata.SealAge,
 			})
 		}
-		top := m.View().TopicByUID(uid)
+		return m.View().TopicByUID(uid)
+	}
+}
+
+// BenchmarkBacklog scans a topic whose segments all wait for upload. The cost must be linear.
+func BenchmarkBacklog(b *testing.B) {
+	s, sealUpTo := newBacklog(b)
+	for _, n := range []int{9_900, 99_000} {
+		top := sealUpTo(n)
 		b.Run(strconv.Itoa(n), func(b *testing.B) {
 			for b.Loop() {
 				s.refreshQueue(top)
 			}
-			if queued := len(s.queue.wanted[uid]); queued != n {
+			if queued := len(s.queue.wanted[top.UID]); queued != n {
 				b.Fatalf("%d of %d segments are queued", queued, n)
+			}
+		})
+	}
+}
+
+// uploadedTopic counts the searches for uploads, and lets each find that all are done.
+type uploadedTopic struct {
+	bareRoot
+	searches int
+}
+
+func (u *uploadedTopic) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	u.searches++
+	return &metadata.Topic{}, nil
+}
+
+type crowdedDisk struct {
+	Disk
+	room uint64
+}
+
+func (d crowdedDisk) Room() uint64 { return d.room }
+
+func TestUploadsWaitForABurstOfSealsToEnd(t *testing.T) {
+	const longest = int(maxBurstDelay / topics.PollInterval)
+	for name, c := range map[string]struct {
+		sealsPerScan, scans int
+		room                uint64
+		delayed             int
+	}{
+		"few seals":     {burstSeals - 1, 5, 0, 0},
+		"burst":         {burstSeals, 5, 0, 6},
+		"full disk":     {burstSeals, 5, 1, 0},
+		"endless burst": {burstSeals, 2 * longest, 0, longest},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s, sealUpTo := newBacklog(t)
+			plane := &uploadedTopic{}
+			s.topics.ControlPlane, s.deps.Disk = plane, crowdedDisk{room: c.room}
+			for scan := 1; plane.searches == 0; scan++ {
+				s.refreshQueue(sealUpTo(min(scan, c.scans) * c.sealsPerScan))
+				if s.startUploads(t.Context(), nil); (plane.searches == 0) != (scan <= c.delayed) {
+					t.Fatalf("%s: %d searches for uploads after scan %d", name, plane.searches, scan)
+				}
+				<-time.After(topics.PollInterval)
 			}
 		})
 	}

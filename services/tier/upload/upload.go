@@ -146,6 +146,7 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 				wanted[seg.ID] = true
 				if u.since[seg.ID].IsZero() {
 					u.since[seg.ID] = time.Now()
+					u.burst.countSeal(time.Now())
 				}
 			}
 		}
@@ -167,6 +168,9 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 	u, now := &s.queue, time.Now()
 	if s.topics.Paused() { // the queue may predate the pause
+		return
+	}
+	if u.burst.delaysUploads(now) && s.deps.Disk.Room() == 0 {
 		return
 	}
 	for _, j := range s.dueUploads(now) {
@@ -291,6 +295,7 @@ func (s *Service) uploadOne(
 type queue struct {
 	wanted map[storage.TopicUID][]job // by topic, oldest seal first
 	since  map[storage.SegmentID]time.Time
+	burst  burst
 
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]slots
