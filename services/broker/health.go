@@ -83,7 +83,13 @@ func (b *Broker) isImpaired(id storage.BrokerID) bool {
 // countSegmentsBehind counts the open segments served here that are under-replicated only because a
 // follower is behind. The others are counted from the metadata.
 func (b *Broker) countSegmentsBehind() (n int) {
-	behind := b.replicas.Behind()
+	var offline []storage.BrokerID
+	for _, r := range b.cp.CachedState().Brokers {
+		if b.offlineFor(r.ID) > 0 {
+			offline = append(offline, r.ID)
+		}
+	}
+	behind := b.replicas.Behind(offline...)
 	if len(behind) == 0 {
 		return 0
 	}

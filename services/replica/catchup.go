@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -198,12 +199,16 @@ func (f *feed) leaveBacklog() {
 const behindAfter = time.Second
 
 // Behind returns the segments served here of which a follower is catching up, is unreachable or has
-// failed. Its cost grows only with their number.
-func (s *Service) Behind() map[storage.SegmentID]bool {
+// failed. Its cost grows only with their number. It ignores the offline followers, which are behind
+// in all their segments.
+func (s *Service) Behind(offline ...storage.BrokerID) map[storage.SegmentID]bool {
 	out := map[storage.SegmentID]bool{}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	for _, sh := range s.shippers {
+	for to, sh := range s.shippers {
+		if slices.Contains(offline, to) {
+			continue
+		}
 		sh.mu.Lock()
 		for f, since := range sh.behind {
 			if time.Since(since) >= behindAfter {

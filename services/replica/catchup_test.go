@@ -79,6 +79,9 @@ func TestOfflineFollowerCostsOnlyProbesAndThenWhatItMissed(t *testing.T) {
 	missing := c.appendToEach(ids, 8)
 	testwait.Until(c.t, "nothing is buffered for the follower", func() bool { return p.bufferedBytes() == 0 })
 	testwait.Until(c.t, "all segments are behind", func() bool { return len(p.Behind()) == len(ids) })
+	if n := len(p.Behind(g.id)); n > 0 {
+		t.Errorf("%d segments are behind without the offline follower", n)
+	}
 
 	var reads atomic.Int64
 	p.disk.Inject(func(op faultfs.Op) error {
