@@ -1,8 +1,8 @@
 // Package openfiles lets a program use more files than its descriptor limit allows. A Pool fsyncs
 // and closes idle files, and reopens them on demand.
 //
-// It starts no goroutines and is safe for concurrent use. The only lock held during I/O is a
-// per-file lock for reopening.
+// It starts no goroutines and is safe for concurrent use. The only locks held during I/O are
+// one for evictions, and a per-file lock for reopening.
 package openfiles
 
 import (
@@ -31,6 +31,8 @@ type Pool struct {
 	fs     vfs.FS
 	limit  int
 	failed func(error) // called when an fsync fails, which is permanent
+	// evicting admits one eviction at a time. Its sync serves the calls that wait.
+	evicting chan struct{}
 
 	mu   sync.Mutex
 	used lru.Map[*File, *File] // the open files
@@ -39,7 +41,9 @@ type Pool struct {
 // New returns an empty pool of at most limit open files; 0 derives the limit from that of the
 // process. failed is called if an fsync for eviction fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
-	return &Pool{fs: fs, limit: cmp.Or(limit, DefaultLimit(vfs.Descriptors())), failed: failed}
+	return &Pool{
+		fs: fs, limit: cmp.Or(limit, DefaultLimit(vfs.Descriptors())), failed: failed, evicting: make(chan struct{}, 1),
+	}
 }
 
 // DefaultLimit returns a pool's share of a process's descriptors.
@@ -95,6 +99,8 @@ func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.
 
 // evictDownTo closes idle files until no more than most are open or none is idle.
 func (o *Pool) evictDownTo(most int) error {
+	o.evicting <- struct{}{}
+	defer func() { <-o.evicting }()
 	for {
 		o.mu.Lock()
 		s := o.pickVictim(most)

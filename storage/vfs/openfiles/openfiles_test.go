@@ -2,8 +2,11 @@ package openfiles
 
 import (
 	"errors"
+	"fmt"
 	"strconv"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
@@ -58,4 +61,45 @@ func TestLimitGrowsWithTheDescriptors(t *testing.T) {
 			t.Errorf("%d files with %d descriptors, want %d", got, descriptors, want)
 		}
 	}
+}
+
+func TestConcurrentOpensOfAFullPoolShareOneSync(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const limit, concurrent = 2 * SyncEach, 20
+		disk := &slowSyncFS{FS: memfs.New(memfs.Options{}), release: make(chan struct{})}
+		pool := New(disk, limit, func(err error) { t.Error(err) })
+		create := func(i int) {
+			f, err := pool.Open(disk.Create, fmt.Sprint(i))
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			pool.Add(fmt.Sprint(i), f, true)
+		}
+		for i := range limit {
+			create(i)
+		}
+		for i := range concurrent {
+			go create(limit + i)
+		}
+		synctest.Wait()
+		close(disk.release)
+		synctest.Wait()
+		if n := disk.syncs.Load(); n != 1 {
+			t.Errorf("%d syncs of the file system", n)
+		}
+	})
+}
+
+// slowSyncFS counts the calls of SyncFS, which wait for release.
+type slowSyncFS struct {
+	vfs.FS
+	release chan struct{}
+	syncs   atomic.Int64
+}
+
+func (s *slowSyncFS) SyncFS(name string) error {
+	s.syncs.Add(1)
+	<-s.release
+	return s.FS.SyncFS(name)
 }
