@@ -109,7 +109,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()
 	}
-	if err := j.submit(ctx); err != nil {
+	if err := j.submit(ctx, false); err != nil {
 		return nil, err
 	}
 	return j.finish(ctx)
@@ -143,8 +143,9 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 	return err
 }
 
-// submit sends the writes to their primaries. An error means that nothing was sent.
-func (j *job) submit(ctx context.Context) (err error) {
+// submit sends the writes to their primaries. An error means that nothing was sent. If shared, the
+// caller submits other jobs too, and then calls Deps.Flush.
+func (j *job) submit(ctx context.Context, shared bool) (err error) {
 	req := j.req
 	if j.topic, err = j.s.checkNamed(ctx, j.topic, req); err != nil {
 		return err
@@ -157,7 +158,7 @@ func (j *job) submit(ctx context.Context) (err error) {
 	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
 	c.placedBy, c.named, c.onResult = req.placedBy, req.named != nil, j.onResult
 	j.call, j.warning = c, warning
-	c.sharesGoroutine = j.onResult != nil
+	c.sharesGoroutine = shared
 	c.sendRound(ctx, c.firstRound)
 	c.sharesGoroutine = false
 	return nil
@@ -176,7 +177,7 @@ func (j *job) finish(ctx context.Context) ([]Result, error) {
 		if err := j.followName(ctx); err != nil {
 			return nil, err
 		}
-		if err := j.submit(ctx); err != nil {
+		if err := j.submit(ctx, false); err != nil {
 			return nil, err
 		}
 	}

@@ -104,7 +104,7 @@ func (e *each) start(ctx context.Context, i int) {
 	}
 	m.onResult = func() { e.post(&e.posted, i) }
 	if item.Err = m.admit(ctx, item.Topic); item.Err == nil {
-		item.Err = m.submit(ctx)
+		item.Err = m.submit(ctx, true)
 	}
 	if m.attached = item.Err == nil; m.attached {
 		e.advance(ctx, i)

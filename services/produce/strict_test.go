@@ -9,7 +9,9 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -94,6 +96,30 @@ func TestRecordsWaitForAFailover(t *testing.T) {
 // The broker learns only during the request that the name belongs to a new topic.
 func TestWriteFollowsARecreatedTopic(t *testing.T) {
 	inv.Covers(t, "INV-P11", "INV-C15")
+	testRecreatedTopic(t, func(ctx context.Context, w *world) error {
+		_, err := w.service().Produce(ctx, w.recordsRequest())
+		return err
+	})
+}
+
+func TestItemThatFollowsARecreatedTopicIsNotLeftInTheQueue(t *testing.T) {
+	testRecreatedTopic(t, func(ctx context.Context, w *world) error {
+		s, items := w.service(), []Item{{Topic: "t", Request: Request{Batches: [][]byte{w.batch("a", "k")}}}}
+		s.deps.Queue = func(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
+			if id.Range.Topic != topicUID {
+				return nil // no flush follows
+			}
+			return w.Append(&metadata.Segment{ID: id}, b, done)
+		}
+		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		s.AppendEach(ctx, admission.Internal(), items, func([]int) {})
+		return items[0].Err
+	})
+}
+
+func testRecreatedTopic(t *testing.T, write func(context.Context, *world) error) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1)
 		w.roll(w.rangeAt(0))
@@ -115,7 +141,7 @@ func TestWriteFollowsARecreatedTopic(t *testing.T) {
 			})
 			return storage.ErrFenced
 		}
-		if _, err := w.service().Produce(t.Context(), w.recordsRequest()); err != nil || len(stored) != 1 {
+		if err := write(t.Context(), w); err != nil || len(stored) != 1 {
 			t.Errorf("stored in %v: %v", stored, err)
 		}
 	})
