@@ -80,7 +80,7 @@ func (j *Journal) Applied(g Group) {
 	defer j.mu.Unlock()
 	j.pending -= g.Bytes
 	if g.lent != nil {
-		j.lent--
+		j.lent, j.lentBytes = j.lent-1, j.lentBytes-len(g.lent.buf)
 		j.recycleBuffer(g.lent)
 	}
 }

@@ -136,7 +136,8 @@ type group struct {
 }
 
 // maxLent is how many groups of any size the consumer may hold with the buffers they were written
-// from. Beyond that, it gets a copy of each group that fills less than a quarter of its buffer.
+// from. Beyond that, it gets a copy of each group that fills less than a quarter of its buffer, and
+// of all groups while it lags.
 const maxLent = 3
 
 // Journal is an open journal. See the package comment for its goroutines.
@@ -157,6 +158,7 @@ type Journal struct {
 	spare        []*group
 	spareBytes   int     // of their buffers
 	lent         int     // buffers that the consumer holds
+	lentBytes    int     // their size
 	durable      []Group // for the consumer
 	gathered     int64   // bytes in durable
 	needed       uint64  // the consumer must not delay the groups up to this one
@@ -442,9 +444,9 @@ func (j *Journal) WriteGroup() (bool, error) {
 	f.pos -= int64(roundUp(g.n) - size) // the blocks that placing has saved
 	j.recordWrite(f, number, size, g)
 	j.lastEmpty = len(g.entries) == 0
-	lend := j.lent < maxLent || 4*g.n >= len(g.buf)
+	lend := j.lent < maxLent || 4*g.n >= len(g.buf) && j.lentBytes < 4*GatherBytes
 	if lend {
-		j.lent++
+		j.lent, j.lentBytes = j.lent+1, j.lentBytes+len(g.buf)
 	}
 	j.mu.Unlock()
 	g.runCallbacks(nil) // before the consumer takes ownership of the entries

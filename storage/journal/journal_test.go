@@ -163,7 +163,7 @@ func TestAppendCopiesData(t *testing.T) {
 		for j.Prepare() {
 		}
 	}
-	if j.lent != 0 || j.pending != 0 {
+	if j.lent != 0 || j.lentBytes != 0 || j.pending != 0 {
 		t.Errorf("%d buffers and %d bytes are still with the consumer", j.lent, j.pending)
 	}
 	must(t, j.Close())
