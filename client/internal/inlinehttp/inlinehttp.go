@@ -10,16 +10,16 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 	"unicode"
 )
@@ -30,8 +30,6 @@ const (
 	maxRequestBytes = 128 << 10
 	// maxResponseBytes bounds the headers and the body of a response together.
 	maxResponseBytes = 32 << 20
-	// watchDelay is how long a connection is idle before a goroutine watches for its end.
-	watchDelay = 10 * time.Millisecond
 )
 
 var errLongResponse = fmt.Errorf("the response is longer than %d bytes", maxResponseBytes)
@@ -45,6 +43,8 @@ type Transport struct {
 	// Selects reports whether a request's response is short, and can be read at once.
 	Selects func(*http.Request) bool
 
+	socketless atomic.Bool // the dialer's connections cannot be checked
+
 	mu   sync.Mutex
 	idle map[string][]*conn // by scheme and host; the newest is last
 }
@@ -55,13 +55,16 @@ type conn struct {
 	key     string
 	unread  io.LimitedReader // what is left of maxResponseBytes
 	in      *bufio.Reader
-	watcher *time.Timer
-	usable  chan bool // the watcher's result
+	raw     net.Conn        // without TLS
+	socket  syscall.RawConn // nil if it cannot be checked
+	expiry  *time.Timer
+	expires time.Time // by the wall clock, which also runs while the machine sleeps
 }
 
 // RoundTrip implements http.RoundTripper.
 func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
-	if !t.isInline(r) {
+	ctx := r.Context()
+	if ctx.Err() != nil || !t.isInline(r) {
 		return t.Base.RoundTrip(r)
 	}
 	request := buffers.Get().(*bytes.Buffer)
@@ -70,7 +73,6 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err := r.Write(request); err != nil { // it closes the body
 		return nil, err
 	}
-	ctx := r.Context()
 	c, err := t.take(ctx, r.URL)
 	if err != nil {
 		return nil, err
@@ -88,8 +90,9 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 
 func (t *Transport) isInline(r *http.Request) bool {
 	switch b := t.Base; {
-	case r.ContentLength <= 0, r.ContentLength > maxRequestBytes, !t.Selects(r),
-		b.DialContext == nil, b.DialTLSContext != nil, b.DisableKeepAlives,
+	case r.ContentLength <= 0, r.ContentLength > maxRequestBytes, !t.Selects(r), t.socketless.Load(),
+		b.DialContext == nil, b.DialTLSContext != nil, b.DisableKeepAlives, b.ResponseHeaderTimeout > 0,
+		b.MaxConnsPerHost > 0,
 		strings.ContainsFunc(r.URL.Host, func(c rune) bool { return c > unicode.MaxASCII }):
 		return false
 	case b.Proxy == nil:
@@ -123,15 +126,9 @@ func (c *conn) exchange(r *http.Request, request []byte) (*http.Response, error)
 }
 
 // abort closes the connection without waiting for the peer, as TLS would to send its last alert.
-func (c *conn) abort() {
-	raw := c.Conn
-	if secure, ok := raw.(*tls.Conn); ok {
-		raw = secure.NetConn()
-	}
-	_ = raw.Close() // its users get errors either way
-}
+func (c *conn) abort() { _ = c.raw.Close() } // its users get errors either way
 
-// take returns an idle connection that is not known to be closed, or a new one.
+// take returns an idle connection that its peer has not closed, or a new one.
 func (t *Transport) take(ctx context.Context, to *url.URL) (*conn, error) {
 	key := to.Scheme + "://" + to.Host
 	for {
@@ -144,11 +141,7 @@ func (t *Transport) take(ctx context.Context, to *url.URL) (*conn, error) {
 		c := idle[len(idle)-1]
 		t.idle[key] = slices.Delete(idle, len(idle)-1, len(idle))
 		t.mu.Unlock()
-		if c.watcher.Stop() {
-			return c, nil
-		}
-		_ = c.SetReadDeadline(time.Unix(1, 0)) // if that fails, so does the watcher's read
-		if <-c.usable && c.SetReadDeadline(time.Time{}) == nil {
+		if c.expiry.Stop() && time.Now().Before(c.expires) && isQuiet(c.socket) {
 			return c, nil
 		}
 		c.abort()
@@ -156,55 +149,59 @@ func (t *Transport) take(ctx context.Context, to *url.URL) (*conn, error) {
 }
 
 func (t *Transport) dial(ctx context.Context, to *url.URL, key string) (*conn, error) {
-	port := cmp.Or(to.Port(), to.Scheme)
-	raw, err := t.Base.DialContext(ctx, "tcp", net.JoinHostPort(to.Hostname(), port))
+	port := "80"
+	if to.Scheme == "https" {
+		port = "443"
+	}
+	raw, err := t.Base.DialContext(ctx, "tcp", net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port)))
 	if err != nil {
 		return nil, err
+	}
+	c := &conn{Conn: raw, raw: raw, key: key}
+	if c.socket = findSocket(raw); c.socket == nil {
+		t.socketless.Store(true)
 	}
 	if to.Scheme == "https" {
 		config := cmp.Or(t.Base.TLSClientConfig.Clone(), new(tls.Config))
 		config.ServerName, config.NextProtos = cmp.Or(config.ServerName, to.Hostname()), nil
 		secure := tls.Client(raw, config)
+		ctx, cancel := context.WithTimeout(ctx, cmp.Or(t.Base.TLSHandshakeTimeout, time.Hour))
+		defer cancel()
 		if err := secure.HandshakeContext(ctx); err != nil {
-			_ = raw.Close() // the handshake's error says more
+			c.abort()
 			return nil, err
 		}
-		raw = secure
+		c.Conn = secure
 	}
-	c := &conn{Conn: raw, key: key, unread: io.LimitedReader{R: raw}, usable: make(chan bool, 1)}
+	c.unread.R = c.Conn
 	c.in = bufio.NewReader(&c.unread)
-	c.watcher = time.AfterFunc(time.Hour, func() { t.watch(c) })
-	c.watcher.Stop()
+	c.expiry = time.AfterFunc(time.Hour, func() { t.expire(c) })
+	c.expiry.Stop()
 	return c, nil
 }
 
-// put reports whether the pool had room for a connection.
+// put reports whether the pool has taken a connection.
 func (t *Transport) put(c *conn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if c.socket == nil || len(t.idle[c.key]) >= max(t.Base.MaxIdleConnsPerHost, http.DefaultMaxIdleConnsPerHost) {
+		return false
+	}
 	if t.idle == nil {
 		t.idle = map[string][]*conn{}
 	}
-	if len(t.idle[c.key]) >= max(t.Base.MaxIdleConnsPerHost, http.DefaultMaxIdleConnsPerHost) {
-		return false
-	}
 	t.idle[c.key] = append(t.idle[c.key], c)
-	c.watcher.Reset(watchDelay)
+	timeout := cmp.Or(t.Base.IdleConnTimeout, time.Minute)
+	c.expires = time.Now().Add(timeout).Round(0)
+	c.expiry.Reset(timeout)
 	return true
 }
 
-// watch waits until an idle connection is taken, is closed by its peer, or times out.
-func (t *Transport) watch(c *conn) {
-	expiry := time.AfterFunc(cmp.Or(t.Base.IdleConnTimeout, time.Minute), c.abort)
-	_, err := c.Read(make([]byte, 1))
-	usable := expiry.Stop() && errors.Is(err, os.ErrDeadlineExceeded)
-	if !usable {
-		c.abort()
-		t.mu.Lock()
-		t.idle[c.key] = slices.DeleteFunc(t.idle[c.key], func(other *conn) bool { return other == c })
-		t.mu.Unlock()
-	}
-	c.usable <- usable
+func (t *Transport) expire(c *conn) {
+	c.abort()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.idle[c.key] = slices.DeleteFunc(t.idle[c.key], func(other *conn) bool { return other == c })
 }
 
 // CloseIdleConnections closes the connections that no request uses.
@@ -216,7 +213,7 @@ func (t *Transport) CloseIdleConnections() {
 	t.mu.Unlock()
 	for _, idle := range all {
 		for _, c := range idle {
-			c.watcher.Stop()
+			c.expiry.Stop()
 			c.abort()
 		}
 	}

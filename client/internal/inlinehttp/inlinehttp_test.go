@@ -1,3 +1,5 @@
+//go:build unix
+
 package inlinehttp
 
 import (
@@ -10,9 +12,11 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 const ok = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -20,35 +24,44 @@ const ok = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 // world is a transport whose server sends a fixed text for each request.
 type world struct {
 	*Transport
-	response string
-	served   []net.Conn
-	closed   int
+	dialed           []string
+	served           []net.Conn
+	requests, closed atomic.Int32
 }
 
-func newWorld(t *testing.T) *world {
-	w := &world{response: ok}
-	dial := func(context.Context, string, string) (net.Conn, error) {
-		client, server := net.Pipe()
-		w.served = append(w.served, server)
-		go w.serve(server)
-		return client, nil
+func newWorld(t *testing.T, response string) *world {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
 	}
-	w.Transport = &Transport{Base: &http.Transport{DialContext: dial}, Selects: func(*http.Request) bool { return true }}
-	t.Cleanup(w.CloseIdleConnections)
+	w := &world{}
+	dial := func(_ context.Context, _, address string) (net.Conn, error) {
+		client, err := net.Dial("tcp", l.Addr().String())
+		if err != nil {
+			return nil, err
+		}
+		server, err := l.Accept()
+		w.dialed, w.served = append(w.dialed, address), append(w.served, server)
+		go w.serve(server, response)
+		return client, err
+	}
+	w.Transport = &Transport{
+		Base: &http.Transport{DialContext: dial}, Selects: func(*http.Request) bool { return true },
+	}
+	t.Cleanup(func() { w.CloseIdleConnections(); _ = l.Close() })
 	return w
 }
 
-func (w *world) serve(c net.Conn) {
-	defer func() { w.closed++ }()
+func (w *world) serve(c net.Conn, response string) {
+	defer func() { _ = c.Close(); w.closed.Add(1) }()
 	for in := bufio.NewReader(c); ; {
 		r, err := http.ReadRequest(in)
 		if err != nil {
 			return
 		}
 		_, _ = io.Copy(io.Discard, r.Body)
-		if w.response != "" {
-			_, _ = io.WriteString(c, w.response)
-		}
+		w.requests.Add(1)
+		_, _ = io.WriteString(c, response)
 	}
 }
 
@@ -64,65 +77,87 @@ func post(ctx context.Context, via http.RoundTripper, to string) (string, error)
 
 func (w *world) expect(t *testing.T, when string, dials int) {
 	t.Helper()
-	got, err := post(t.Context(), w, "http://broker/")
-	if synctest.Wait(); got != "ok" || len(w.served) != dials {
+	if got, err := post(t.Context(), w, "http://broker"); got != "ok" || len(w.served) != dials {
 		t.Fatalf("%s: got %q after %d dials, want %d: %v", when, got, len(w.served), dials, err)
 	}
 }
 
 func TestConnectionIsReusedUntilItEnds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.expect(t, "at first", 1)
-		w.expect(t, "at once", 1)
-		synctest.Sleep(time.Second)
-		w.expect(t, "after a pause", 1)
-		_ = w.served[0].Close()
-		synctest.Sleep(time.Second)
-		w.expect(t, "after the server closed it", 2)
-		if synctest.Sleep(time.Hour); w.closed != 2 {
-			t.Error("an idle connection is still open")
-		}
-		w.expect(t, "after the idle timeout", 3)
-		go func() { _, _ = io.WriteString(w.served[2], "HTTP/1.1 408 Request Timeout\r\n\r\n") }()
-		synctest.Sleep(time.Second)
-		w.expect(t, "after a response without a request", 4)
-	})
+	w := newWorld(t, ok)
+	idle := func() *conn { return w.idle["http://broker"][0] }
+	arrived := func() bool { return !isQuiet(idle().socket) }
+	w.expect(t, "at first", 1)
+	if w.expect(t, "again", 1); w.dialed[0] != "broker:80" {
+		t.Errorf("dialed %s", w.dialed[0])
+	}
+	_ = w.served[0].Close()
+	testwait.Until(t, "the close has arrived", arrived)
+	w.expect(t, "after the server closed it", 2)
+	_, _ = io.WriteString(w.served[1], "HTTP/1.1 408 Request Timeout\r\n\r\n")
+	testwait.Until(t, "the response has arrived", arrived)
+	w.expect(t, "after a response without a request", 3)
+	idle().expires = time.Now()
+	w.Base.IdleConnTimeout = time.Nanosecond
+	w.expect(t, "after the machine has slept", 4)
+	testwait.Until(t, "the idle connection is closed", func() bool { return w.closed.Load() == 4 })
 }
 
 func TestResponseDecidesWhetherTheConnectionIsKept(t *testing.T) {
+	const status = "HTTP/1.1 200 OK\r\n"
 	for response, dials := range map[string]int{
-		"HTTP/1.1 100 Continue\r\n\r\n" + ok:                                        1,
-		"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n": 1,
-		"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok":       2,
+		"HTTP/1.1 100 Continue\r\n\r\n" + ok:                              1,
+		status + "Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n": 1,
+		status + "Connection: close\r\nContent-Length: 2\r\n\r\nok":       2,
 		ok + ok: 2,
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.response = response
-			w.expect(t, response, 1)
-			w.expect(t, response, dials)
-		})
+		w := newWorld(t, response)
+		w.expect(t, response, 1)
+		w.expect(t, response, dials)
 	}
 }
 
 func TestFailedRequestClosesItsConnection(t *testing.T) {
 	for response, want := range map[string]error{
-		"": context.DeadlineExceeded,
-		"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok":                  context.DeadlineExceeded,
+		"": context.Canceled,
+		"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok":                  context.Canceled,
 		"HTTP/1.1 200 OK\r\n\r\n" + strings.Repeat("x", maxResponseBytes): errLongResponse,
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.response = response
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			defer cancel()
-			_, err := post(ctx, w, "http://broker/")
-			if synctest.Wait(); !errors.Is(err, want) || w.closed != 1 || len(w.served) != 1 {
-				t.Errorf("%d of %d connections are closed after %v, want %v", w.closed, len(w.served), err, want)
-			}
-		})
+		w, ended := newWorld(t, response), make(chan error)
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() { _, err := post(ctx, w, "http://broker"); ended <- err }()
+		testwait.Until(t, "the request has arrived", func() bool { return w.requests.Load() == 1 })
+		if errors.Is(want, context.Canceled) {
+			cancel()
+		}
+		if err := <-ended; !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
+		}
+		cancel()
+		testwait.Until(t, "the connection is closed", func() bool { return w.closed.Load() == 1 })
 	}
+}
+
+func TestCanceledRequestIsNotSent(t *testing.T) {
+	w := newWorld(t, ok)
+	w.expect(t, "at first", 1)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err := post(ctx, w, "http://broker")
+	if w.expect(t, "afterwards", 1); !errors.Is(err, context.Canceled) || w.requests.Load() != 2 {
+		t.Errorf("the server has got %d requests: %v", w.requests.Load(), err)
+	}
+}
+
+func TestWrappedConnectionsAreLeftToTheBase(t *testing.T) {
+	w := newWorld(t, ok)
+	dial := w.Base.DialContext
+	w.Base.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		c, err := dial(ctx, network, address)
+		return struct{ net.Conn }{c}, err
+	}
+	w.expect(t, "at first", 1)
+	w.expect(t, "on the base", 2)
+	w.expect(t, "again", 2)
 }
 
 func TestSettingsOfTheBaseApply(t *testing.T) {
