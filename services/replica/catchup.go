@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -58,17 +59,48 @@ func (sh *shipper) probe(ctx context.Context, feeds []*feed) {
 		appends[i] = &intrav1.SegmentAppend{Segment: &f.p.key.segment}
 	}
 	answers, err := sh.link.Call(ctx, wire.ShipTimeout, appends...)
+	var unopened []*feed
 	for i, f := range feeds {
 		f.p.mu.Lock()
 		verdict := replication.VerdictPause
 		if err == nil {
 			answer, _ := wire.Answer(answers[i])
 			verdict = f.Probed(answer)
+			if verdict == replication.VerdictPause && answer.Kind == replication.AnswerUnknown {
+				unopened = append(unopened, f)
+			}
 		}
 		f.reschedule(verdict == replication.VerdictPause)
 		f.unlockAndApply(verdict, 0)
 	}
+	sh.openReplicas(ctx, unopened)
 	sh.updateBacklog(func(now time.Time) { sh.backlog.Probed(err == nil, now) })
+}
+
+// openBudget limits how long the opens of one probe delay the next.
+const openBudget = 500 * time.Millisecond
+
+// openReplicas repeats the opens that the follower has missed, in random order until one fails. The
+// coordinator retries them too, unless it has restarted or its open of the primary has timed out.
+func (sh *shipper) openReplicas(ctx context.Context, feeds []*feed) {
+	began := time.Now()
+	for _, i := range rand.Perm(len(feeds)) {
+		sh.mu.Lock()
+		since, behind := sh.behind[feeds[i]]
+		sh.mu.Unlock()
+		if !behind || began.Sub(since) < sh.s.cfg.OpenGrace {
+			continue
+		}
+		follower, err := wire.NewRemote(sh.s.deps.Peers, sh.link.To)
+		if err == nil {
+			call, cancel := context.WithTimeout(ctx, wire.ShipTimeout)
+			err = follower.Open(call, feeds[i].p.open)
+			cancel()
+		}
+		if err != nil || time.Since(began) > openBudget {
+			return
+		}
+	}
 }
 
 // sendBacklog sends one request with the next batches of the feeds whose turn it is.

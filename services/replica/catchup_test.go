@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testwait"
@@ -111,7 +112,7 @@ func TestOfflineFollowerCostsOnlyProbesAndThenWhatItMissed(t *testing.T) {
 func TestFollowerWithoutTheReplicaGetsNoDataUntilItHasOne(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-Z4")
-	c := newCluster(t, 3, Config{})
+	c := newCluster(t, 3, Config{OpenGrace: time.Hour})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
 	g.noStream.Store(true)
 	ids := c.openMany(4, f, p)
@@ -124,6 +125,14 @@ func TestFollowerWithoutTheReplicaGetsNoDataUntilItHasOne(t *testing.T) {
 		t.Errorf("a fenced segment is still behind: %v", err)
 	}
 	c.openMany(3, g)
+	testwait.Until(c.t, "it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
+}
+
+func TestPrimaryRepeatsTheOpensThatAFollowerHasMissed(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, Config{OpenGrace: time.Nanosecond})
+	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
+	c.appendToEach(c.openMany(4, f, p), 4)
 	testwait.Until(c.t, "it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
 }
 

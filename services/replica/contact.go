@@ -79,7 +79,7 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, contactTimeout)
 	defer cancel()
 	p.mu.Lock()
-	closed, quorum := p.fenced, p.quorum
+	closed, quorum := p.fenced, p.open.Quorum
 	p.mu.Unlock()
 	if closed {
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)

@@ -203,7 +203,7 @@ func (p *primary) ackDuplicate(
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
 		OriginalRange: at.Range,
 	}
-	here, quorum := at.Range == p.id.Range && at.Last >= p.base, p.quorum
+	here, quorum := at.Range == p.id.Range && at.Last >= p.base, p.open.Quorum
 	verify := func(ctx context.Context) { // not on this goroutine: it reads, and done may take the lock
 		var err error
 		if !here {

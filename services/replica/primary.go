@@ -33,7 +33,7 @@ type primary struct {
 	key    wireKey
 	slice  storage.Slice
 	base   storage.Offset
-	quorum int
+	open   wire.Open
 	opened time.Time
 	clock  storage.Time // wall clock at opened, not before the segment's creation time
 
@@ -104,12 +104,13 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		opened:  now,
 		clock:   max(storage.Time(now.UnixNano()), h.CreateTime),
 		machine: machine,
-		quorum:  o.Quorum,
+		open:    o,
 		last:    h.CreateTime,
 		bytes:   int64(len(o.Header)),
 		meter:   traffic.NewMeter(h.Slice),
 		dedup:   dedupState{brokerInflight: &s.inflight},
 	}
+	p.open.Header = slices.Clone(o.Header) // it may be part of a larger message
 	p.key.segment.Range, p.key.segment.Seq = &p.key.of, p.id.Seq
 	p.key.of.Topic, p.key.of.Timeline, p.key.of.Seq = p.id.Range.Topic[:], uint64(p.id.Range.Timeline), p.id.Range.Seq
 	for _, b := range o.Set {

@@ -62,6 +62,9 @@ type Config struct {
 	ProduceDeadline time.Duration
 	// DrainGrace is how long a drain waits for in-flight appends. Default 1 s.
 	DrainGrace time.Duration
+	// OpenGrace is how long a primary leaves the open of a late follower to the coordinator.
+	// Default 10 s.
+	OpenGrace time.Duration
 	// ProducerExpiry is how long after a segment was sealed its producers are
 	// certain to be remembered. Default 1 h.
 	ProducerExpiry time.Duration
@@ -88,6 +91,9 @@ func (c *Config) setDefaults() {
 	}
 	if c.ProducerExpiry == 0 {
 		c.ProducerExpiry = history.MinWindow
+	}
+	if c.OpenGrace == 0 {
+		c.OpenGrace = 10 * time.Second
 	}
 	if c.DrainGrace == 0 {
 		c.DrainGrace = time.Second
