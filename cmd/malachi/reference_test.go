@@ -260,12 +260,12 @@ func limitsPage(*testing.T) string {
 	fmt.Fprintf(&out, `
 ## Open segments
 
-A broker holds replicas of at most %d open segments, and refuses further ones. A range, or a Kafka
-partition, has an open segment from its creation, or from its first write if eager_heads is off. With
-a replication factor of 3, three brokers thus allow that many ranges in all, which is fewer than the
-limit on topics above. Stay well below it: a sealed segment counts until its file is complete, and
-the time of a failover or a shutdown grows with the ranges. See [sizing](../sizing.md#many-ranges)
-for what each one costs.
+A broker holds replicas of at most %d open segments, and refuses further ones. A range, or a
+Kafka partition, has an open segment from its creation, or from its first write if eager_heads is
+off. With a replication factor of 3, three brokers thus allow that many ranges in all, which is
+fewer than the limit on topics above. Stay well below it: a sealed segment counts until its file is
+complete, and the time of a failover or a shutdown grows with the ranges. See
+[sizing](../sizing.md#many-ranges) for what each one costs.
 `, journal.MaxLiveSegments-journal.MaxLiveSegments/16)
 	return out.String() + `
 ## Cluster size

@@ -50,7 +50,8 @@ func TestHandOverLastsUntilTheNextSegmentIsServed(t *testing.T) {
 			left := coordinator.HandOver(ctx)
 			primary := w.Topic(seg.ID.Range.Topic).Range(seg.ID.Range).Open.Primary()
 			w.Do(func() {
-				if opens := w.Brokers[primary].Opened; left != c.left || left == 0 && (primary == brokerA || opens == 0) {
+				opens := w.Brokers[primary].Opened
+				if left != c.left || left == 0 && (primary == brokerA || opens == 0) {
 					t.Errorf("%s: %d left, and the primary %s has opened %d", name, left, primary, opens)
 				}
 			})
