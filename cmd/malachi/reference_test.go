@@ -274,12 +274,16 @@ Keep a cluster below about 30 brokers, because every broker replicates all metad
 design guideline and is not enforced. Adding metadata shards does not raise it. These costs grow with
 the number of brokers:
 
-- Every broker applies every metadata command, and a shard's leader sends it to all the others.
+- Every broker applies every metadata command, and a shard's leader sends it to all the others, as
+  it does its heartbeats. The busiest of 100 idle brokers sends about 1,600 Raft messages a second.
 - Each broker probes all others. Beyond 16 brokers the rounds get longer, so a hung disk or a cut
   link is detected after 6 s with 30 brokers and 21 s with 100, instead of 3 s. Gossip still detects
   a stopped broker.
 - Any three brokers in different zones can share a segment. With many ranges, two simultaneous
   failures in different zones thus block some ranges.
+- While consumers wait for records, their broker holds one connection for each of their open
+  segments whose primary is another broker. Each takes a file descriptor on both brokers, and a
+  request every 20 s. Kafka consumers normally fetch from the primary, and then need none.
 
 [Measurements](measurements.md#messages-by-cluster-size) has the message rates.
 `
