@@ -134,7 +134,7 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 			continue
 		}
 		if why, placed := c.findSealReason(r, brokers); why != "" {
-			c.startSeal(r.Open.ID, why)
+			c.startFoundSeal(r.Open.ID, why)
 		} else if !placed && len(healthy) < maxHealthySets {
 			healthy = append(healthy, r.Open)
 		}
@@ -156,7 +156,7 @@ func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.Brok
 		return busy
 	}
 	if why, _ := c.findSealReason(r, brokers); why != "" {
-		c.startSeal(r.Open.ID, why)
+		c.startFoundSeal(r.Open.ID, why)
 	}
 	return false
 }
@@ -198,13 +198,30 @@ func (c *Coordinator) startOpen(id storage.RangeID) {
 	})
 }
 
+// startFoundSeal is startSeal for a result of findSealReason. A segment that still works is checked
+// again when its turn comes, or a broker that was degraded for a second would lose all primaries.
+func (c *Coordinator) startFoundSeal(id storage.SegmentID, why replication.Reason) {
+	c.startSealIf(id, why, func() bool {
+		_, r, err := c.findActiveRange(id.Range)
+		if why != replication.ReasonDrain || err != nil || r.Open == nil {
+			return true
+		}
+		now, _ := c.findSealReason(r, c.brokersByID())
+		return now != ""
+	})
+}
+
 // startSeal seals a segment in the background, unless that is in progress.
 func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
+	c.startSealIf(id, why, nil)
+}
+
+func (c *Coordinator) startSealIf(id storage.SegmentID, why replication.Reason, needed func() bool) {
 	c.spawnOne("pass "+id.String(), func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // the next reconcile restarts a blocked seal
 		defer cancel()
 		c.awaitReplacement(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
-		if err := c.sealSegment(ctx, id, why); err != nil && c.ctx.Err() == nil {
+		if err := c.sealSegmentIf(ctx, id, why, needed); err != nil && c.ctx.Err() == nil {
 			c.log.WarnContext(ctx, "failed to seal the segment",
 				"segment", id.String(), "reason", string(why), "error", err)
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/coordinator/sealqueue"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/replica"
@@ -216,5 +217,23 @@ func TestMassSealsAreSummarizedInTheLog(t *testing.T) {
 	if lines != maxSealLines || !other || !l.admit(replication.ReasonDrain) ||
 		!strings.HasSuffix(out.String(), "segments=7 reason=drain\n") {
 		t.Errorf("%d lines, and the summary %q", lines, out.String())
+	}
+}
+
+func TestQueuedSealIsDroppedIfItsPrimaryHasRecovered(t *testing.T) {
+	for _, recovers := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			id, c := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC).ID, w.coordinator()
+			c.sealQueue = sealqueue.New(0)
+			w.Brokers[brokerB].Degraded = true
+			c.reconcileAll()
+			synctest.Wait()
+			w.Do(func() { w.Brokers[brokerB].Degraded = !recovers })
+			c.sealQueue.Release()
+			if after(time.Minute); c.isSealed(id) == recovers {
+				t.Errorf("the primary recovers: %v, and the segment is %v", recovers, w.Segment(id).State)
+			}
+		})
 	}
 }

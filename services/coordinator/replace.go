@@ -237,7 +237,7 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 				return false
 			}
 		}
-		if !c.spawn(func(ctx context.Context) { over <- c.runSealProtocol(ctx, id, why, nil, hold) }) {
+		if !c.spawn(func(ctx context.Context) { over <- c.runSealProtocol(ctx, id, why, sealOptions{hook: hold}) }) {
 			return nil, storage.ErrClosed
 		}
 	}

@@ -64,8 +64,15 @@ var sealReasons = map[replication.Reason]metadata.SealReason{
 // sealSegment runs the seal protocol until the metadata shows the segment as sealed, by any
 // coordinator, or ctx is done. Concurrent calls share one run.
 func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
+	return c.sealSegmentIf(ctx, id, why, nil)
+}
+
+// sealSegmentIf is sealSegment with sealOptions.needed.
+func (c *Coordinator) sealSegmentIf(
+	ctx context.Context, id storage.SegmentID, why replication.Reason, needed func() bool,
+) error {
 	_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
-		return nil, c.runSealProtocol(ctx, id, why, nil, nil)
+		return nil, c.runSealProtocol(ctx, id, why, sealOptions{needed: needed})
 	})
 	return err
 }
@@ -86,10 +93,17 @@ type sealRun struct {
 	hasSlot bool // in the seal queue
 }
 
-// runSealProtocol drives the seal state machine for one segment. gone lists the brokers that an
-// operator has declared lost. hook is optional.
+// sealOptions are the optional inputs of a seal.
+type sealOptions struct {
+	gone []storage.BrokerID // the brokers that an operator has declared lost
+	hook sealHook
+	// needed is called when the seal's turn comes. If it returns false, the segment stays open.
+	needed func() bool
+}
+
+// runSealProtocol drives the seal state machine for one segment.
 func (c *Coordinator) runSealProtocol(
-	ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hook sealHook,
+	ctx context.Context, id storage.SegmentID, why replication.Reason, opts sealOptions,
 ) error {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err != nil {
@@ -99,6 +113,7 @@ func (c *Coordinator) runSealProtocol(
 	if seg == nil || seg.State != metadata.SegmentOpen {
 		return nil // already sealed
 	}
+	gone := opts.gone
 	if len(gone) == 0 {
 		if gone = c.listLostReplicas(seg); len(gone) > 0 {
 			why = replication.ReasonOperator
@@ -116,7 +131,7 @@ func (c *Coordinator) runSealProtocol(
 		seg:     seg,
 		why:     why,
 		gone:    gone,
-		hook:    hook,
+		hook:    opts.hook,
 		machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why),
 		votes:   map[storage.BrokerID]rangelog.Vote{},
 		events:  make(chan func() []replication.Order, 4*len(seg.Replicas)),
@@ -126,7 +141,7 @@ func (c *Coordinator) runSealProtocol(
 	if err := p.acquireSlot(ctx); err != nil {
 		return err
 	}
-	if c.isSealed(id) { // while it waited
+	if c.isSealed(id) || opts.needed != nil && !opts.needed() { // it may have waited for long
 		return nil
 	}
 	p.machine.WaitForMore()
@@ -564,5 +579,5 @@ func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 // SealWithout seals an open segment without the replicas on brokers that an operator has declared
 // lost. Records that only those replicas held are lost.
 func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error {
-	return c.runSealProtocol(ctx, id, replication.ReasonOperator, lost, nil)
+	return c.runSealProtocol(ctx, id, replication.ReasonOperator, sealOptions{gone: lost})
 }
