@@ -187,7 +187,7 @@ func (s *Store) syncWork(w *unsynced) error {
 	}
 	for _, r := range w.files {
 		if err := r.sync(); err != nil {
-			return fmt.Errorf("sync %s: %w", r.name, err)
+			return s.handleSyncError(fmt.Errorf("sync %s: %w", r.name, err))
 		}
 	}
 	for _, d := range w.dirs {
@@ -218,7 +218,7 @@ func (r *replica) sync() error {
 
 func (s *Store) syncDir(d string) error {
 	if err := s.fs.SyncDir(d); err != nil {
-		return fmt.Errorf("sync directory %s: %w", d, err)
+		return s.handleSyncError(fmt.Errorf("sync directory %s: %w", d, err))
 	}
 	return nil
 }

@@ -2,8 +2,11 @@ package rangelog
 
 import (
 	"errors"
+	"fmt"
 	"path"
 
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -56,24 +59,34 @@ func (s *Store) syncWithNames(files []*replica) error {
 	return s.syncWork(work)
 }
 
-// serialSyncFS runs one SyncFS at a time, and fails the store before the next. The kernel reports a
-// write error to only one call, so another could otherwise succeed although its data is lost
-// (INV-D8).
+// handleSyncError fails the store unless the fsync did not run. That includes a full disk, because
+// the kernel drops the pages that it could not write, and the next fsync succeeds (INV-D8).
+func (s *Store) handleSyncError(err error) error {
+	if err == nil || errors.Is(err, errors.ErrUnsupported) || isOutOfDescriptors(err) || vfs.IsNotExist(err) {
+		return err
+	}
+	s.fail(err)
+	return fmt.Errorf("%w: %s", storage.ErrStorageFailed, err.Error())
+}
+
+// serialSyncFS syncs the file system of the segments, one call at a time, and fails the store
+// before the next. The kernel reports a write error to only one call, so another could otherwise
+// succeed although its data is lost (INV-D8).
 type serialSyncFS struct {
 	vfs.FS
 	store *Store
 	turn  chan struct{}
 }
 
-func (f serialSyncFS) SyncFS(name string) error {
+func (f serialSyncFS) SyncFS(string) error {
 	f.turn <- struct{}{}
 	defer func() { <-f.turn }()
 	if err := f.store.Failed(); err != nil {
 		return err
 	}
-	err := f.FS.SyncFS(name)
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) && !isOutOfDescriptors(err) {
-		f.store.fail(err)
+	err := f.FS.SyncFS(layout.SegmentsDir) // it can be a mount point
+	if vfs.IsNotExist(err) || isOutOfDescriptors(err) {
+		return errors.ErrUnsupported
 	}
-	return err
+	return f.store.handleSyncError(err)
 }

@@ -8,8 +8,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
+	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 	"github.com/malachilog/malachi/storage/vfs/openfiles"
@@ -69,6 +71,33 @@ func TestWaitingSealsShareTheirSyncs(t *testing.T) {
 			}
 			if len(syncs) != want {
 				t.Errorf("%d seals did %q, want %d syncs", seals, syncs, want)
+			}
+		})
+	}
+}
+
+func TestSealDoesNotRepeatASyncThatFoundTheDiskFull(t *testing.T) {
+	inv.Covers(t, "INV-D8")
+	for _, kind := range []faultfs.Kind{faultfs.Sync, faultfs.SyncDir} {
+		synctest.Test(t, func(t *testing.T) {
+			fs := faultfs.New(memfs.New(memfs.Options{}))
+			s := openRoomyStore(t, fs)
+			go s.Run(t.Context()) //nolint:errcheck // it fails
+			errs := sealTogether(t, s, 1, func() {
+				fs.Inject(func(op faultfs.Op) error {
+					if op.Kind == kind && strings.HasPrefix(op.Name, "segments") {
+						return vfs.ErrNoSpace
+					}
+					return nil
+				})
+			})
+			if !errors.Is(errs[0], storage.ErrStorageFailed) || s.Failed() == nil {
+				t.Errorf(
+					"after a failed %v, the seal returned %v, and the store has failed: %v",
+					kind,
+					errs[0],
+					s.Failed(),
+				)
 			}
 		})
 	}

@@ -32,10 +32,14 @@ func syncFS(fd int) error {
 	if err := retry(func() error { return unix.Syncfs(fd) }); err != nil {
 		return err
 	}
-	if !syncfsReportsErrors() {
-		return errors.ErrUnsupported
+	var st unix.Statfs_t
+	if syncfsReportsErrors() && unix.Fstatfs(fd, &st) == nil {
+		switch uint32(st.Type) { // FUSE and others may ignore the call
+		case unix.EXT4_SUPER_MAGIC, unix.XFS_SUPER_MAGIC, unix.BTRFS_SUPER_MAGIC, unix.TMPFS_MAGIC:
+			return nil
+		}
 	}
-	return nil
+	return errors.ErrUnsupported
 }
 
 // syncfsReportsErrors reports whether this kernel's syncfs returns write errors.
@@ -44,13 +48,14 @@ var syncfsReportsErrors = sync.OnceValue(func() bool {
 	return unix.Uname(&u) == nil && kernelReportsSyncfsErrors(unix.ByteSliceToString(u.Release[:]))
 })
 
-// kernelReportsSyncfsErrors is true from Linux 5.8 on.
+// kernelReportsSyncfsErrors is true from Linux 5.17 on. From 5.8, syncfs reported failed writes of
+// data, but not a failed commit of the file system's journal.
 func kernelReportsSyncfsErrors(release string) bool {
 	var major, minor int
 	if _, err := fmt.Sscanf(release, "%d.%d", &major, &minor); err != nil {
 		return false
 	}
-	return major > 5 || major == 5 && minor >= 8
+	return major > 5 || major == 5 && minor >= 17
 }
 
 func allocate(fd int, off, n int64) error {

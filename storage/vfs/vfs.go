@@ -69,8 +69,8 @@ type FS interface {
 	// SyncDir makes the entries of one directory durable.
 	SyncDir(name string) error
 	// SyncFS makes all files and directories durable on the file system that holds name, in one
-	// expensive call. errors.ErrUnsupported means that it ran but cannot report write errors, so
-	// the caller must sync each file.
+	// expensive call. errors.ErrUnsupported means that its result cannot be trusted, so the
+	// caller must sync each file.
 	SyncFS(name string) error
 	// Lock takes the exclusive lock of a file, making the file if needed. ErrLocked if someone has
 	// it. Closing releases it, as does the end of the process.

@@ -2,7 +2,7 @@
 // and closes idle files, and reopens them on demand.
 //
 // It starts no goroutines and is safe for concurrent use. The only locks held during I/O are
-// one for evictions, and a per-file lock for reopening.
+// one for evictions, and per-file locks for reopening and fsync.
 package openfiles
 
 import (
@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -33,6 +34,9 @@ type Pool struct {
 	failed func(error) // called when an fsync fails, which is permanent
 	// evicting admits one eviction at a time. Its sync serves the calls that wait.
 	evicting chan struct{}
+	// lost is the error of a failed sync, which every later one returns. The kernel reports it only
+	// once, so they would succeed although data is lost (INV-D8). Files can still be read.
+	lost atomic.Pointer[error]
 
 	mu   sync.Mutex
 	used lru.Map[*File, *File] // the open files
@@ -53,7 +57,8 @@ func DefaultLimit(descriptors int) int { return max(minDefaultLimit, descriptors
 type File struct {
 	pool    *Pool
 	name    string
-	opening sync.Mutex // held over the opening of the file, and guards nothing else
+	opening sync.Mutex    // held over the opening of the file, and guards nothing else
+	syncing chan struct{} // admits one fsync at a time
 
 	// Guarded by pool.mu.
 	f       vfs.File // nil while evicted
@@ -67,7 +72,7 @@ var _ vfs.File = (*File)(nil)
 
 // Add transfers ownership of f to the pool. changed marks it as having unsynced writes.
 func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
-	s := &File{pool: o, name: name}
+	s := &File{pool: o, name: name, syncing: make(chan struct{}, 1)}
 	if changed {
 		s.written = 1
 	}
@@ -109,7 +114,7 @@ func (o *Pool) evictDownTo(most int) error {
 			return nil
 		}
 		f := s.f
-		if s.written == s.synced {
+		if s.written == s.synced || o.lost.Load() != nil {
 			s.detach()
 			o.mu.Unlock()
 			if err := f.Close(); err != nil {
@@ -122,6 +127,7 @@ func (o *Pool) evictDownTo(most int) error {
 		err := o.syncBeforeEvict(s)
 		s.release(0)
 		if err != nil {
+			o.lost.Store(&err)
 			o.failed(err)
 			return err
 		}
@@ -278,16 +284,24 @@ func (s *File) Size() (size int64, err error) {
 // Sync implements vfs.File. An evicted file is already durable. An error after a concurrent Close
 // is ignored, because the owner has synced or removed the file.
 func (s *File) Sync() error {
+	s.syncing <- struct{}{}
+	defer func() { <-s.syncing }()
 	f := s.acquireIfOpen()
+	if f != nil {
+		defer s.release(0)
+	}
+	if err := s.pool.lost.Load(); err != nil {
+		return *err
+	}
 	if f == nil {
 		return nil
 	}
-	defer s.release(0)
 	upTo := s.Changes()
 	err := f.Sync()
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()
 	if err != nil && !s.closed {
+		s.pool.lost.Store(&err)
 		return err
 	}
 	s.synced = max(s.synced, upTo)

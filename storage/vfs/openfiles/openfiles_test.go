@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
@@ -102,4 +103,18 @@ func (s *slowSyncFS) SyncFS(name string) error {
 	s.syncs.Add(1)
 	<-s.release
 	return s.FS.SyncFS(name)
+}
+
+func TestFailedSyncIsReportedToEveryLaterCaller(t *testing.T) {
+	fs := faultfs.New(memfs.New(memfs.Options{}))
+	f, err := fs.Create("a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := New(fs, 4, func(error) {}).Add("a", f, true)
+	fs.Inject(func(faultfs.Op) error { return vfs.ErrNoSpace })
+	first := file.Sync()
+	if fs.Reset(); first == nil || file.Sync() == nil {
+		t.Errorf("a second fsync succeeded after %v", first)
+	}
 }

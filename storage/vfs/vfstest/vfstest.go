@@ -472,8 +472,11 @@ func testSync(t *testing.T, f vfs.FS) {
 	requireOK(t, h.Sync())
 	requireOK(t, f.SyncDir("d"))
 	requireOK(t, f.SyncDir("."))
-	requireOK(t, f.SyncFS("."))
-	requireOK(t, f.SyncFS("d/a"))
+	for _, name := range []string{".", "d/a"} {
+		if err := f.SyncFS(name); !errors.Is(err, errors.ErrUnsupported) {
+			requireOK(t, err)
+		}
+	}
 	requireErrorIs(t, "syncdir of nothing", f.SyncDir("no"), fs.ErrNotExist)
 	requireErrorIs(t, "syncfs of nothing", f.SyncFS("no"), fs.ErrNotExist)
 	r, err := f.Open("d/a")
