@@ -64,12 +64,13 @@ type Presence struct {
 
 // probeState tracks the direct probes of one broker.
 type probeState struct {
-	lastQueried  time.Time
-	inFlight     bool
-	next         time.Time // earliest time of the next probe
-	pause        time.Duration
-	lastResponse time.Time
-	failedAt     time.Time // start of the last probe, if it failed
+	lastQueried   time.Time
+	inFlight      bool
+	next          time.Time // earliest time of the next probe
+	pause         time.Duration
+	firstResponse time.Time // since the last failure
+	lastResponse  time.Time
+	failedAt      time.Time // start of the last probe, if it failed
 }
 
 // NewPresence returns a Presence. Probing starts with Run.
@@ -192,8 +193,8 @@ func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	call, cancel := context.WithTimeout(ctx, probeRPCTimeout)
 	err := p.deps.Probe(call, id)
 	cancel()
-	p.recordProbe(id, began, err)
-	if missed := p.deps.Missed(id); err == nil && missed > responseValidFor && // not just rejoining
+	responding := p.recordProbe(id, began, err)
+	if missed := p.deps.Missed(id); min(responding, missed) > responseValidFor && // not just rejoining
 		p.warnings.AllowFor("unseen", id.String(), gossipWarnInterval) {
 		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as "+
 			"alive: check the gossip_keys and gossip ports of both",
@@ -201,8 +202,9 @@ func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	}
 }
 
-// recordProbe records a probe's result and schedules the next one.
-func (p *Presence) recordProbe(id storage.BrokerID, began time.Time, err error) {
+// recordProbe records a probe's result and schedules the next one. It returns how long the broker
+// has responded to every probe.
+func (p *Presence) recordProbe(id storage.BrokerID, began time.Time, err error) (responding time.Duration) {
 	now := time.Now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -210,7 +212,11 @@ func (p *Presence) recordProbe(id storage.BrokerID, began time.Time, err error) 
 	a.inFlight = false
 	switch {
 	case err == nil:
+		if a.lastResponse.IsZero() || !a.failedAt.IsZero() {
+			a.firstResponse = now
+		}
 		a.failedAt, a.lastResponse, a.pause, a.next = time.Time{}, now, 0, now.Add(reprobeInterval)
+		return now.Sub(a.firstResponse)
 	case now.Sub(began) > 2*probeRPCTimeout: // this process was paused, so the result is meaningless
 	default:
 		backoff := pause.Backoff{First: firstPause, Most: longestPause}
@@ -218,4 +224,5 @@ func (p *Presence) recordProbe(id storage.BrokerID, began time.Time, err error) 
 		a.pause = backoff.After(a.pause)
 		a.next = began.Add(a.pause) // from the start, so timeouts and refusals have the same rate
 	}
+	return 0
 }

@@ -103,6 +103,27 @@ func after(d time.Duration) {
 	synctest.Wait()
 }
 
+func TestRestartedBrokerIsNotReportedAsUnseen(t *testing.T) {
+	o := &others{n: 3}
+	watch(t, o, func(t *testing.T, p *Presence) {
+		query := func(d time.Duration) {
+			for range 10 {
+				p.Absent(2)
+				after(d / 10)
+			}
+		}
+		o.set(func() { o.lost[2] = time.Now() })
+		query(4 * responseValidFor)
+		o.set(func() { o.answer[2] = time.Millisecond })
+		for p.Absent(2) > 0 {
+			after(100 * time.Millisecond)
+		}
+		if query(responseValidFor / 2); o.logs.count("gossip does not see a broker that responds") > 0 {
+			t.Error("it was reported before gossip could find it")
+		}
+	})
+}
+
 func TestGossipAloneDoesNotMarkBrokerDown(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	o := &others{n: 3}
