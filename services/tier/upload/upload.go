@@ -146,7 +146,9 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 				wanted[seg.ID] = true
 				if u.since[seg.ID].IsZero() {
 					u.since[seg.ID] = time.Now()
-					u.burst.countSeal(time.Now())
+					if seg.SealReason != metadata.SealFlush { // its caller waits for the upload
+						u.burst.countSeal(time.Now())
+					}
 				}
 			}
 		}
