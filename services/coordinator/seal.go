@@ -71,11 +71,20 @@ func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why
 func (c *Coordinator) sealSegmentIf(
 	ctx context.Context, id storage.SegmentID, why replication.Reason, needed func() bool,
 ) error {
-	_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
-		return nil, c.runSealProtocol(ctx, id, why, sealOptions{needed: needed})
-	})
-	return err
+	for {
+		_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
+			return nil, c.runSealProtocol(ctx, id, why, sealOptions{needed: needed})
+		})
+		if !errors.Is(err, errNotNeeded) {
+			return err
+		}
+		if needed != nil { // otherwise it has shared the run of a caller with a condition
+			return nil
+		}
+	}
 }
+
+var errNotNeeded = errors.New("the seal is no longer needed")
 
 // sealRun is one execution of the seal protocol.
 type sealRun struct {
@@ -141,8 +150,11 @@ func (c *Coordinator) runSealProtocol(
 	if err := p.acquireSlot(ctx); err != nil {
 		return err
 	}
-	if c.isSealed(id) || opts.needed != nil && !opts.needed() { // it may have waited for long
+	if c.isSealed(id) { // while it waited
 		return nil
+	}
+	if opts.needed != nil && !opts.needed() {
+		return errNotNeeded
 	}
 	p.machine.WaitForMore()
 	if len(gone) > 0 {
