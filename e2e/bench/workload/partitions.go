@@ -74,16 +74,16 @@ func (g *grid) writeToAll(ctx context.Context) error {
 	}
 }
 
-// tail reads the topics in a consumer group, and counts their records.
+// tail reads topics, and counts their records.
 type tail struct {
 	client  *kgo.Client
 	records atomic.Int64
 	reading errgroup.Group
 }
 
-func (g *grid) startTail(ctx context.Context, c target.Partitioned) (_ *tail, err error) {
+func startTail(ctx context.Context, c target.Partitioned, options ...kgo.Opt) (_ *tail, err error) {
 	t := &tail{}
-	if t.client, err = c.Connect(kgo.ConsumeTopics(g.topics...), kgo.ConsumerGroup(g.topics[0])); err != nil {
+	if t.client, err = c.Connect(options...); err != nil {
 		return nil, err
 	}
 	t.reading.Go(func() error {
@@ -97,7 +97,7 @@ func (g *grid) startTail(ctx context.Context, c target.Partitioned) (_ *tail, er
 	return t, nil
 }
 
-// await returns an error unless the group reads exactly n records.
+// await returns an error unless the consumer reads exactly n records.
 func (t *tail) await(ctx context.Context, n int) error {
 	ctx, cancel := context.WithTimeout(ctx, 4*patience)
 	defer cancel()
@@ -105,7 +105,7 @@ func (t *tail) await(ctx context.Context, n int) error {
 		_ = pause.For(ctx, 10*time.Millisecond)
 	}
 	if read := t.records.Load(); read != int64(n) {
-		return fmt.Errorf("the group has read %d records, but %d were acknowledged", read, n)
+		return fmt.Errorf("the consumer has read %d records, but %d were acknowledged", read, n)
 	}
 	return nil
 }
@@ -138,7 +138,7 @@ func measureKeyed(ctx context.Context, cfg Config, cluster target.Cluster) (repo
 		return nil, err
 	}
 	g.writer.Close()
-	group, err := g.startTail(ctx, c)
+	group, err := startTail(ctx, c, kgo.ConsumeTopics(g.topics...), kgo.ConsumerGroup(g.topics[0]))
 	if err != nil {
 		return nil, err
 	}
@@ -193,10 +193,21 @@ func measureMassFailover(ctx context.Context, cfg Config, cluster target.Cluster
 	}
 	m, moved := after.since(before, 0, 0), float64(g.size())/float64(len(c.Nodes()))
 	m[report.CPUPerRange] = 1e3 * (after.serverCPU - before.serverCPU) / moved
-	group, err := g.startTail(ctx, c)
-	if err != nil {
-		return nil, err
+	return m, g.readBack(ctx, c, 2)
+}
+
+// readBack checks the number of records of each topic. One consumer of all would exceed the size
+// of a Fetch request.
+func (g *grid) readBack(ctx context.Context, c target.Partitioned, perPartition int) error {
+	for _, topic := range g.topics {
+		t, err := startTail(ctx, c, kgo.ConsumeTopics(topic))
+		if err != nil {
+			return err
+		}
+		err = t.await(ctx, perPartition*int(g.partitions))
+		if t.close(); err != nil {
+			return fmt.Errorf("topic %s: %w", topic, err)
+		}
 	}
-	defer group.close()
-	return m, group.await(ctx, 2*g.size())
+	return nil
 }
