@@ -131,7 +131,7 @@ func (c *conn) logEnd(ctx context.Context, err error) {
 	case errors.Is(err, errHTTP):
 		message += " that used another protocol"
 	case errors.Is(err, storage.ErrTooLarge):
-		message += " for an oversized request: lower the client's maximum request size"
+		message += " for an oversized request: lower the client's maximum request size, or its number of partitions"
 	}
 	c.server.warn(ctx, message, "peer", c.peer, "error", err)
 }
