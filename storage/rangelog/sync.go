@@ -59,7 +59,7 @@ func (s *Store) syncWithNames(files []*replica) error {
 	return s.syncWork(work)
 }
 
-// handleSyncError fails the store unless the fsync did not run. That includes a full disk, because
+// handleSyncError fails the store unless the fsync did not run. A full disk also fails it, because
 // the kernel drops the pages that it could not write, and the next fsync succeeds (INV-D8).
 func (s *Store) handleSyncError(err error) error {
 	if err == nil || errors.Is(err, errors.ErrUnsupported) || isOutOfDescriptors(err) || vfs.IsNotExist(err) {

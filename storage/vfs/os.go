@@ -326,9 +326,25 @@ func (o *OS) SyncDir(name string) error {
 	return errors.Join(mapErr(d.Sync()), d.Close())
 }
 
-// SyncFS implements FS.
+// SyncFS implements FS. It uses the descriptor that NewOS has opened, because a newer one would
+// miss a write error that another process has seen first. So it cannot sync a mount below it.
 func (o *OS) SyncFS(name string) error {
-	return o.withDescriptor(name, syncFS, "syncfs")
+	clean, err := CleanName(name)
+	if err != nil {
+		return err
+	}
+	inner, err := o.root.Stat(clean)
+	if err != nil {
+		return mapOpenErr(err)
+	}
+	top, err := o.top.Stat()
+	if err != nil {
+		return mapErr(err)
+	}
+	if inner.Sys().(*syscall.Stat_t).Dev != top.Sys().(*syscall.Stat_t).Dev {
+		return errors.ErrUnsupported
+	}
+	return o.withDescriptor(".", syncFS, "syncfs")
 }
 
 // Space implements FS. What is free for root only does not count.

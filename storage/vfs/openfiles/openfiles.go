@@ -43,7 +43,7 @@ type Pool struct {
 }
 
 // New returns an empty pool of at most limit open files; 0 derives the limit from that of the
-// process. failed is called if an fsync for eviction fails, which is permanent.
+// process. failed is called if an fsync fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
 	return &Pool{
 		fs: fs, limit: cmp.Or(limit, DefaultLimit(vfs.Descriptors())), failed: failed, evicting: make(chan struct{}, 1),
@@ -127,8 +127,7 @@ func (o *Pool) evictDownTo(most int) error {
 		err := o.syncBeforeEvict(s)
 		s.release(0)
 		if err != nil {
-			o.lost.Store(&err)
-			o.failed(err)
+			o.fail(err)
 			return err
 		}
 	}
@@ -299,13 +298,21 @@ func (s *File) Sync() error {
 	upTo := s.Changes()
 	err := f.Sync()
 	s.pool.mu.Lock()
-	defer s.pool.mu.Unlock()
-	if err != nil && !s.closed {
-		s.pool.lost.Store(&err)
+	closed := s.closed
+	s.pool.mu.Unlock()
+	if err != nil && !closed {
+		s.pool.fail(err)
 		return err
 	}
-	s.synced = max(s.synced, upTo)
+	s.MarkDurable(upTo)
 	return nil
+}
+
+// fail records a failed sync, and reports the first.
+func (o *Pool) fail(err error) {
+	if o.lost.CompareAndSwap(nil, &err) {
+		o.failed(err)
+	}
 }
 
 // Changes returns the number of modifications so far. s may be nil.
