@@ -220,6 +220,24 @@ func TestMassSealsAreSummarizedInTheLog(t *testing.T) {
 	}
 }
 
+func TestSealThatSharesADroppedRunIsFinished(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		id, c := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC).ID, w.coordinator()
+		c.sealQueue = sealqueue.New(0)
+		go func() { _ = c.sealSegmentIf(t.Context(), id, replication.ReasonDrain, func() bool { return false }) }()
+		synctest.Wait()
+		done := make(chan error)
+		go func() { done <- c.sealSegment(t.Context(), id, replication.ReasonFlush) }()
+		synctest.Wait()
+		c.sealQueue.Release()
+		if err := <-done; err != nil || !c.isSealed(id) {
+			t.Errorf("the segment is %v: %v", w.Segment(id).State, err)
+		}
+		after(time.Minute)
+	})
+}
+
 func TestQueuedSealIsDroppedIfItsPrimaryHasRecovered(t *testing.T) {
 	for _, recovers := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {

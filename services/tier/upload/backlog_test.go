@@ -19,7 +19,7 @@ type bareRoot struct{ topics.ControlPlane }
 func (bareRoot) CachedState() *root.State { return &root.State{} }
 
 // newBacklog returns a service, and a function that seals segments of a topic until it has n.
-func newBacklog(b testing.TB) (*Service, func(n int) *metadata.Topic) {
+func newBacklog(b testing.TB, why metadata.SealReason) (*Service, func(n int) *metadata.Topic) {
 	m, uid, set, count := metadata.New(storage.CurrentLevel), storage.TopicUID{1}, []storage.BrokerID{1}, uint64(0)
 	nonce := func() (n metadata.Nonce) { count++; binary.BigEndian.PutUint64(n[:], count); return n }
 	must := func(c metadata.Command) metadata.Result {
@@ -49,7 +49,7 @@ func newBacklog(b testing.TB) (*Service, func(n int) *metadata.Topic) {
 			}).Segment
 			must(&metadata.SealSegment{
 				TopicName: "t", Topic: uid, Segment: seg.ID, Nonce: nonce(), End: storage.EndAfter(seg.Base, 1),
-				DataBytes: 9, Digest: 1, Votes: set, Time: storage.Time(i + 1), Reason: metadata.SealAge,
+				DataBytes: 9, Digest: 1, Votes: set, Time: storage.Time(i + 1), Reason: why,
 			})
 		}
 		return m.View().TopicByUID(uid)
@@ -58,7 +58,7 @@ func newBacklog(b testing.TB) (*Service, func(n int) *metadata.Topic) {
 
 // BenchmarkBacklog scans a topic whose segments all wait for upload. The cost must be linear.
 func BenchmarkBacklog(b *testing.B) {
-	s, sealUpTo := newBacklog(b)
+	s, sealUpTo := newBacklog(b, metadata.SealAge)
 	for _, n := range []int{9_900, 99_000} {
 		top := sealUpTo(n)
 		b.Run(strconv.Itoa(n), func(b *testing.B) {
@@ -96,14 +96,16 @@ func TestUploadsWaitForABurstOfSealsToEnd(t *testing.T) {
 		sealsPerScan, scans int
 		room                uint64
 		delayed             int
+		why                 metadata.SealReason
 	}{
-		"few seals":     {burstSeals - 1, 5, 0, 0},
-		"burst":         {burstSeals, 5, 0, 6},
-		"full disk":     {burstSeals, 5, 1, 0},
-		"endless burst": {burstSeals, 2 * longest, 0, longest},
+		"few seals":     {burstSeals - 1, 5, 0, 0, metadata.SealAge},
+		"burst":         {burstSeals, 5, 0, 6, metadata.SealAge},
+		"flush":         {burstSeals, 5, 0, 0, metadata.SealFlush},
+		"full disk":     {burstSeals, 5, 1, 0, metadata.SealAge},
+		"endless burst": {burstSeals, 2 * longest, 0, longest, metadata.SealAge},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s, sealUpTo := newBacklog(t)
+			s, sealUpTo := newBacklog(t, c.why)
 			plane := &uploadedTopic{}
 			s.topics.ControlPlane, s.deps.Disk = plane, crowdedDisk{room: c.room}
 			for scan := 1; plane.searches == 0; scan++ {
