@@ -176,6 +176,7 @@ type Coordinator struct {
 	stopping    map[storage.BrokerID]avoidance  // avoided for all ranges
 	asked       map[storage.SegmentID]time.Time // time of the last seal request
 	askedPruned time.Time
+	changedAt   time.Time // see noteChange
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
@@ -314,6 +315,9 @@ func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
 func (c *Coordinator) listLedTopics() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range c.deps.ControlPlane.Vnodes() {
+			if !c.deps.ControlPlane.Leader(v) {
+				continue
+			}
 			for _, t := range c.deps.ControlPlane.CachedTopics(v) {
 				if c.isCoordinatorOf(t.UID) && !yield(t) {
 					return

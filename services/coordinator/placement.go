@@ -100,6 +100,7 @@ type avoidance struct {
 }
 
 func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.BrokerID) {
+	c.noteChange(avoidFor)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, b := range brokers {
@@ -111,6 +112,7 @@ func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.Broker
 }
 
 func (c *Coordinator) avoidStopping(b storage.BrokerID) {
+	c.noteChange(avoidFor)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stopping[b] = avoidance{c.deps.Now().Add(avoidFor), c.bootOf(b)}

@@ -16,8 +16,11 @@ import (
 )
 
 const (
-	// steadyInterval is how often all topics are reconciled while nothing changes.
+	// While the brokers and the root state are unchanged, all topics are reconciled every
+	// steadyInterval, or every idleInterval if no topic or avoidance has changed either. The latter
+	// only repairs a missed change, but is short because a range may take no writes until then.
 	steadyInterval = 10 * time.Second
+	idleInterval   = time.Minute
 	// maxHealthySets is how many replica sets the visit of a topic remembers as needing no seal.
 	maxHealthySets = 32
 	// See rollDueSegments.
@@ -59,6 +62,7 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 // reconcileChanges reconciles the topics and ranges that changed. It reports whether work is
 // left.
 func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
+	c.noteChange(0)
 	if changes.All {
 		return c.reconcileAll()
 	}
@@ -88,8 +92,8 @@ func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	same := func(a, b placement.Broker) bool {
 		return reflect.DeepEqual(a, b) && int64(a.SettledAt) <= last.at.UnixNano()
 	}
-	if !c.sealFailed.Swap(false) && now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
-		maps.EqualFunc(now.brokers, last.brokers, same) {
+	if !c.sealFailed.Swap(false) && now.at.Sub(last.at) < c.choosePassInterval(last.at) &&
+		now.state == last.state && maps.EqualFunc(now.brokers, last.brokers, same) {
 		c.retryUnconfirmed()
 		return
 	}
@@ -97,6 +101,25 @@ func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	if busy := c.reconcileAll(); c.rollToLeaders(now.brokers) || busy {
 		*last = steadyState{}
 	}
+}
+
+// noteChange records that a topic or an avoidance changes, now or after a delay.
+func (c *Coordinator) noteChange(delay time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if at := c.deps.Now().Add(delay); at.After(c.changedAt) {
+		c.changedAt = at
+	}
+}
+
+// choosePassInterval returns the time from the last pass over all topics to the next.
+func (c *Coordinator) choosePassInterval(last time.Time) time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if last.After(c.changedAt) {
+		return idleInterval
+	}
+	return steadyInterval
 }
 
 // reconcileAll reports whether work is left.

@@ -45,7 +45,7 @@ func TestAllTopicsAreScannedOnlyAfterAChangeOrAFailure(t *testing.T) {
 		"offline primary that serves": {func(w *world) {
 			w.Absent[brokerA], w.Brokers[brokerA].Serves = time.Second, true
 		}, seconds},
-		"much later": {func(*world) { after(steadyInterval) }, 1},
+		"much later": {func(*world) { after(idleInterval) }, 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -64,6 +64,54 @@ func TestAllTopicsAreScannedOnlyAfterAChangeOrAFailure(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestIdleTopicsAreScannedLessOften(t *testing.T) {
+	const untilExpired = int(avoidFor/steadyInterval) + 1
+	for name, c := range map[string]struct {
+		change func(*Coordinator, storage.RangeID)
+		want   int
+	}{
+		"idle": {func(*Coordinator, storage.RangeID) {}, 0},
+		"changed topic": {func(c *Coordinator, id storage.RangeID) {
+			c.reconcileChanges(watch.Changes{Topics: []storage.TopicUID{id.Topic}})
+		}, 1},
+		"avoided broker":  {func(c *Coordinator, id storage.RangeID) { c.avoidBrokers(id, brokerB) }, untilExpired},
+		"stopping broker": {func(c *Coordinator, _ storage.RangeID) { c.avoidStopping(brokerB) }, untilExpired},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+			coordinator, plane := w.coordinator(), &countedScans{ControlPlane: w}
+			coordinator.deps.ControlPlane = plane
+			var steady steadyState
+			coordinator.reconcileUnlessSteady(&steady)
+			c.change(coordinator, seg.ID.Range)
+			for range idleInterval/time.Second - 1 {
+				after(time.Second)
+				coordinator.reconcileUnlessSteady(&steady)
+			}
+			if got := plane.scans - 1; got != c.want {
+				t.Errorf("%s: %d scans, want %d", name, got, c.want)
+			}
+		})
+	}
+}
+
+// follower is the control plane of a broker that leads no shard.
+type follower struct{ ControlPlane }
+
+func (follower) Leader(uint32) bool { return false }
+
+func TestBlockedRangesAreNotSoughtInShardsOfOtherBrokers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c, plane := w.coordinator(), &countedScans{ControlPlane: follower{w}}
+		c.deps.ControlPlane = plane
+		if c.AllBlocked(); plane.scans > 0 {
+			t.Errorf("%d scans", plane.scans)
+		}
+	})
 }
 
 // servedSegments is a Local with fixed segments.
