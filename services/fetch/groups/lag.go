@@ -2,11 +2,15 @@ package groups
 
 import (
 	"context"
+	"hash/maphash"
 	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
 )
 
 const (
@@ -34,6 +38,14 @@ type lagCache struct {
 	lastRequested atomic.Int64 // in Unix nanoseconds
 	latest        atomic.Pointer[[]Lag]
 	wake          chan struct{} // signaled on a cache miss
+}
+
+// lagInputs identifies everything that a group's backlog depends on.
+type lagInputs struct {
+	topic *metadata.Topic // immutable, like group
+	group *group.Group
+	stamp uint64 // of a Kafka group's membership
+	ends  uint64 // see hashEnds
 }
 
 // Lags returns recently measured lags for the groups that this broker coordinates. The first call
@@ -64,7 +76,11 @@ func (s *Service) RunLagLoop(ctx context.Context) {
 		}
 		began := s.deps.Now()
 		if began.Sub(time.Unix(0, s.lags.lastRequested.Load())) > lagIdleTimeout {
-			s.lags.latest.Store(nil)
+			if s.lags.latest.Swap(nil) != nil {
+				for _, lag := range seen {
+					lag.inputs = lagInputs{} // or old versions of the metadata would stay in memory
+				}
+			}
 			due.Reset(lagInterval)
 			continue
 		}
@@ -73,8 +89,8 @@ func (s *Service) RunLagLoop(ctx context.Context) {
 	}
 }
 
-// measureAllLags measures each group once. It reads the oldest record only if that may have
-// changed, because it may be in a bucket.
+// measureAllLags measures each group whose inputs have changed. It reads the oldest record only if
+// that may have changed, because it may be in a bucket.
 func (s *Service) measureAllLags(
 	ctx context.Context, before map[metadata.GroupID]*lagReport,
 ) map[metadata.GroupID]*lagReport {
@@ -94,24 +110,57 @@ func (s *Service) measureAllLags(
 	}
 	ends := s.deps.Fetch.ReadEnds(ctx, listTopics(all)...)
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
-	for i, shown := range s.present(all) {
-		g := all[i]
+	add := func(g controlplane.NamedGroup, lag *lagReport) {
+		if id := (metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}); seen[id] == nil {
+			seen[id] = lag // a deletion can put a group in both lists
+			out = append(out, Lag{g.Topic.Name, g.Name, lag.total.Records, s.computeAge(lag.oldest), lag.total.Expired})
+		}
+	}
+	var changed []controlplane.NamedGroup
+	var inputs []lagInputs
+	hashes := s.hashEnds(ends)
+	for _, g := range all {
+		in := lagInputs{topic: g.Topic, group: g.Group, ends: hashes[g.Topic.UID]}
+		if g.IsKafka() {
+			in.stamp = s.deps.Records.CachedKafkaGroup(g.Name).Stamp
+		}
+		lag := before[metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}]
+		if lag != nil && lag.inputs == in && (lag.total.Records == 0 || !lag.oldest.IsZero()) {
+			add(g, lag)
+		} else {
+			changed, inputs = append(changed, g), append(inputs, in)
+		}
+	}
+	for i, shown := range s.present(changed) {
+		g := changed[i]
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
 		lag := measureGroup(g.Topic, shown, ends)
-		if lag.total.Incomplete || seen[id] != nil { // a deletion can put a group in both lists
+		if lag.total.Incomplete {
 			continue
 		}
-		age, err := s.measureAge(ctx, g.Topic, lag, before[id])
-		if err != nil {
-			continue
+		if _, err := s.measureAge(ctx, g.Topic, lag, before[id]); err == nil {
+			add(g, &lagReport{at: lag.at, total: lag.total, oldest: lag.oldest, inputs: inputs[i]})
 		}
-		seen[id] = &lagReport{at: lag.at, total: lag.total, oldest: lag.oldest}
-		out = append(out, Lag{g.Topic.Name, g.Name, lag.total.Records, age, lag.total.Expired})
 	}
 	if ctx.Err() == nil {
 		s.lags.latest.Store(&out)
 	}
 	return seen
+}
+
+// hashEnds returns a hash of each topic's ends. It also changes if an end becomes unavailable.
+func (s *Service) hashEnds(ends wire.Ends) map[storage.TopicUID]uint64 {
+	type segmentEnd struct {
+		id  storage.SegmentID
+		end storage.End
+	}
+	hashes := map[storage.TopicUID]uint64{}
+	for id, end := range ends {
+		if end.Err == nil {
+			hashes[id.Range.Topic] += maphash.Comparable(s.progress.seed, segmentEnd{id, end.Committed})
+		}
+	}
+	return hashes
 }
 
 // listTopics returns the topics of groups, without repeating one.

@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 	rangereader "github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
@@ -110,4 +112,39 @@ func TestLagsAreCounted(t *testing.T) {
 			t.Errorf("read %d times, and %d before", now, reads)
 		}
 	})
+}
+
+func TestLagIsCountedAgainOnlyAfterAChange(t *testing.T) {
+	c, s := newCluster(t, 1)
+	w, id := &written{t: t}, metadata.GroupID{Topic: storage.TopicUID{2}, Name: "g"}
+	s.deps.Fetch = fetch.New(fetch.Deps{Topics: c, Replicas: w})
+	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{5}, UID: id.Topic, Name: "k", InitialRanges: 1, Partitions: 1})
+	commit := func(next int64) {
+		change := group.Change{Kind: group.Store, Offsets: group.Offsets{{Next: next}}}
+		c.apply(&metadata.ChangeGroups{Changes: []metadata.GroupChange{
+			{TopicName: "k", Topic: id.Topic, Group: "g", Change: change},
+		}})
+	}
+	var seen map[metadata.GroupID]*lagReport
+	expect := func(after string, wantCounted bool, records uint64) {
+		t.Helper()
+		before := seen[id]
+		seen = s.measureAllLags(t.Context(), seen)
+		if counted, got := seen[id] != before, s.Lags(); counted != wantCounted || len(got) != 1 ||
+			got[0].Records != records {
+			t.Errorf("after %s: counted %v, lags %+v", after, counted, got)
+		}
+	}
+	commit(0)
+	expect("the first commit", true, 0)
+	c.openSegment(storage.RangeID{Topic: id.Topic}, 0, 0)
+	expect("a change of the topic", true, 0)
+	expect("no change", false, 0)
+	w.add(c.now)
+	expect("a write", true, 1)
+	expect("no change of a backlog", false, 1)
+	c.apply(&metadata.PutKafkaGroup{Name: "g", Record: classic.Record{Stamp: 1, Generation: 1}})
+	expect("a rebalance", true, 1)
+	commit(1)
+	expect("a commit", true, 0)
 }

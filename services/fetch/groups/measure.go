@@ -23,6 +23,8 @@ type lagReport struct {
 	// and the earliest of them. Zero if there is no such record.
 	next   map[frontier.Position]time.Time
 	oldest time.Time
+
+	inputs lagInputs // set by measureAllLags
 }
 
 // measureLag counts the records after f, including those of later ranges.
