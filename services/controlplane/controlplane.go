@@ -63,6 +63,7 @@ type Core struct {
 	changes watch.Hub
 	// groupChanges is keyed by metadata.GroupID.Key, and groupTopicChanges by the group's topic.
 	groupChanges, groupTopicChanges watch.Hub
+	membershipChanges               watch.Hub // of Kafka groups; it has no keys
 
 	roots    watch.Signal // fired after each change of the root state
 	rerouted watch.Signal // fired when the ring or the arcs of a local replica change

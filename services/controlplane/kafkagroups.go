@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
@@ -55,6 +56,9 @@ func (c ConsumerGroups) CachedKafkaGroups(yield func(string, classic.Record) boo
 		}
 	}
 }
+
+// WatchKafkaGroups is Core.Watch for CachedKafkaGroups. It reports every change as All.
+func (c ConsumerGroups) WatchKafkaGroups() *watch.Watcher { return c.core.membershipChanges.Watch() }
 
 // LeaderOfName returns the last known leader of the shard that owns a name. There is none while a
 // split moves the name.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage/group"
@@ -46,4 +47,22 @@ func TestKafkaOffsetsExpireOnlyAfterTheLastMember(t *testing.T) {
 	check(nil, c.PutKafkaGroup(ctx, metadata.PutKafkaGroup{Name: "g", Expect: 1, Record: classic.Record{Stamp: 2}}))
 	checkAt(123, true)
 	checkAt(125, false)
+}
+
+func TestMembershipChangesAreAnnounced(t *testing.T) {
+	t.Parallel()
+	c := newNode(t).start()
+	if _, err := c.ReadKafkaGroup(t.Context(), "g"); err != nil { // its shard has started
+		t.Fatal(err)
+	}
+	changes := c.WatchKafkaGroups()
+	defer changes.Close()
+	for stamp := range uint64(3) { // the start of another shard can announce one of them
+		changes.Take()
+		put := metadata.PutKafkaGroup{Name: "g", Expect: stamp, Record: classic.Record{Stamp: stamp + 1}}
+		if err := c.PutKafkaGroup(t.Context(), put); err != nil {
+			t.Fatal(err)
+		}
+		testwait.Until(t, "the change is announced", func() bool { return changes.Take().All })
+	}
 }

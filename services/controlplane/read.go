@@ -149,6 +149,7 @@ func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()
 	c.groupChanges.PublishAll()
 	c.groupTopicChanges.PublishAll()
+	c.membershipChanges.PublishAll()
 }
 
 // notifyLeaderChanged is notifyAllWatchers for a shard whose topics are unchanged.

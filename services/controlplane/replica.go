@@ -115,6 +115,7 @@ type vnodeApplier struct {
 	topics, groups []storage.TopicUID // watch keys changed since NotifyApplied
 	groupTopics    []storage.TopicUID
 	segments       []storage.SegmentID
+	memberships    bool // those of Kafka groups may have changed
 }
 
 func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
@@ -123,7 +124,9 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 		return sm.Result{}, err
 	}
 	switch {
-	case res.Outcome != metadata.OutcomeOK || res.Already || res.UID.IsZero():
+	case res.Outcome != metadata.OutcomeOK || res.Already:
+	case res.UID.IsZero(): // the result of PutKafkaGroup names nothing, like that of a few rare commands
+		m.memberships = m.memberships || len(res.Groups) == 0
 	case res.Segment == nil:
 		m.topics = append(m.topics, res.UID)
 	case res.Next == nil:
@@ -141,7 +144,10 @@ func (m *vnodeApplier) NotifyApplied() {
 	m.r.c.changes.Publish(m.topics, m.segments...)
 	m.r.c.groupChanges.Publish(m.groups)
 	m.r.c.groupTopicChanges.Publish(m.groupTopics)
-	m.topics, m.groups, m.groupTopics, m.segments = nil, nil, nil, nil
+	if m.memberships {
+		m.r.c.membershipChanges.PublishAll()
+	}
+	m.topics, m.groups, m.groupTopics, m.segments, m.memberships = nil, nil, nil, nil, false
 }
 
 func (m *vnodeApplier) State() *metadata.View { return m.View() }

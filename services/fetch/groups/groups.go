@@ -44,6 +44,7 @@ type Records interface {
 	Watch() *watch.Watcher
 	WatchGroups() *watch.Watcher
 	WatchGroupsByTopic() *watch.Watcher
+	WatchKafkaGroups() *watch.Watcher
 	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
 	NewNonce() (metadata.Nonce, error)
 	Vnodes() []uint32

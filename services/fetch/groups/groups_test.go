@@ -31,7 +31,7 @@ type cluster struct {
 	now     time.Time
 	lookups int // of groups in the cache
 
-	topicChanges, groupChanges, groupTopicChanges watch.Hub
+	topicChanges, groupChanges, groupTopicChanges, membershipChanges watch.Hub
 }
 
 var topic = storage.TopicUID{1}
@@ -60,6 +60,9 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 	}
 	if !r.UID.IsZero() {
 		c.topicChanges.Publish([]storage.TopicUID{r.UID})
+	}
+	if _, ok := cmd.(*metadata.PutKafkaGroup); ok {
+		c.membershipChanges.PublishAll()
 	}
 	for _, id := range r.ChangedGroups() {
 		c.groupChanges.Publish([]storage.TopicUID{id.Key()})
@@ -140,6 +143,7 @@ func (c *cluster) CachedGroupsOf(uid storage.TopicUID) (out []controlplane.Named
 func (c *cluster) Watch() *watch.Watcher              { return c.topicChanges.Watch() }
 func (c *cluster) WatchGroups() *watch.Watcher        { return c.groupChanges.Watch() }
 func (c *cluster) WatchGroupsByTopic() *watch.Watcher { return c.groupTopicChanges.Watch() }
+func (c *cluster) WatchKafkaGroups() *watch.Watcher   { return c.membershipChanges.Watch() }
 
 func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
@@ -362,6 +366,7 @@ func TestStuckBrokerIsAskedOnce(t *testing.T) {
 }
 
 func (c *cluster) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+	c.lookups++
 	c.machine.View().KafkaGroups(yield)
 }
 

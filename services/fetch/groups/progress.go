@@ -51,6 +51,7 @@ func (p *progress) sampleGroup(topic storage.TopicUID, g *group.Group, now time.
 type sampler struct {
 	records     Records
 	groups      *due.Queue
+	kafkaGroups *due.Queue
 	topics      *watch.Watcher
 	memberships map[string]*membership     // of the Kafka groups with members
 	assigned    map[string]map[string]bool // their names, by topic name
@@ -65,17 +66,26 @@ type membership struct {
 func newSampler(records Records) *sampler {
 	return &sampler{
 		records: records, groups: due.NewQueue(records.WatchGroupsByTopic(), 0), topics: records.Watch(),
-		assigned: map[string]map[string]bool{},
+		kafkaGroups: due.NewQueue(records.WatchKafkaGroups(), 0), assigned: map[string]map[string]bool{},
 	}
 }
 
 func (c *sampler) close() {
 	c.groups.Close()
+	c.kafkaGroups.Close()
 	c.topics.Close()
 }
 
 // takeDue returns the topics to sample.
 func (c *sampler) takeDue() watch.Changes {
+	if c.kafkaGroups.Take(nil).All {
+		c.scanMemberships()
+	}
+	return due.Join(c.groups.Take(nil), c.topics.Take())
+}
+
+// scanMemberships updates memberships, and makes the topics of those that have changed due.
+func (c *sampler) scanMemberships() {
 	left := c.memberships
 	c.memberships = make(map[string]*membership, len(left))
 	for name, record := range c.records.CachedKafkaGroups {
@@ -93,7 +103,6 @@ func (c *sampler) takeDue() watch.Changes {
 	for name, m := range left {
 		c.indexMembership(name, m, false)
 	}
-	return due.Join(c.groups.Take(nil), c.topics.Take())
 }
 
 // indexMembership adds m to assigned or removes it, and makes its topics due. m may be nil.

@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -39,6 +40,7 @@ type Memberships interface {
 	PutKafkaGroup(context.Context, metadata.PutKafkaGroup) error
 	CachedKafkaGroup(name string) classic.Record
 	CachedKafkaGroups(yield func(string, classic.Record) bool)
+	WatchKafkaGroups() *watch.Watcher
 	LeaderOfName(name string) (storage.BrokerID, bool)
 	CheckContact(name string) error
 }

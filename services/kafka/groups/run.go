@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
 
@@ -22,8 +23,14 @@ func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() {
+		changes := due.NewQueue(s.deps.ControlPlane.WatchKafkaGroups(), 0)
+		defer changes.Close()
+		var occupied []string
 		for pause.For(ctx, adoptInterval) == nil {
-			s.adoptGroups(ctx)
+			if changes.Take(nil).All {
+				occupied = s.listOccupied()
+			}
+			s.adoptGroups(ctx, occupied)
 		}
 	})
 	running.Go(func() {
@@ -61,11 +68,21 @@ func (s *Service) tick(ctx context.Context, held *slot, running *sync.WaitGroup)
 	}
 }
 
-// adoptGroups loads the groups of a former coordinator, so that their sessions expire even if no
-// member returns.
-func (s *Service) adoptGroups(ctx context.Context) {
+// listOccupied returns the names of the groups with members, whichever broker coordinates them.
+func (s *Service) listOccupied() (names []string) {
 	for name, record := range s.deps.ControlPlane.CachedKafkaGroups {
-		if _, loaded := s.slots.Load(name); !loaded && len(record.Members) > 0 && s.locate(name) == s.self {
+		if len(record.Members) > 0 {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// adoptGroups loads the groups of a former coordinator, so that their sessions expire even if no
+// member returns. Nothing announces that locate has another result, so it checks all of names.
+func (s *Service) adoptGroups(ctx context.Context, names []string) {
+	for _, name := range names {
+		if _, loaded := s.slots.Load(name); !loaded && s.locate(name) == s.self {
 			_ = s.apply(ctx, name, classic.Caller{}, func(*classic.Group) error { return nil }) // retried next time
 		}
 	}
