@@ -267,7 +267,10 @@ type Grants struct {
 	// Rights on the whole cluster.
 	Cluster ClusterRole `protobuf:"varint,6,opt,name=cluster,proto3,enum=malachi.v1.ClusterRole" json:"cluster,omitempty"`
 	// Patterns of Kafka groups to use. Their offsets also need `consume`. Needs feature level 15.
-	Group         []string `protobuf:"bytes,7,rep,name=group,proto3" json:"group,omitempty"`
+	Group []string `protobuf:"bytes,7,rep,name=group,proto3" json:"group,omitempty"`
+	// Patterns of transactional IDs: those of Kafka producers, and the producers of Transact. Needs
+	// feature level 19.
+	Transaction   []string `protobuf:"bytes,8,rep,name=transaction,proto3" json:"transaction,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -347,6 +350,13 @@ func (x *Grants) GetCluster() ClusterRole {
 func (x *Grants) GetGroup() []string {
 	if x != nil {
 		return x.Group
+	}
+	return nil
+}
+
+func (x *Grants) GetTransaction() []string {
+	if x != nil {
+		return x.Transaction
 	}
 	return nil
 }
@@ -1983,7 +1993,7 @@ var File_malachi_v1_access_proto protoreflect.FileDescriptor
 const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17malachi/v1/access.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xc5\x01\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xe7\x01\n" +
 	"\x06Grants\x12\x14\n" +
 	"\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n" +
 	"\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n" +
@@ -1991,7 +2001,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n" +
 	"\x06policy\x18\x05 \x03(\tR\x06policy\x121\n" +
 	"\acluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\acluster\x12\x14\n" +
-	"\x05group\x18\a \x03(\tR\x05group\"\xbf\x02\n" +
+	"\x05group\x18\a \x03(\tR\x05group\x12 \n" +
+	"\vtransaction\x18\b \x03(\tR\vtransaction\"\xbf\x02\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x06grants\x18\x02 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12&\n" +

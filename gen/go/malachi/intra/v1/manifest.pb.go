@@ -213,6 +213,7 @@ type TopicManifest struct {
 	Overrides  *TopicOverrides  `protobuf:"bytes,17,opt,name=overrides,proto3" json:"overrides,omitempty"`
 	// From format version 5.
 	Hold          *TopicHold `protobuf:"bytes,18,opt,name=hold,proto3" json:"hold,omitempty"`
+	Transactions  uint32     `protobuf:"varint,19,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -371,6 +372,13 @@ func (x *TopicManifest) GetHold() *TopicHold {
 		return x.Hold
 	}
 	return nil
+}
+
+func (x *TopicManifest) GetTransactions() uint32 {
+	if x != nil {
+		return x.Transactions
+	}
+	return 0
 }
 
 // The cluster and topic in an object's key.
@@ -1550,7 +1558,7 @@ var File_malachi_internal_v1_manifest_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\x1a\x1emalachi/internal/v1/root.proto\"\xd1\x06\n" +
+	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\x1a\x1emalachi/internal/v1/root.proto\"\xf5\x06\n" +
 	"\rTopicManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x10\n" +
@@ -1576,7 +1584,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"partitions\x18\x10 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\x11 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
-	"\x04hold\x18\x12 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"L\n" +
+	"\x04hold\x18\x12 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12\"\n" +
+	"\ftransactions\x18\x13 \x01(\rR\ftransactions\"L\n" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +

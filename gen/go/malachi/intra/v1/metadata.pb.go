@@ -252,6 +252,9 @@ const (
 	Outcome_OUTCOME_NO_MEMBER      Outcome = 11
 	Outcome_OUTCOME_NOT_OWNER      Outcome = 12
 	Outcome_OUTCOME_HAS_MEMBERS    Outcome = 13
+	// From level 19.
+	Outcome_OUTCOME_NO_LANE      Outcome = 14
+	Outcome_OUTCOME_STAGING_LOST Outcome = 15
 )
 
 // Enum value maps for Outcome.
@@ -271,6 +274,8 @@ var (
 		11: "OUTCOME_NO_MEMBER",
 		12: "OUTCOME_NOT_OWNER",
 		13: "OUTCOME_HAS_MEMBERS",
+		14: "OUTCOME_NO_LANE",
+		15: "OUTCOME_STAGING_LOST",
 	}
 	Outcome_value = map[string]int32{
 		"OUTCOME_UNSPECIFIED":    0,
@@ -287,6 +292,8 @@ var (
 		"OUTCOME_NO_MEMBER":      11,
 		"OUTCOME_NOT_OWNER":      12,
 		"OUTCOME_HAS_MEMBERS":    13,
+		"OUTCOME_NO_LANE":        14,
+		"OUTCOME_STAGING_LOST":   15,
 	}
 )
 
@@ -514,6 +521,9 @@ type MetadataCommand struct {
 	//	*MetadataCommand_SetKeyRuns
 	//	*MetadataCommand_Compact
 	//	*MetadataCommand_PutKafkaGroup
+	//	*MetadataCommand_PutTransaction
+	//	*MetadataCommand_ExpireTransactions
+	//	*MetadataCommand_StorePositions
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -842,6 +852,33 @@ func (x *MetadataCommand) GetPutKafkaGroup() *PutKafkaGroup {
 	return nil
 }
 
+func (x *MetadataCommand) GetPutTransaction() *PutTransaction {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_PutTransaction); ok {
+			return x.PutTransaction
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetExpireTransactions() *ExpireTransactions {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_ExpireTransactions); ok {
+			return x.ExpireTransactions
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetStorePositions() *StorePositions {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_StorePositions); ok {
+			return x.StorePositions
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -972,6 +1009,19 @@ type MetadataCommand_PutKafkaGroup struct {
 	PutKafkaGroup *PutKafkaGroup `protobuf:"bytes,35,opt,name=put_kafka_group,json=putKafkaGroup,proto3,oneof"`
 }
 
+type MetadataCommand_PutTransaction struct {
+	// From level 19.
+	PutTransaction *PutTransaction `protobuf:"bytes,36,opt,name=put_transaction,json=putTransaction,proto3,oneof"`
+}
+
+type MetadataCommand_ExpireTransactions struct {
+	ExpireTransactions *ExpireTransactions `protobuf:"bytes,37,opt,name=expire_transactions,json=expireTransactions,proto3,oneof"`
+}
+
+type MetadataCommand_StorePositions struct {
+	StorePositions *StorePositions `protobuf:"bytes,38,opt,name=store_positions,json=storePositions,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1033,6 +1083,12 @@ func (*MetadataCommand_SetKeyRuns) isMetadataCommand_Body() {}
 func (*MetadataCommand_Compact) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_PutKafkaGroup) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_PutTransaction) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_ExpireTransactions) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_StorePositions) isMetadataCommand_Body() {}
 
 // Replaces a range's list of key index runs with its next version; from level 10.
 type SetKeyRuns struct {
@@ -1538,7 +1594,9 @@ type GroupRecord struct {
 	// A Kafka group has these instead of members and positions; from level 15.
 	Offsets []*KafkaOffset `protobuf:"bytes,9,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// The user that the group counts against; from level 18.
-	Owner         uint64 `protobuf:"fixed64,10,opt,name=owner,proto3" json:"owner,omitempty"`
+	Owner uint64 `protobuf:"fixed64,10,opt,name=owner,proto3" json:"owner,omitempty"`
+	// When a native group was created or last reset; from level 19.
+	Origin        int64 `protobuf:"fixed64,11,opt,name=origin,proto3" json:"origin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1639,6 +1697,13 @@ func (x *GroupRecord) GetOffsets() []*KafkaOffset {
 func (x *GroupRecord) GetOwner() uint64 {
 	if x != nil {
 		return x.Owner
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetOrigin() int64 {
+	if x != nil {
+		return x.Origin
 	}
 	return 0
 }
@@ -2073,7 +2138,9 @@ type CreateTopic struct {
 	// From level 16.
 	Hold *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
 	// From level 16.
-	Partitioner   uint32 `protobuf:"varint,17,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
+	Partitioner uint32 `protobuf:"varint,17,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
+	// From level 19.
+	Transactions  uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2192,6 +2259,13 @@ func (x *CreateTopic) GetPartitioner() uint32 {
 	return 0
 }
 
+func (x *CreateTopic) GetTransactions() uint32 {
+	if x != nil {
+		return x.Transactions
+	}
+	return 0
+}
+
 type Label struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2260,7 +2334,9 @@ type UpdateTopic struct {
 	// Replaces the hold if set; from level 16.
 	Hold *TopicHold `protobuf:"bytes,16,opt,name=hold,proto3" json:"hold,omitempty"`
 	// From level 16.
-	Partitioner   *uint32 `protobuf:"varint,17,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
+	Partitioner *uint32 `protobuf:"varint,17,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
+	// The roles in transactions to add; from level 19.
+	Transactions  uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2368,6 +2444,13 @@ func (x *UpdateTopic) GetHold() *TopicHold {
 func (x *UpdateTopic) GetPartitioner() uint32 {
 	if x != nil && x.Partitioner != nil {
 		return *x.Partitioner
+	}
+	return 0
+}
+
+func (x *UpdateTopic) GetTransactions() uint32 {
+	if x != nil {
+		return x.Transactions
 	}
 	return 0
 }
@@ -5463,7 +5546,9 @@ type TopicRecord struct {
 	Partitions *TopicPartitions `protobuf:"bytes,19,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	Overrides  *TopicOverrides  `protobuf:"bytes,20,opt,name=overrides,proto3" json:"overrides,omitempty"`
 	// From level 16.
-	Hold          *TopicHold `protobuf:"bytes,26,opt,name=hold,proto3" json:"hold,omitempty"`
+	Hold *TopicHold `protobuf:"bytes,26,opt,name=hold,proto3" json:"hold,omitempty"`
+	// From level 19.
+	Transactions  uint32 `protobuf:"varint,27,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5643,6 +5728,13 @@ func (x *TopicRecord) GetHold() *TopicHold {
 		return x.Hold
 	}
 	return nil
+}
+
+func (x *TopicRecord) GetTransactions() uint32 {
+	if x != nil {
+		return x.Transactions
+	}
+	return 0
 }
 
 type TombstoneRecord struct {
@@ -6869,7 +6961,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\"\xa3\x11\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a%malachi/internal/v1/transaction.proto\"\x9f\x13\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -6908,7 +7000,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fset_key_runs\x18! \x01(\v2\x1f.malachi.internal.v1.SetKeyRunsH\x00R\n" +
 	"setKeyRuns\x128\n" +
 	"\acompact\x18\" \x01(\v2\x1c.malachi.internal.v1.CompactH\x00R\acompact\x12L\n" +
-	"\x0fput_kafka_group\x18# \x01(\v2\".malachi.internal.v1.PutKafkaGroupH\x00R\rputKafkaGroupB\x06\n" +
+	"\x0fput_kafka_group\x18# \x01(\v2\".malachi.internal.v1.PutKafkaGroupH\x00R\rputKafkaGroup\x12N\n" +
+	"\x0fput_transaction\x18$ \x01(\v2#.malachi.internal.v1.PutTransactionH\x00R\x0eputTransaction\x12Z\n" +
+	"\x13expire_transactions\x18% \x01(\v2'.malachi.internal.v1.ExpireTransactionsH\x00R\x12expireTransactions\x12N\n" +
+	"\x0fstore_positions\x18& \x01(\v2#.malachi.internal.v1.StorePositionsH\x00R\x0estorePositionsB\x06\n" +
 	"\x04body\"\x92\x01\n" +
 	"\n" +
 	"SetKeyRuns\x12\x1d\n" +
@@ -6956,7 +7051,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\x85\x03\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\x9d\x03\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -6971,7 +7066,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"idle_since\x18\b \x01(\x03R\tidleSince\x12:\n" +
 	"\aoffsets\x18\t \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12\x14\n" +
 	"\x05owner\x18\n" +
-	" \x01(\x06R\x05owner\"\xaf\x01\n" +
+	" \x01(\x06R\x05owner\x12\x16\n" +
+	"\x06origin\x18\v \x01(\x10R\x06origin\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7006,7 +7102,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\xba\x03\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\xde\x03\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -7022,10 +7118,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\toverrides\x18\n" +
 	" \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12 \n" +
-	"\vpartitioner\x18\x11 \x01(\rR\vpartitioner\"/\n" +
+	"\vpartitioner\x18\x11 \x01(\rR\vpartitioner\x12\"\n" +
+	"\ftransactions\x18\x12 \x01(\rR\ftransactions\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xe7\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\x8b\x04\n" +
 	"\vUpdateTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -7038,7 +7135,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06policy\x18\b \x01(\tH\x01R\x06policy\x88\x01\x01\x12A\n" +
 	"\toverrides\x18\t \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12%\n" +
-	"\vpartitioner\x18\x11 \x01(\rH\x02R\vpartitioner\x88\x01\x01B\x16\n" +
+	"\vpartitioner\x18\x11 \x01(\rH\x02R\vpartitioner\x88\x01\x01\x12\"\n" +
+	"\ftransactions\x18\x12 \x01(\rR\ftransactionsB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\x0e\n" +
 	"\f_partitioner\"\x84\x01\n" +
@@ -7342,7 +7440,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xf4\x06\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\x98\a\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -7371,7 +7469,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x18\x13 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\x14 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
-	"\x04hold\x18\x1a \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\"\xb4\x01\n" +
+	"\x04hold\x18\x1a \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12\"\n" +
+	"\ftransactions\x18\x1b \x01(\rR\ftransactions\"\xb4\x01\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -7514,7 +7613,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x1aREPLICA_CHANGE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17REPLICA_CHANGE_INCOMING\x10\x01\x12\x1a\n" +
 	"\x16REPLICA_CHANGE_CONFIRM\x10\x02\x12\x17\n" +
-	"\x13REPLICA_CHANGE_DROP\x10\x03*\xc4\x02\n" +
+	"\x13REPLICA_CHANGE_DROP\x10\x03*\xf3\x02\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -7531,7 +7630,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x12\x15\n" +
 	"\x11OUTCOME_NO_MEMBER\x10\v\x12\x15\n" +
 	"\x11OUTCOME_NOT_OWNER\x10\f\x12\x17\n" +
-	"\x13OUTCOME_HAS_MEMBERS\x10\r*\x96\x01\n" +
+	"\x13OUTCOME_HAS_MEMBERS\x10\r\x12\x13\n" +
+	"\x0fOUTCOME_NO_LANE\x10\x0e\x12\x18\n" +
+	"\x14OUTCOME_STAGING_LOST\x10\x0f*\x96\x01\n" +
 	"\fSegmentState\x12\x1d\n" +
 	"\x19SEGMENT_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12SEGMENT_STATE_OPEN\x10\x01\x12\x18\n" +
@@ -7641,13 +7742,16 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*TopicOverrides)(nil),         // 72: malachi.internal.v1.TopicOverrides
 	(*TopicHold)(nil),              // 73: malachi.internal.v1.TopicHold
 	(*PutKafkaGroup)(nil),          // 74: malachi.internal.v1.PutKafkaGroup
-	(*CursorPosition)(nil),         // 75: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 76: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 77: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 78: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 79: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 80: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 81: malachi.internal.v1.ErasureRecord
+	(*PutTransaction)(nil),         // 75: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 76: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 77: malachi.internal.v1.StorePositions
+	(*CursorPosition)(nil),         // 78: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 79: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 80: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 81: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 82: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 83: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 84: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -7681,96 +7785,99 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	8,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
 	64,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
 	74,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	26,  // 31: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 32: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	10,  // 33: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	12,  // 34: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 35: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	75,  // 36: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	13,  // 37: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	76,  // 38: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	76,  // 39: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	75,  // 40: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 41: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	17,  // 42: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	76,  // 43: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	75,  // 44: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	20,  // 45: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	22,  // 46: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 47: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 48: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	22,  // 49: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 50: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 51: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	26,  // 52: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 53: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 54: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 55: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 56: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 57: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 58: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 59: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 60: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 61: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 62: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 63: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 64: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 65: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 66: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 67: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 68: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 69: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 70: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 71: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 72: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 73: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 74: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 75: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 76: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 77: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 78: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 79: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 80: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 81: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 82: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 83: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 84: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 85: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 86: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	77,  // 87: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 88: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 89: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 90: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 91: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 92: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 93: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	78,  // 94: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	79,  // 95: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 96: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 97: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 98: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 99: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 100: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	80,  // 101: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 102: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	72,  // 103: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 104: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	20,  // 105: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 106: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	81,  // 107: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 108: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 109: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 110: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 111: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 112: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 113: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 114: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 115: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	116, // [116:116] is the sub-list for method output_type
-	116, // [116:116] is the sub-list for method input_type
-	116, // [116:116] is the sub-list for extension type_name
-	116, // [116:116] is the sub-list for extension extendee
-	0,   // [0:116] is the sub-list for field type_name
+	75,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	76,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	77,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	26,  // 34: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 35: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	10,  // 36: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	12,  // 37: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 38: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	78,  // 39: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	13,  // 40: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	79,  // 41: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	79,  // 42: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	78,  // 43: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 44: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	17,  // 45: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	79,  // 46: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	78,  // 47: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	20,  // 48: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	22,  // 49: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 50: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 51: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	22,  // 52: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 53: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 54: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	26,  // 55: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 56: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 57: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 58: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28,  // 59: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26,  // 60: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29,  // 61: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27,  // 62: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 63: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27,  // 64: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52,  // 65: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 66: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 67: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 68: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 69: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26,  // 70: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 71: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 72: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 73: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 74: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 75: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 76: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54,  // 77: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26,  // 78: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 79: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 80: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47,  // 81: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 82: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46,  // 83: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 84: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 85: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 86: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51,  // 87: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50,  // 88: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48,  // 89: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	80,  // 90: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	49,  // 91: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52,  // 92: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26,  // 93: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 94: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53,  // 95: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,   // 96: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	81,  // 97: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	82,  // 98: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 99: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 100: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 101: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 102: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 103: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	83,  // 104: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 105: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	72,  // 106: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 107: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	20,  // 108: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 109: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	84,  // 110: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 111: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 112: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 113: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 114: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 115: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 116: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 117: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 118: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	119, // [119:119] is the sub-list for method output_type
+	119, // [119:119] is the sub-list for method input_type
+	119, // [119:119] is the sub-list for extension type_name
+	119, // [119:119] is the sub-list for extension extendee
+	0,   // [0:119] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7781,6 +7888,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 	file_malachi_internal_v1_compaction_proto_init()
 	file_malachi_internal_v1_cursor_proto_init()
 	file_malachi_internal_v1_kafkagroup_proto_init()
+	file_malachi_internal_v1_transaction_proto_init()
 	file_malachi_internal_v1_metadata_proto_msgTypes[0].OneofWrappers = []any{
 		(*MetadataCommand_InitVnode)(nil),
 		(*MetadataCommand_GiveArc)(nil),
@@ -7813,6 +7921,9 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_SetKeyRuns)(nil),
 		(*MetadataCommand_Compact)(nil),
 		(*MetadataCommand_PutKafkaGroup)(nil),
+		(*MetadataCommand_PutTransaction)(nil),
+		(*MetadataCommand_ExpireTransactions)(nil),
+		(*MetadataCommand_StorePositions)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[23].OneofWrappers = []any{}
