@@ -25,6 +25,12 @@ var (
 	LimitGuest     = Limit{"guest_request_bytes", "request that needs no credential", "bytes", 4 << 10}
 )
 
+// The limits of a transaction.
+var (
+	LimitTransactionTopics = Limit{"transaction_topics", "native transaction", "topics", 64}
+	LimitTransactionalID   = Limit{"transactional_id_bytes", "transactional ID", "bytes", 500}
+)
+
 // The limits of a filter.
 var (
 	LimitFilter        = Limit{"filter_bytes", "filter", "bytes", 128 << 10}

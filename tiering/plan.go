@@ -60,6 +60,10 @@ type Segment struct {
 	// Deleted is set if the segment is before the range's start offset.
 	Deleted bool
 	Folded  Folded // zero for a single segment
+	// HasLanes means that the next segment of a range loads its lanes from this one, which then
+	// stays local. If it has nothing else, OnlyLanes keeps it from expiring, which would only
+	// replace it by another such segment.
+	HasLanes, OnlyLanes bool
 }
 
 // RestoreGrace suspends the size limit of a restored topic, so that the operator can inspect its
@@ -311,7 +315,7 @@ func (p *planner) skipEmpty(r int, front []int) {
 func (p *planner) oldestFront(front []int) (best int, ok bool) {
 	for i, at := range front {
 		segs := p.in.Ranges[i].Segments
-		if at >= len(segs) || segs[at].Open {
+		if at >= len(segs) || segs[at].Open || segs[at].OnlyLanes {
 			continue
 		}
 		if !ok ||
@@ -375,7 +379,7 @@ func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
 	switch {
 	case l.s.Pinned:
 		return "in use by a read or an upload"
-	case p.last[l.r] == l.s && !p.hasElapsed(l.s.SealTime, pol.ProducerExpiry):
+	case l.s.HasLanes, p.last[l.r] == l.s && !p.hasElapsed(l.s.SealTime, pol.ProducerExpiry):
 		return "the newest of its range: needed for producer deduplication"
 	case room > 0:
 		return ""

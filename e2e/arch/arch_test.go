@@ -86,7 +86,7 @@ var shared = []string{
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact", "services/fetch", "services/machine",
+	"services/tier/compact", "services/fetch", "services/machine", "services/transactions",
 }
 
 func violations(all []pkg) (out []string) {
@@ -117,7 +117,7 @@ func violations(all []pkg) (out []string) {
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
-		"tiering/override", "tiering/keep", "tiering/topicconfig",
+		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
@@ -125,7 +125,7 @@ func violations(all []pkg) (out []string) {
 	excused := map[string]string{
 		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
 		"storage/replication/catchup": "time", "storage/condition": "sync", "tiering/override": "time",
-		"tiering/keep": "time",
+		"tiering/keep": "time", "storage/transaction": "context",
 	}
 	// To the Terraform provider.
 	known := []string{

@@ -61,6 +61,7 @@ type Group struct {
 	Positions  []Position   // a whole frontier, in keyspace order
 	Committed  storage.Time // when a position last advanced
 	Offsets    Offsets      // only in a Kafka group, whose members package classic manages
+	Origin     storage.Time // when a native group's position was last set; see Change.SetsOrigin
 }
 
 // Limits of a group.
@@ -130,6 +131,8 @@ type Change struct {
 	Force bool
 	// CountCrashes maintains each position's Suspicion. The feature level decides it.
 	CountCrashes bool
+	// SetsOrigin maintains Group.Origin. The feature level decides it.
+	SetsOrigin bool
 	// Offsets are those of a Kafka group (Store, Restore).
 	Offsets Offsets
 	// Replaced has the offsets that the proposer read before it checked the committer's generation
@@ -175,13 +178,20 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	if err := e.applyChange(c); err != nil {
 		return nil, err
 	}
+	if c.SetsOrigin && (g.Version == 0 || c.Kind == Reset) {
+		g.Origin = c.Time
+	}
+	return e.finish(), nil
+}
+
+func (e *edit) finish() *Group {
 	e.advanceToSuccessors()
 	e.rebalance()
-	g.Version++
+	e.Version++
 	if e.reassigned {
-		g.Generation++
+		e.Generation++
 	}
-	return g, nil
+	return e.Group
 }
 
 // edit applies a change to a copy of the state.
@@ -364,9 +374,10 @@ func (e *edit) commit(c *Change, w Worked) error {
 	same := i < end && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
 	switch {
 	case !same:
-		if err := e.commitAcrossRanges(c, w, i, end); err != nil {
-			return err
+		if !areOwnedSince(e.Positions[i:end], c.Member, c.Generation) {
+			return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 		}
+		e.advance(w.Position, c.Time)
 	case !e.Positions[i].isOwnedSince(c.Member, c.Generation):
 		return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 	case w.Offset > e.Positions[i].Offset:
@@ -391,22 +402,26 @@ func (p *Position) isOwnedSince(m MemberID, since uint64) bool {
 	return p.Owner == m && p.Since <= since
 }
 
-// commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a
-// split or merge. Positions[from:to] are those that overlap w.
-func (e *edit) commitAcrossRanges(c *Change, w Worked, from, to int) error {
-	var f frontier.Frontier
-	for _, p := range e.Positions[from:to] {
-		if !p.isOwnedSince(c.Member, c.Generation) {
-			return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
-		}
+func areOwnedSince(positions []Position, m MemberID, since uint64) bool {
+	return !slices.ContainsFunc(positions, func(p Position) bool { return !p.isOwnedSince(m, since) })
+}
+
+// advance commits a position, unless the group is past it. Its range or slice can differ from the
+// recorded one, after a split or merge.
+func (e *edit) advance(at frontier.Position, now storage.Time) {
+	from, to := findOverlap(e.Positions, at.Slice)
+	f := toFrontier(e.Positions[from:to])
+	if f.Advance(at, e.topic) {
+		e.Committed = now
+		e.Positions = slices.Replace(e.Positions, from, to, e.inheritOwners(e.Positions[from:to], f.Positions)...)
+	}
+}
+
+func toFrontier(positions []Position) (f frontier.Frontier) {
+	for _, p := range positions {
 		f.Positions = append(f.Positions, p.Position)
 	}
-	if !f.Advance(w.Position, e.topic) {
-		return nil // already committed
-	}
-	e.Committed = c.Time
-	e.Positions = slices.Replace(e.Positions, from, to, e.inheritOwners(e.Positions[from:to], f.Positions)...)
-	return nil
+	return f
 }
 
 // findOverlap returns the bounds of the positions whose slices overlap s.

@@ -55,6 +55,25 @@ func (all Offsets) Find(number int32) Offset {
 	return Offset{Partition: number, Next: -1}
 }
 
+// Has reports whether a partition has an entry.
+func (all Offsets) Has(number int32) bool {
+	_, ok := all.search(number)
+	return ok
+}
+
+// With returns a copy in which others, in any order, replace the offsets of their partitions.
+func (all Offsets) With(others Offsets) Offsets {
+	all = slices.Clone(all)
+	for _, o := range others {
+		if i, ok := all.search(o.Partition); ok {
+			all[i] = o
+		} else {
+			all = slices.Insert(all, i, o)
+		}
+	}
+	return all
+}
+
 // CountMetadata returns the bytes of metadata.
 func (all Offsets) CountMetadata() (n int) {
 	for _, o := range all {
@@ -87,14 +106,7 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 	case !g.IsKafka():
 		return nil, ErrOtherKind
 	}
-	all := slices.Clone(g.Offsets)
-	for _, o := range c.Offsets {
-		if i, ok := all.search(o.Partition); ok {
-			all[i] = o
-		} else {
-			all = slices.Insert(all, i, o)
-		}
-	}
+	all := g.Offsets.With(c.Offsets)
 	// A later generation commits only after the proposer's check, and so after its read (INV-W7). A
 	// change that is applied twice finds its own offsets.
 	for _, expected := range c.Replaced {

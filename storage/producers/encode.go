@@ -41,30 +41,28 @@ func sizeOfMark(version byte) int {
 // stamped yet.
 func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 	v := t.chooseVersion()
-	value := append(make([]byte, 0, len(magic)+1+t.marks*sizeOfMark(v)), magic...)
+	value := append(make([]byte, 0, len(magic)+1+t.Len()*sizeOfMark(v)), magic...)
 	value = append(value, v)
 	le := binary.LittleEndian
-	for s := t.oldest; s != nil; s = s.newer {
-		for _, m := range s.marks {
-			value = append(value, s.id[:]...)
-			value = le.AppendUint32(value, m.Epoch)
-			value = le.AppendUint64(value, m.Sequence)
-			depth := m.Slice.Depth
-			if m.Fence {
-				depth |= fence
-			}
-			if m.KafkaRecords > 0 {
-				depth |= kafka
-			}
-			value = append(value, depth)
-			value = le.AppendUint32(value, m.Slice.Prefix)
-			value = le.AppendUint64(value, uint64(m.Range.Timeline))
-			value = le.AppendUint32(value, m.Range.Seq)
-			value = le.AppendUint64(value, uint64(m.Last))
-			value = le.AppendUint64(value, uint64(m.AppendTime))
-			if v > 1 {
-				value = le.AppendUint16(value, uint16(max(m.KafkaRecords, 1)-1))
-			}
+	for id, m := range t.All() {
+		value = append(value, id[:]...)
+		value = le.AppendUint32(value, m.Epoch)
+		value = le.AppendUint64(value, m.Sequence)
+		depth := m.Slice.Depth
+		if m.Fence {
+			depth |= fence
+		}
+		if m.KafkaRecords > 0 {
+			depth |= kafka
+		}
+		value = append(value, depth)
+		value = le.AppendUint32(value, m.Slice.Prefix)
+		value = le.AppendUint64(value, uint64(m.Range.Timeline))
+		value = le.AppendUint32(value, m.Range.Seq)
+		value = le.AppendUint64(value, uint64(m.Last))
+		value = le.AppendUint64(value, uint64(m.AppendTime))
+		if v > 1 {
+			value = le.AppendUint16(value, uint16(max(m.KafkaRecords, 1)-1))
 		}
 	}
 	var b batch.Builder

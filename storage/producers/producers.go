@@ -43,8 +43,8 @@ type Location struct {
 
 // Mark records that all of a batch's records in one slice are in the log.
 type Mark struct {
-	// Fence is set if only Epoch is meaningful: the producer wrote to an ancestor range in that
-	// epoch, but not to these keys.
+	// Fence is set if only Epoch is meaningful, or a lane's Sequence: the producer wrote that to an
+	// ancestor range, but not to these keys.
 	Fence    bool
 	Slice    storage.Slice
 	Epoch    uint32
@@ -80,6 +80,9 @@ type Table struct {
 	marks          int
 	oldest, newest *stream
 	complete       bool // see MarkComplete
+
+	lanes     map[storage.ProducerID][]Mark
+	laneMarks int
 }
 
 // stream is one producer. Its marks are of one epoch.
@@ -98,11 +101,18 @@ func NewTable() *Table { return &Table{byProducer: map[storage.ProducerID]*strea
 func (t *Table) MarkComplete() { t.complete = true }
 
 // Len is the number of marks.
-func (t *Table) Len() int { return t.marks }
+func (t *Table) Len() int { return t.marks + t.laneMarks }
 
-// All yields every mark with its producer.
+// All yields every mark with its producer: those of lanes, and then the others from the oldest on.
 func (t *Table) All() iter.Seq2[storage.ProducerID, Mark] {
 	return func(yield func(storage.ProducerID, Mark) bool) {
+		for _, id := range t.listLanes() {
+			for _, m := range t.lanes[id] {
+				if !yield(id, m) {
+					return
+				}
+			}
+		}
 		for s := t.oldest; s != nil; s = s.newer {
 			for _, m := range s.marks {
 				if !yield(s.id, m) {
@@ -116,6 +126,9 @@ func (t *Table) All() iter.Seq2[storage.ProducerID, Mark] {
 // Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at
 // is the original's location. A batch without a producer ID is New.
 func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
+	if IsLane(h.Producer) {
+		return classifyLane(t.lanes[h.Producer], h)
+	}
 	s := t.byProducer[h.Producer]
 	if s != nil && h.Kafka {
 		return s.classifyKafka(h)
@@ -163,6 +176,10 @@ func (t *Table) Record(of storage.RangeID, h *batch.Header) {
 
 // addMark makes m the newest mark.
 func (t *Table) addMark(id storage.ProducerID, m Mark) {
+	if IsLane(id) {
+		t.addLaneMark(id, m)
+		return
+	}
 	s := t.byProducer[id]
 	if s == nil {
 		s = &stream{id: id}
@@ -188,7 +205,12 @@ func (t *Table) addMark(id storage.ProducerID, m Mark) {
 		s.dropOutsideWindow()
 	}
 	t.marks += len(s.marks)
-	for t.marks > Max && t.oldest != s {
+	t.evict(s)
+}
+
+// evict drops the least recently active producers above the capacity, except for keep.
+func (t *Table) evict(keep *stream) {
+	for t.Len() > Max && t.oldest != keep {
 		t.marks, t.complete = t.marks-len(t.oldest.marks), false
 		delete(t.byProducer, t.oldest.id)
 		t.unlink(t.oldest)
@@ -226,17 +248,16 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 		Mark
 	}
 	var all []entry
+	out := NewTable()
 	for _, t := range tables {
-		for s := t.oldest; s != nil; s = s.newer {
-			for _, m := range s.marks {
-				m.Fence = m.Fence || !m.Slice.Overlaps(of)
-				if m.Fence && m.Epoch == 0 {
-					continue // there is no older epoch to fence
-				}
-				if m.Fence || m.Slice.Covers(of) {
-					m.Slice = of // otherwise no batch of this range could supersede it
-				}
-				all = append(all, entry{s.id, m})
+		for id, m := range t.All() {
+			if m.Fence = m.Fence || !m.Slice.Overlaps(of); m.Fence || m.Slice.Covers(of) {
+				m.Slice = of // otherwise no batch of this range could supersede it
+			}
+			if IsLane(id) { // even a fence shows that the lower sequences are stored
+				out.addLaneMark(id, m)
+			} else if !m.Fence || m.Epoch > 0 { // otherwise there is no older epoch to fence
+				all = append(all, entry{id, m})
 			}
 		}
 	}
@@ -247,7 +268,6 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	for _, e := range all {
 		newest = max(newest, e.AppendTime)
 	}
-	out := NewTable()
 	for i, e := range all {
 		if len(all)-i <= minInheritedMarks || newest-e.AppendTime <= idleExpiry {
 			out.addMark(e.id, e.Mark)

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
@@ -28,7 +29,8 @@ const (
 	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
 	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
 	declaredVersion    = 6 // of a topic with declared settings
-	newestTopicVersion = declaredVersion
+	transactedVersion  = 7 // of a topic that transactions have used
+	newestTopicVersion = transactedVersion
 	heldVersion        = 2 // of a cluster with held changes
 	kindTopic          = 1
 	kindCluster        = 2
@@ -115,6 +117,8 @@ func settingsVersion(level storage.Level) uint16 {
 		return partitionerVersion
 	case override.LevelDeclared:
 		return declaredVersion
+	case transaction.Level:
+		return transactedVersion
 	}
 	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
 }

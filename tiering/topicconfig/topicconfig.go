@@ -11,6 +11,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -24,7 +25,23 @@ type Settings struct {
 	Policy             string       // name of the topic's policy; empty means "default"
 	Overrides          override.Set // root.State.PolicyOf applies them
 	Hold               keep.Hold    // set by the control plane; root.State.KeepingOf applies it
+	Transactions       Roles        // set by the first transaction that needs them
 }
+
+// Roles says how transactions have used a topic. A role is never removed. The values are stored.
+type Roles uint32
+
+const (
+	// Output means that transactions write to the topic. Its ranges then never forget their lanes,
+	// and it cannot be made elastic.
+	Output Roles = 1 << iota
+	// Input means that transactions commit positions of its consumer groups. The next owner of a
+	// position then waits for those.
+	Input
+)
+
+// Has reports whether r includes a role.
+func (r Roles) Has(role Roles) bool { return r&role == role }
 
 // Update is a change of Settings. A nil field leaves its setting as it is.
 type Update struct {
@@ -33,6 +50,7 @@ type Update struct {
 	Policy             *string
 	Overrides          *override.Set
 	Hold               keep.Hold // if not zero, replaces the hold
+	Transactions       Roles     // are added
 }
 
 // Apply returns s with the fields that u sets.
@@ -44,6 +62,7 @@ func Apply(s Settings, u Update) Settings {
 	s.Policy = *cmp.Or(u.Policy, &s.Policy)
 	s.Overrides = *cmp.Or(u.Overrides, &s.Overrides)
 	s.Hold = cmp.Or(u.Hold, s.Hold)
+	s.Transactions |= u.Transactions
 	return s
 }
 
@@ -64,6 +83,8 @@ func ifChanged[T comparable](next *T, current T) *T {
 // Level returns the feature level that is required to store s.
 func Level(s Settings) storage.Level {
 	switch { // highest level first
+	case s.Transactions != 0:
+		return transaction.Level
 	case s.Overrides.Declared != "":
 		return override.LevelDeclared
 	case !s.Hold.IsZero():
@@ -78,6 +99,8 @@ func Level(s Settings) storage.Level {
 // even if it sets the zero value, because an older version would ignore it.
 func UpdateLevel(u Update) storage.Level {
 	switch { // highest level first
+	case u.Transactions != 0:
+		return transaction.Level
 	case u.Overrides != nil && u.Overrides.Declared != "":
 		return override.LevelDeclared
 	case !u.Hold.IsZero():
@@ -133,17 +156,18 @@ type fields struct {
 	policy             *string
 	overrides          **intrav1.TopicOverrides
 	hold               **intrav1.TopicHold
+	transactions       *uint32
 }
 
 // fieldsOf uses literals without keys, so that it does not compile if a message lacks a field.
 func fieldsOf[M Message](m M) (f fields) {
 	switch p := any(m).(type) {
 	case *intrav1.CreateTopic:
-		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold}
+		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold, &p.Transactions}
 	case *intrav1.TopicRecord:
-		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold}
+		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold, &p.Transactions}
 	case *intrav1.TopicManifest:
-		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold}
+		f = fields{&p.Labels, &p.DeletionProtection, &p.Policy, &p.Overrides, &p.Hold, &p.Transactions}
 	}
 	return f
 }
@@ -156,6 +180,7 @@ func ToProto[M Message](s Settings, m M) {
 	*f.policy = s.Policy
 	*f.overrides = s.Overrides.ToProto()
 	*f.hold = s.Hold.ToProto()
+	*f.transactions = uint32(s.Transactions)
 }
 
 // FromProto reverses ToProto. It reports false if m is malformed, and checks no limits.
@@ -168,6 +193,7 @@ func FromProto[M Message](m M) (Settings, bool) {
 		Policy:             *f.policy,
 		Overrides:          override.FromProto(*f.overrides),
 		Hold:               keep.HoldFromProto(*f.hold),
+		Transactions:       Roles(*f.transactions),
 	}, ok
 }
 
@@ -182,6 +208,7 @@ func UpdateToProto(u Update, m *intrav1.UpdateTopic) {
 		m.Overrides = cmp.Or(u.Overrides.ToProto(), &intrav1.TopicOverrides{})
 	}
 	m.Hold = u.Hold.ToProto()
+	m.Transactions = uint32(u.Transactions)
 }
 
 // UpdateFromProto reverses UpdateToProto. It reports false if m is malformed, and checks no limits.
@@ -197,5 +224,6 @@ func UpdateFromProto(m *intrav1.UpdateTopic) (u Update, ok bool) {
 		u.Overrides = new(override.FromProto(m.Overrides))
 	}
 	u.Hold = keep.HoldFromProto(m.Hold)
+	u.Transactions = Roles(m.Transactions)
 	return u, ok
 }

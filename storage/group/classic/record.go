@@ -81,6 +81,27 @@ func (r Record) AfterRecovery() Record {
 	}
 }
 
+// CheckTransaction returns nil if a member may commit offsets in a transaction, in any state of the
+// group. As in Kafka, a caller that names no member and no generation may. Errors: ErrFenced,
+// ErrUnknownMember, ErrGeneration.
+func (r Record) CheckTransaction(c Caller) error {
+	if c.ID == "" && c.Instance == "" && c.Generation < 0 {
+		return nil
+	}
+	i := slices.IndexFunc(r.Members, func(m Member) bool {
+		return m.Instance == c.Instance && c.Instance != "" || m.ID == c.ID && c.Instance == ""
+	})
+	switch {
+	case i < 0:
+		return ErrUnknownMember
+	case r.Members[i].ID != c.ID:
+		return ErrFenced
+	case r.Generation != c.Generation:
+		return ErrGeneration
+	}
+	return nil
+}
+
 // advance keeps a generation positive if it overflows.
 func advance(generation, by int32) int32 { return max(generation+by, 1) }
 

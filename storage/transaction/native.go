@@ -1,0 +1,165 @@
+package transaction
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// NativeTimeoutMS is the timeout of an attempt of a native transaction.
+const NativeTimeoutMS = 30_000
+
+// Request identifies a native transaction. A retry has the same values.
+type Request struct {
+	ID string
+	// Sequence is not 0.
+	Sequence, Digest uint64
+	Owner            uint64
+}
+
+// Plan is the work of a native transaction.
+type Plan struct {
+	// Targets and the topics of Positions must have their roles already.
+	Targets   []Target
+	Positions []Position
+	// Check is the linearizable check that the member may commit the positions.
+	Check func(context.Context) error
+	// Stage stores the batches with NativeOptions, and returns their span. It may be called again
+	// with another attempt.
+	Stage func(context.Context, Identity) (Span, error)
+}
+
+// errRepeated is the result of a step whose request was committed before.
+var errRepeated = errors.New("the transaction is committed")
+
+// errSuperseded ends an attempt, but a later one of the same request may commit.
+var errSuperseded = fmt.Errorf("the attempt has timed out, or another has replaced it: %w", ErrBusy)
+
+// checkSequence returns nil if a request is the next one of an ID, and none is being published.
+func (r *Record) checkSequence(req Request) error {
+	switch same := r.Sequence == req.Sequence && r.Digest == req.Digest; {
+	case r.Stamp != 0 && !r.Native:
+		return ErrOtherKind
+	case r.State == Committing:
+		return errCommitting
+	case same && r.Last == GivenUp:
+		return fmt.Errorf("an operator gave up this transaction, so only some of its records may be stored: %w: %w",
+			storage.ErrStaleSequence, storage.ErrOutcomeUnknown)
+	case same:
+		return errRepeated
+	case r.Sequence != 0 && req.Sequence != r.Sequence+1:
+		return fmt.Errorf("the producer's last transaction has sequence %d, so the next must have %d; if that is "+
+			"unexpected, another process uses this producer: %w", r.Sequence, r.Sequence+1, storage.ErrStaleSequence)
+	}
+	return nil
+}
+
+// Transact commits a native transaction, and returns when it is published. It calls prepare at most
+// once. Errors: those of the plan, storage.ErrStaleSequence, ErrOtherKind, ErrBusy,
+// storage.ErrTooLarge.
+func (c Coordinator) Transact(
+	ctx context.Context, req Request, prepare func(context.Context) (Plan, error),
+) (duplicate bool, err error) {
+	// A refusal must not hide an earlier attempt that has committed.
+	readSequence := func() error {
+		_, err := c.changeWhenPublished(ctx, req.ID, func(r Record) (Record, error) {
+			if err := r.checkSequence(req); err != nil {
+				return r, err
+			}
+			return r, errUnchanged
+		})
+		return err
+	}
+	if cached := c.CachedTable().Find(req.ID); cached.checkSequence(req) != nil {
+		err = readSequence()
+	}
+	if err == nil {
+		var plan Plan
+		if plan, err = prepare(ctx); err != nil {
+			if earlier := readSequence(); earlier != nil {
+				err = earlier
+			}
+		} else {
+			for err = ErrStagingLost; errors.Is(err, ErrStagingLost); { // a trim has overtaken the commit
+				err = c.attempt(ctx, req, plan)
+			}
+		}
+	}
+	if errors.Is(err, errRepeated) {
+		return true, nil
+	}
+	return false, err
+}
+
+// attempt needs one command before the publication, or two with positions.
+func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error {
+	who := newIdentity(c.Random())
+	begin := func(r Record) (Record, error) {
+		if err := r.checkSequence(req); err != nil {
+			return r, err
+		}
+		if r.State == Open && r.Identity == who {
+			return r, errUnchanged
+		}
+		if r.State == Open {
+			r.Serial++
+		}
+		r.Native, r.Identity, r.Owner, r.State, r.TimeoutMS = true, who, req.Owner, Open, NativeTimeoutMS
+		r.Unfinished = Unfinished{Began: c.Now(), Targets: plan.Targets, Positions: plan.Positions}
+		return r, nil
+	}
+	if len(plan.Positions) == 0 {
+		return c.commitAttempt(ctx, req, plan, who, begin)
+	}
+	begun, err := c.changeWhenPublished(ctx, req.ID, begin)
+	if err != nil {
+		return err
+	}
+	if err = plan.Check(ctx); err == nil { // after the positions are recorded: see AddPositions
+		err = c.commitAttempt(ctx, req, plan, who, func(r Record) (Record, error) {
+			if err := r.checkSequence(req); err != nil {
+				return r, err
+			}
+			if r.State != Open || r.Identity != who {
+				return r, errSuperseded
+			}
+			return r, nil
+		})
+	}
+	if r := c.CachedTable().Find(req.ID); err != nil && r.State == Open && r.Identity == who {
+		_, _ = c.Abort(ctx, req.ID, begun.Serial, Aborted) // otherwise its timeout does
+	}
+	return err
+}
+
+// commitAttempt stages and commits. open returns the record with the attempt as its transaction.
+func (c Coordinator) commitAttempt(
+	ctx context.Context, req Request, plan Plan, who Identity, open func(Record) (Record, error),
+) error {
+	span, err := plan.Stage(ctx, who)
+	if err != nil {
+		return err
+	}
+	for {
+		r, err := c.changeWhenPublished(ctx, req.ID, func(r Record) (Record, error) {
+			r, err := open(r)
+			r.Span, r.Sequence, r.Digest = span, req.Sequence, req.Digest
+			return c.decide(r), err
+		})
+		if errors.Is(err, errRepeated) && r.Identity == who {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		switch completed, err := c.awaitPublication(ctx, r); {
+		case err != nil:
+			return fmt.Errorf("the transaction is committed, but not published yet: %w: %w",
+				err, storage.ErrOutcomeUnknown)
+		case completed:
+			return nil
+		}
+	}
+}

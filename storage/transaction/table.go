@@ -1,0 +1,292 @@
+package transaction
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"math/bits"
+	"slices"
+	"strings"
+
+	"github.com/google/btree"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+// The limits in this file decide the outcomes of commands, so a change needs a new feature level.
+const (
+	// MaxBytes limits the sizes of all records.
+	MaxBytes = 16 << 20
+	// shareFactor is how many times more bytes a user may hold than stay free.
+	shareFactor = 3
+)
+
+// Errors of Table.Put.
+var (
+	// ErrOvertaken means that the record does not have the expected stamp.
+	ErrOvertaken = errors.New("the record of the transactional ID has changed")
+	// ErrNoLane means that the user, or the cluster, has too many committing transactions.
+	ErrNoLane = fmt.Errorf("too many transactions are being published: %w", storage.ErrOverloaded)
+	// ErrStagingLost means that some staged batches are gone, so the transaction cannot commit.
+	ErrStagingLost = errors.New("staged records of the transaction were lost")
+	// errNoRoom is the result of a command, so its text must not change.
+	errNoRoom = fmt.Errorf("the transactional IDs have reached the user's share of %d MiB: reuse IDs, "+
+		"or wait an hour for idle ones to expire: %w", MaxBytes>>20, storage.ErrTooLarge)
+)
+
+// Staging is what the metadata knows of the staging topic.
+type Staging interface {
+	// FindStart returns the first retained offset of a range, if that takes batches.
+	FindStart(storage.RangeID) (storage.Offset, bool)
+	// IsIntact reports whether no part of a span is trimmed or declared lost.
+	IsIntact(Span) bool
+}
+
+// usage is what the records of one owner take.
+type usage struct{ bytes, lanes int }
+
+// Table holds all records. It is immutable, and nil is an empty one. Only one goroutine at a time
+// may derive tables from it.
+type Table struct {
+	all, unfinished *btree.BTreeG[*Record]
+	// last has the generation and the number of the latest commit. Generation 0 means none yet.
+	last Commit
+
+	taken  [producers.Lanes / 64]uint64
+	total  usage
+	owners map[uint64]usage
+}
+
+// NewTable returns a table with the contents of a snapshot.
+func NewTable(last Commit, records []Record) *Table {
+	t := (*Table)(nil).clone()
+	t.last = last
+	for _, r := range records {
+		t.replace(&Record{}, &r)
+	}
+	return t
+}
+
+func (t *Table) clone() *Table {
+	if t == nil {
+		byID := func(a, b *Record) bool { return a.ID < b.ID }
+		return &Table{all: btree.NewG(16, byID), unfinished: btree.NewG(16, byID), owners: map[uint64]usage{}}
+	}
+	c := *t
+	c.all, c.unfinished, c.owners = t.all.Clone(), t.unfinished.Clone(), maps.Clone(t.owners)
+	return &c
+}
+
+// replace edits an unpublished table. Either record may be zero.
+func (t *Table) replace(old, next *Record) {
+	t.account(old, -1)
+	t.account(next, 1)
+	if old.State != Idle {
+		t.unfinished.Delete(old)
+	}
+	if next.State != Idle {
+		t.unfinished.ReplaceOrInsert(next)
+	}
+	if next.Stamp == 0 {
+		t.all.Delete(old)
+	} else {
+		t.all.ReplaceOrInsert(next)
+	}
+}
+
+func (t *Table) account(r *Record, sign int) {
+	change := usage{bytes: sign * r.Size()}
+	if r.State == Committing {
+		change.lanes = sign
+		t.taken[r.Commit.Lane/64] ^= 1 << (r.Commit.Lane % 64)
+	}
+	held := t.owners[r.Owner]
+	t.total = usage{t.total.bytes + change.bytes, t.total.lanes + change.lanes}
+	if t.owners[r.Owner] = (usage{held.bytes + change.bytes, held.lanes + change.lanes}); t.owners[r.Owner].bytes == 0 {
+		delete(t.owners, r.Owner)
+	}
+}
+
+// Find returns the record of an ID, which is zero if none is stored.
+func (t *Table) Find(id string) Record {
+	if t != nil {
+		if r, ok := t.all.Get(&Record{ID: id}); ok {
+			return *r
+		}
+	}
+	return Record{}
+}
+
+// LastCommit returns the generation and the number of the latest commit.
+func (t *Table) LastCommit() Commit { return t.last }
+
+// All yields the read-only records by ID, from an ID on.
+func (t *Table) All(from string) iter.Seq[*Record] {
+	return func(yield func(*Record) bool) {
+		if t != nil {
+			t.all.AscendGreaterOrEqual(&Record{ID: from}, yield)
+		}
+	}
+}
+
+// Unfinished is All for the records that are not idle.
+func (t *Table) Unfinished(from string) iter.Seq[*Record] {
+	return func(yield func(*Record) bool) {
+		if t != nil {
+			t.unfinished.AscendGreaterOrEqual(&Record{ID: from}, yield)
+		}
+	}
+}
+
+// Count returns the number of records and their size.
+func (t *Table) Count() (records, bytes int) {
+	if t == nil {
+		return 0, 0
+	}
+	return t.all.Len(), t.total.bytes
+}
+
+// Put returns the table in which next replaces the record with the stamp expect, which is 0 for
+// none. It returns t if next is stored already. If next commits a transaction, it gets a lane and a
+// number. Errors: those of this file, storage.ErrTooLarge, storage.ErrInvalid.
+func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error) {
+	old := t.Find(next.ID)
+	switch {
+	case next.Stamp == 0 || next.State > Committing:
+		return nil, fmt.Errorf("malformed transaction: %w", storage.ErrInvalid)
+	case old.Stamp == next.Stamp:
+		return t, nil
+	case old.Stamp != expect:
+		return nil, ErrOvertaken
+	}
+	c := t.clone()
+	if err := c.checkRoom(&old, &next); err != nil {
+		return nil, err
+	}
+	switch {
+	case next.State == Committing && old.State == Committing:
+		next.Commit = old.Commit
+	case next.State == Committing:
+		if !staging.IsIntact(next.Span) {
+			return nil, ErrStagingLost
+		}
+		if err := c.assignCommit(&next); err != nil {
+			return nil, err
+		}
+	case next.HoldsSpan() && !old.HoldsSpan():
+		start, active := staging.FindStart(next.Span.Range)
+		if !active {
+			return nil, ErrOvertaken
+		}
+		next.Span.Start = max(next.Span.Start, start) // the trimmed batches preceded the transaction
+	}
+	c.replace(&old, &next)
+	return c, nil
+}
+
+// checkRoom never refuses to end a transaction, because that does not make its record grow.
+func (t *Table) checkRoom(old, next *Record) error {
+	more, held := next.Size()-old.Size(), t.owners[next.Owner].bytes+next.Size()
+	if old.Owner == next.Owner {
+		held -= old.Size()
+	} else {
+		more = max(more, 1)
+	}
+	switch free := MaxBytes - t.total.bytes - more; {
+	case more <= 0:
+	case next.Size() > LimitRecord.Max:
+		return LimitRecord.Exceeded(next.Size())
+	case free < 0 || next.Owner != 0 && held > shareFactor*free:
+		return errNoRoom
+	}
+	return nil
+}
+
+// assignCommit takes the lowest free lane, so that ranges have few to remember. A user gets no more
+// lanes than stay free, so its stuck transactions cannot block those of others.
+func (t *Table) assignCommit(r *Record) error {
+	free := producers.Lanes - t.total.lanes
+	if free == 0 || r.Owner != 0 && t.owners[r.Owner].lanes >= free {
+		return ErrNoLane
+	}
+	if t.last.Generation == 0 || t.last.Number == maxNumber {
+		t.last = Commit{Generation: r.Stamp%producers.MaxGeneration + 1}
+	}
+	t.last.Number++
+	word := slices.IndexFunc(t.taken[:], func(w uint64) bool { return ^w != 0 })
+	r.Commit = t.last
+	r.Commit.Lane = uint16(64*word + bits.TrailingZeros64(^t.taken[word]))
+	return nil
+}
+
+// Stamped identifies one version of a record.
+type Stamped struct {
+	ID    string
+	Stamp uint64
+}
+
+// Expire returns the table without the idle records that still have these stamps.
+func (t *Table) Expire(expired []Stamped) *Table {
+	c := t.clone()
+	for _, e := range expired {
+		if r := c.Find(e.ID); r.Stamp == e.Stamp && r.Stamp != 0 && r.State == Idle {
+			c.replace(&r, &Record{})
+		}
+	}
+	return c
+}
+
+// AfterRecovery returns the table as a cluster recovery leaves it. The next commit begins a new
+// generation, because ranges would drop batches whose numbers the lost commits have used.
+func (t *Table) AfterRecovery() *Table {
+	if t == nil {
+		return nil
+	}
+	var records []Record
+	for r := range t.All("") {
+		records = append(records, r.afterRecovery())
+	}
+	return NewTable(Commit{}, records)
+}
+
+// FindFirstHeld returns the lowest offset of a staging range that must not be trimmed.
+func (t *Table) FindFirstHeld(id storage.RangeID) storage.Offset {
+	first := storage.MaxOffset
+	for r := range t.Unfinished("") {
+		if r.HoldsSpan() && r.Span.Range == id {
+			first = min(first, r.Span.Start)
+		}
+	}
+	return first
+}
+
+const (
+	hour = storage.Time(3600e9)
+	// An idle record stays for maxIdle, or for minIdle if it is private or room is short.
+	minIdle, maxIdle = hour, 7 * 24 * hour
+)
+
+// ListExpired returns up to limit records that are due for Expire.
+func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
+	if t == nil || t.all.Len() == 0 {
+		return nil
+	}
+	largest := slices.MaxFunc(slices.Sorted(maps.Keys(t.owners)), func(a, b uint64) int {
+		return cmp.Compare(t.owners[a].bytes, t.owners[b].bytes)
+	})
+	for r := range t.All("") {
+		keep := maxIdle
+		if strings.HasPrefix(r.ID, PrivatePrefix) || t.total.bytes > MaxBytes/2 && r.Owner == largest {
+			keep = minIdle
+		}
+		if r.State == Idle && now-r.Time > keep {
+			if expired = append(expired, Stamped{r.ID, r.Stamp}); len(expired) == limit {
+				break
+			}
+		}
+	}
+	return expired
+}
