@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Action is what a grant allows. The values are stored and must not change.
@@ -25,9 +26,10 @@ const (
 	Manage
 	Policy
 	View
-	Operate // includes View
-	Admin   // includes everything
-	Group   // the use of a Kafka group, whose name is cluster-wide
+	Operate     // includes View
+	Admin       // includes everything
+	Group       // the use of a Kafka group, whose name is cluster-wide
+	Transaction // the use of a transactional ID, which is cluster-wide too
 )
 
 // LevelGroup is the feature level that introduced the Group action.
@@ -35,11 +37,16 @@ const LevelGroup storage.Level = 15
 
 // String returns the name of the action as users type it.
 func (a Action) String() string {
-	if a < Write || a > Group {
+	if a < Write || a > Transaction {
 		return "unknown"
 	}
-	return [...]string{"write", "read", "consume", "manage", "policy", "view", "operate", "admin", "group"}[a-Write]
+	return [...]string{
+		"write", "read", "consume", "manage", "policy", "view", "operate", "admin", "group", "transaction",
+	}[a-Write]
 }
+
+// HasFreeNames reports whether the names of the action can have any character: see EscapeGroup.
+func (a Action) HasFreeNames() bool { return a == Group || a == Transaction }
 
 // OnCluster reports whether the action applies to the cluster instead of a name.
 func (a Action) OnCluster() bool { return a >= View && a <= Admin }
@@ -52,7 +59,7 @@ func (a Action) includes(b Action) bool {
 // pattern of groups can have the escapes of EscapeGroup.
 type Grant struct {
 	Action Action
-	Name   string // of topics, policies or Kafka groups; empty for the cluster
+	Name   string // of topics, policies, Kafka groups or transactions; empty for the cluster
 	Group  string // only for Consume
 }
 
@@ -72,11 +79,11 @@ func ParseGrant(action Action, pattern string) (Grant, error) {
 // Validate checks the action and the patterns. Errors: storage.ErrInvalid.
 func (g Grant) Validate() error {
 	switch {
-	case g.Action < Write || g.Action > Group:
+	case g.Action < Write || g.Action > Transaction:
 		return invalid("unknown action %d", g.Action)
 	case g.Action.OnCluster() && g.Name+g.Group != "", g.Action != Consume && g.Group != "":
 		return invalid("%s takes no such pattern", g.Action)
-	case !g.Action.OnCluster() && g.Action != Group && !isPattern(g.Name):
+	case !g.Action.OnCluster() && !g.Action.HasFreeNames() && !isPattern(g.Name):
 		return invalid("%s %s: a pattern is a name (letters, digits, . _ -), a prefix followed by *, or *; "+
 			"give each pattern separately", g.Action, Quote(g.Pattern()))
 	case g.hasFreeGroup() && !isGroupPattern(g.groupPattern()):
@@ -216,9 +223,11 @@ func (gs Grants) Meet(n Need) bool {
 	return false
 }
 
-// GroupsLevel returns the feature level that grants for Kafka groups need, or 0.
+// GroupsLevel returns the feature level that grants for Kafka groups and transactions need, or 0.
 func (gs Grants) GroupsLevel() storage.Level {
 	switch {
+	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Transaction }):
+		return transaction.Level
 	case slices.ContainsFunc(gs, Grant.hasFreeGroup):
 		return LevelFreeGroups
 	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group }):

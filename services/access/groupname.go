@@ -44,7 +44,7 @@ func unescape(pattern string) string {
 }
 
 func (g Grant) groupPattern() string {
-	if g.Action == Group {
+	if g.Action.HasFreeNames() {
 		return g.Name
 	}
 	return g.Group
@@ -52,7 +52,7 @@ func (g Grant) groupPattern() string {
 
 // hasFreeGroup reports whether the grant has a pattern of groups that is not one of topics too.
 func (g Grant) hasFreeGroup() bool {
-	return (g.Action == Group || g.Action == Consume) && !isPattern(g.groupPattern())
+	return (g.Action.HasFreeNames() || g.Action == Consume) && !isPattern(g.groupPattern())
 }
 
 // isGroupPattern refuses what is more likely a mistake than a name: a list, a wildcard in the

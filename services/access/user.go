@@ -119,7 +119,7 @@ func isUserName(s string) bool {
 func (u *User) Level() storage.Level {
 	switch {
 	case len(u.Passwords)+len(u.Certificates) > 0, isUserName(u.Name) && !isName(u.Name, MaxUserName, "._-@"):
-		return LevelKafkaCredentials
+		return max(LevelKafkaCredentials, u.Grants.GroupsLevel())
 	case u.Grants.GroupsLevel() > 0:
 		return u.Grants.GroupsLevel()
 	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):

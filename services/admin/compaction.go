@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/tier/compact"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 )
@@ -91,8 +90,8 @@ func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionReques
 	policy, _ := st.PolicyOf(t)
 	out := &v1.GetCompactionResponse{Enabled: policy.Compaction, PassRequested: t.WantsPass()}
 	for _, r := range t.Ranges() {
-		out.CompactedBytes += compact.CountBytes(r, r.Start, r.FirstDirty())
-		out.DirtyBytes += compact.CountBytes(r, r.FirstDirty(), r.SealedEnd.Next())
+		out.CompactedBytes += r.CountBytes(r.Start, r.FirstDirty())
+		out.DirtyBytes += r.CountBytes(r.FirstDirty(), r.SealedEnd.Next())
 	}
 	if at := t.Compaction.FinishTime; at != 0 {
 		out.LastPassTime = rpc.Timestamp(at)

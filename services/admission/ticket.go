@@ -42,6 +42,12 @@ type ticketKey struct{}
 // Internal returns a ticket for work of the broker itself, which needs no grant and has no budget.
 func Internal() *Ticket { return &Ticket{pass: fixedTerms{}} }
 
+// Background returns a ticket for work that outlives its request. It needs no grant, and its
+// responses count against an account. Its last call must be ReleaseResponse.
+func (c *Controller) Background(owner string) *Ticket {
+	return &Ticket{controller: c, pass: fixedTerms{}, terms: Terms{Account: Account{Owner: owner}}}
+}
+
 // From returns the ticket of the call that ctx belongs to. Outside a call it returns Internal.
 func From(ctx context.Context) *Ticket {
 	if t, ok := ctx.Value(ticketKey{}).(*Ticket); ok {

@@ -52,6 +52,7 @@ import (
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/keys"
+	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
@@ -102,6 +103,7 @@ type Broker struct {
 	services     rpc.Services
 	groups       *groups.Service
 	former       *former.Loader
+	transactions *transactions.Service
 	kafka        *kafka.Server // nil if the listener is off
 	kafkaGroups  *kafkagroups.Service
 	gate         *gate.Gate

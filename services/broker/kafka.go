@@ -22,14 +22,14 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
 	}, kafka.Deps{
 		Admission: b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
-		Fetch: pages, Replicas: b.router, Gate: b.gate,
+		Fetch: pages, Replicas: b.router, Gate: b.gate, Transactions: b.transactions,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})
 	admin.RegisterPasswords(b.kafka, b.users)
-	b.kafkaGroups = groups.New(
-		b.self,
-		groups.Deps{Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log},
-	)
+	b.kafkaGroups = groups.New(b.self, groups.Deps{
+		Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log,
+		Transactions: b.transactions, AwaitOffsets: b.groups.AwaitOffsets,
+	})
 	admin.Register(
 		admin.Config{Self: b.self, AutoCreate: b.cfg.KafkaAutoCreate, IgnoreGuarantees: b.cfg.KafkaIgnoreGuarantees},
 		admin.Deps{

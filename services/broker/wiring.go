@@ -22,11 +22,13 @@ import (
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
+	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // wireServices creates the services and connects them.
@@ -155,7 +157,12 @@ func (b *Broker) wireAPI() {
 		Observe:    b.telemetry.Fetched,
 		Trace:      traceRead,
 	})
-	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
+	b.groups = groups.New(groups.Deps{
+		Records: b.cp, Fetch: pages, Logger: b.log,
+		Await: func(ctx context.Context, selects transaction.Barrier) error {
+			return b.transactions.Coordinator.Await(ctx, selects)
+		},
+	})
 	b.decommission = decommission.New(decommission.Deps{
 		Self: b.self, ControlPlane: b.cp, Brokers: b.history.Brokers, Forget: b.members.Forget, Logger: b.log,
 	})
@@ -191,6 +198,7 @@ func (b *Broker) wireAPI() {
 		ObserveCondition: b.telemetry.ProducedIf,
 		Former:           b.former,
 	})
+	b.transactions = b.newTransactions(appender)
 	adminAPI := admin.New(admin.Deps{
 		ControlPlane: b.cp,
 		Cluster:      b.cp,
@@ -220,6 +228,7 @@ func (b *Broker) wireAPI() {
 		Group:       b.groups,
 		Access:      b.users,
 		Compaction:  adminAPI,
+		Transaction: b.transactions,
 		Admin:       adminAPI,
 	}
 	b.connectCompaction(appender)
@@ -275,6 +284,18 @@ func (b *Broker) registerGauges() error {
 
 		KafkaConnections: b.kafka.Connections,
 		KafkaJumps:       b.kafka.Jumps,
+	})
+}
+
+func (b *Broker) newTransactions(appender *produce.Service) *transactions.Service {
+	return transactions.New(transactions.Config{
+		Self: b.self, MaxTimeout: b.cfg.TransactionMaxTimeout, MaxBytes: b.cfg.TransactionMaxBytes,
+	}, transactions.Deps{
+		ControlPlane: b.cp, Produce: appender, Replicas: b.router, Admission: b.admission, Logger: b.log,
+		PreparePosition: b.groups.PreparePosition, SaveProducers: b.tier.Compact.SaveProducers,
+		Impaired: b.isImpaired, ClockFault: b.clock.Fault,
+		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
+		IsDiskShort: func() bool { return b.store.SpaceShortfall(2) > 0 },
 	})
 }
 

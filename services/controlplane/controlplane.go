@@ -35,6 +35,7 @@ type ControlPlane struct {
 	Policies
 	Brokers
 	ConsumerGroups
+	Transactions
 	Tiering
 }
 
@@ -137,6 +138,7 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	cp.Policies = Policies{c}
 	cp.Brokers = Brokers{c}
 	cp.ConsumerGroups = ConsumerGroups{c}
+	cp.Transactions = Transactions{c}
 	cp.Tiering = Tiering{c}
 	c.Reconciler = &Reconciler{core: c, opened: time.Now()}
 	c.Splitter = &Splitter{core: c}

@@ -150,7 +150,9 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 	var healthy []*metadata.Segment // the many ranges of a topic have few distinct replica sets
 	for _, r := range t.Owners() {
 		if r.Open == nil || r.State != metadata.RangeActive {
-			busy = c.reconcileRange(r, brokers) || busy
+			if r.Open != nil || !t.IsStaging() { // few of its partitions are ever used
+				busy = c.reconcileRange(r, brokers) || busy
+			}
 			continue
 		}
 		if slices.ContainsFunc(healthy, func(seg *metadata.Segment) bool { return isReplicatedAlike(seg, r.Open) }) {

@@ -151,7 +151,7 @@ func (p *pass) Received(ctx context.Context, request any) error {
 	if p.rule.needs != nil {
 		p.needs = p.rule.needs(p.rule.actions, request, p.call)
 	}
-	if err := p.authorize(ctx); err != nil {
+	if err := cmp.Or(p.authorize(ctx), p.rule.checkTopicNames(p.needs...)); err != nil {
 		return err
 	}
 	return p.chargeCall()
@@ -161,6 +161,9 @@ func (p *pass) Received(ctx context.Context, request any) error {
 func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if err := p.rule.checkTopicNames(need); err != nil {
+		return err
+	}
 	if p.rule.itemized {
 		return p.authorizeItem(ctx, need)
 	}

@@ -3,6 +3,7 @@ package gate
 import (
 	"cmp"
 	"net/http"
+	"slices"
 
 	"connectrpc.com/grpchealth"
 
@@ -12,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // rule says who may use an RPC or an HTTP route. The zero value admits any valid credential.
@@ -35,6 +38,7 @@ type rule struct {
 	listsTopics bool // the handler shows only topics and groups for which the caller has one of actions
 	itemized    bool // the handler authorizes each name, and a denial fails only that item
 	onlyReads   bool // it needs a grant that can delete, which must not be suggested for it
+	seesStaging bool // it may name the staging topic of transactions, and shows no records
 }
 
 type needsFunc func(actions []access.Action, request any, call admission.Call) []access.Need
@@ -83,6 +87,10 @@ var (
 	kafkaMember    = &rule{actions: anyOf(access.Group), needs: perItem, itemized: true, flow: unlimited}
 	seeKafkaGroups = &rule{actions: anyOf(access.View, access.Group), needs: perItem, itemized: true, listsTopics: true}
 
+	// Like a member's calls, those that end a transaction are never refused for load.
+	kafkaTransaction    = &rule{actions: anyOf(access.Transaction), needs: perItem, itemized: true, flow: unlimited}
+	seeKafkaTransaction = &rule{actions: anyOf(access.View, access.Transaction), needs: perItem, itemized: true}
+
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
 	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
 )
@@ -101,6 +109,14 @@ var rules = map[string]*rule{
 	api.ProduceServiceGetRoutesProcedure: {
 		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: ifNamed(onTopic),
 	},
+
+	api.TransactionServiceTransactProcedure: {
+		actions: anyOf(access.Write, access.Consume), needs: onTransaction, flow: writes,
+	},
+	api.TransactionServiceGetTransactionProcedure:    {actions: seeKafkaTransaction.actions, needs: onTransactionalID},
+	api.TransactionServiceListTransactionsProcedure:  view,
+	api.TransactionServiceAbortTransactionProcedure:  operate,
+	api.TransactionServiceGiveUpTransactionProcedure: admin,
 
 	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
 	"POST /v1/logs":                   exportLogs,
@@ -136,7 +152,7 @@ var rules = map[string]*rule{
 	api.AdminServiceUpdateTopicProcedure:   bindPolicy,
 	api.AdminServiceDeleteTopicProcedure:   manage,
 	api.AdminServiceTrimTopicProcedure:     manage,
-	api.AdminServiceListSegmentsProcedure:  inspect,
+	api.AdminServiceListSegmentsProcedure:  {actions: inspect.actions, needs: onTopic, seesStaging: true},
 	api.AdminServiceGetStorageMapProcedure: inspect,
 	api.AdminServiceRollTopicProcedure:     maintain,
 	api.AdminServiceSplitRangeProcedure:    maintain,
@@ -203,22 +219,34 @@ var rules = map[string]*rule{
 	// The Kafka listener. ApiVersions and SaslHandshake precede authentication.
 	"kafka/SASLAuthenticate": {flow: unlimited},
 	"kafka/Metadata":         {actions: onAnyTopicGrant, needs: perItem, itemized: true, listsTopics: true},
-	"kafka/InitProducerID":   {actions: anyOf(access.Write), needs: perItem, itemized: true},
+	"kafka/InitProducerID":   {actions: anyOf(access.Write, access.Transaction), needs: perItem, itemized: true},
 	"kafka/Produce":          {actions: anyOf(access.Write), needs: perItem, itemized: true, flow: writes},
 	"kafka/Fetch":            {actions: read.actions, needs: perItem, itemized: true, flow: reads},
 	"kafka/ListOffsets":      {actions: onAnyTopicGrant, needs: perItem, itemized: true, flow: reads},
 
-	"kafka/FindCoordinator": {actions: append(anyOf(access.Group), onAnyTopicGrant...), needs: perItem, itemized: true},
-	"kafka/JoinGroup":       kafkaMember,
-	"kafka/SyncGroup":       kafkaMember,
-	"kafka/Heartbeat":       kafkaMember,
-	"kafka/LeaveGroup":      kafkaMember,
-	"kafka/OffsetCommit":    kafkaMember,
-	"kafka/OffsetFetch":     {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
-	"kafka/ListGroups":      seeKafkaGroups,
-	"kafka/DescribeGroups":  seeKafkaGroups,
-	"kafka/OffsetDelete":    {actions: kafkaMember.actions, needs: perItem, itemized: true},
-	"kafka/DeleteGroups":    {actions: kafkaMember.actions, needs: perItem, itemized: true},
+	"kafka/AddPartitionsToTxn":   kafkaTransaction,
+	"kafka/AddOffsetsToTxn":      kafkaTransaction,
+	"kafka/TxnOffsetCommit":      kafkaTransaction,
+	"kafka/EndTxn":               kafkaTransaction,
+	"kafka/DescribeTransactions": seeKafkaTransaction,
+	"kafka/DescribeProducers":    kafkaAny,
+	"kafka/ListTransactions": {
+		actions: seeKafkaTransaction.actions, needs: perItem, itemized: true, listsTopics: true,
+	},
+
+	"kafka/FindCoordinator": {
+		actions: append(anyOf(access.Group, access.Transaction), onAnyTopicGrant...), needs: perItem, itemized: true,
+	},
+	"kafka/JoinGroup":      kafkaMember,
+	"kafka/SyncGroup":      kafkaMember,
+	"kafka/Heartbeat":      kafkaMember,
+	"kafka/LeaveGroup":     kafkaMember,
+	"kafka/OffsetCommit":   kafkaMember,
+	"kafka/OffsetFetch":    {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
+	"kafka/ListGroups":     seeKafkaGroups,
+	"kafka/DescribeGroups": seeKafkaGroups,
+	"kafka/OffsetDelete":   {actions: kafkaMember.actions, needs: perItem, itemized: true},
+	"kafka/DeleteGroups":   {actions: kafkaMember.actions, needs: perItem, itemized: true},
 
 	"kafka/DescribeCluster":         kafkaAny,
 	"kafka/DescribeConfigs":         {actions: inspect.actions, needs: perItem, itemized: true},
@@ -303,6 +331,46 @@ func onEachTopic(actions []access.Action, request any, _ admission.Call) (needs 
 	return needs
 }
 
+// onTransaction needs the grants for all parts of a Transact request.
+func onTransaction(_ []access.Action, request any, call admission.Call) (needs []access.Need) {
+	r := request.(*v1.TransactRequest)
+	for _, w := range r.GetWrites()[:min(len(r.GetWrites()), storage.LimitTransactionTopics.Max+1)] { // or it fails
+		needs = append(needs, access.Need{Actions: anyOf(access.Write), Name: w.GetTopic()})
+	}
+	if r.GetPosition() != nil {
+		needs = append(needs, onTopic(member.actions, r.GetPosition(), call)...)
+	}
+	return append(needs, needTransactionalID(anyOf(access.Transaction), r.GetProducer())...)
+}
+
+func onTransactionalID(actions []access.Action, request any, _ admission.Call) []access.Need {
+	return needTransactionalID(actions, request.(*v1.GetTransactionRequest).GetId())
+}
+
+func needTransactionalID(actions []access.Action, name string) []access.Need {
+	if name == "" || transaction.IsPrivateName(name) {
+		return nil
+	}
+	return []access.Need{{Actions: actions, Name: access.EscapeGroup(name)}}
+}
+
+// checkTopicNames keeps every caller away from the staging topic, in every mode. It holds the
+// records of all users, committed or not.
+func (r *rule) checkTopicNames(needs ...access.Need) error {
+	for _, n := range needs {
+		if n.Name == transaction.StagingTopic && !r.seesStaging &&
+			!slices.ContainsFunc(n.Actions, access.Action.HasFreeNames) {
+			return rpc.Fail(
+				v1.Reason_INVALID_TOPIC_NAME,
+				nil,
+				"topic %s is internal: see `malachi transaction list`",
+				n.Name,
+			)
+		}
+	}
+	return nil
+}
+
 // ifNamed lets a request without a topic reach its handler, which must refuse it or apply the topic
 // filter. The handler's error then says what is missing, and clients can probe a broker that way.
 func ifNamed(derive needsFunc) needsFunc {
@@ -364,6 +432,8 @@ func resourceOf(request any) string {
 		return r.GetUser().GetName()
 	case *v1.RestoreTopicRequest:
 		return cmp.Or(r.GetAs(), r.GetUid())
+	case interface{ GetSerial() uint64 }:
+		return request.(interface{ GetId() string }).GetId()
 	case interface{ GetBroker() string }:
 		return r.GetBroker()
 	}

@@ -161,6 +161,7 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
+	s.advertiseTransactions(res)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
 		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
 			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,

@@ -5,7 +5,9 @@
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
 //   - produce.go appends, and overlap.go lets consecutive Produce requests share an fsync.
-//   - unsupported.go refuses transactions and the calls without a handler.
+//   - transactions.go coordinates transactions, staging.go takes their batches, and
+//     transactionlist.go describes them.
+//   - unsupported.go refuses the calls without a handler.
 //   - partitions.go resolves partitions, fetch.go reads them, offsets.go finds their offsets, and
 //     search.go searches them by time.
 //   - subscription.go finds the partitions that a fetch must read, and sessions.go keeps them
@@ -38,6 +40,7 @@ import (
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -67,6 +70,7 @@ type Deps struct {
 	Gate         *gate.Gate // checks passwords
 	ControlPlane ControlPlane
 	Produce      *produce.Service
+	Transactions *transactions.Service
 	Fetch        *fetch.Service
 	Replicas     fetch.Replicas
 	Admin        malachiv1connect.AdminServiceHandler
@@ -90,6 +94,7 @@ type Server struct {
 	latencies   sync.Map       // *latency by storage.BrokerID
 	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
 	sessions    sessionBudget
+	estimates   estimates
 	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
@@ -109,11 +114,12 @@ func New(cfg Config, deps Deps) *Server {
 	// Version 2 adds only tags, which anyone could use to make the decoder allocate.
 	Register(s, API{Max: 1, MaxBytes: maxSASLBytes}, authenticate)
 	Register(s, API{Max: 13}, s.describeTopics)
-	Register(s, API{Max: 5}, initProducer)
+	Register(s, API{Max: 5}, s.initProducer)
 	// librdkafka compresses only if Produce starts at version 0.
 	Register(s, API{Max: 13, MaxBytes: storage.MaxRequestBytes, CountOpaqueBytes: countRecordBytes}, s.produce)
 	Register(s, API{Min: 4, Max: 18}, s.fetch)
 	Register(s, API{Min: 1, Max: 11}, s.listOffsets)
+	s.registerTransactions()
 	return s
 }
 

@@ -199,12 +199,13 @@ func (s *Server) ListTopics(ctx context.Context) (topics []*metadata.Topic, comp
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	if all, err := s.deps.ControlPlane.ReadAll(ctx); err == nil {
-		return slices.Collect(all.Topics()), true
+		topics, complete = slices.Collect(all.Topics()), true
+	} else {
+		for _, v := range s.deps.ControlPlane.CachedState().Ring.Vnodes {
+			topics = append(topics, s.deps.ControlPlane.CachedTopics(v.ID)...)
+		}
 	}
-	for _, v := range s.deps.ControlPlane.CachedState().Ring.Vnodes {
-		topics = append(topics, s.deps.ControlPlane.CachedTopics(v.ID)...)
-	}
-	return topics, false
+	return slices.DeleteFunc(topics, (*metadata.Topic).IsStaging), complete
 }
 
 func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, create bool) (*metadata.Topic, error) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -13,6 +14,8 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/each"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // The timestamps that ask for a particular offset.
@@ -66,6 +69,8 @@ func (s *Server) listOffsets(
 func (s *Server) prepareLookups(
 	ctx context.Context, c *Call, req *kmsg.ListOffsetsRequest, res *kmsg.ListOffsetsResponse,
 ) (lookups []*lookup) {
+	waiting, cancel := context.WithTimeout(ctx, changelogWait)
+	defer cancel()
 	for _, topic := range req.Topics {
 		actions := []access.Action{access.Read, access.Write, access.Manage, access.View} // as for DescribeTopic
 		if slices.ContainsFunc(topic.Partitions, readsRecords) {
@@ -75,15 +80,52 @@ func (s *Server) prepareLookups(
 		if err = cmp.Or(c.checkServing(topic.Topic), err); err == nil {
 			t, err = s.ReadTopic(ctx, topic.Topic)
 		}
+		var pending []*transaction.Record
+		if err == nil && req.IsolationLevel == 0 && isChangelog(t) {
+			if pending, err = s.awaitChangelog(ctx, waiting, t, topic.Partitions); err == nil {
+				t, err = s.ReadTopic(ctx, topic.Topic)
+			}
+		}
 		entries := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
 		res.Topics = append(res.Topics, kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: entries})
 		for i, p := range topic.Partitions {
 			entries[i].Default()
 			entries[i].Partition = p.Partition
-			lookups = append(lookups, &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0})
+			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0}
+			if lookups = append(lookups, l); err == nil && p.Timestamp == latest && len(pending) > 0 &&
+				slices.ContainsFunc(pending, transaction.OnChangelog(t.UID, p.Partition)) {
+				l.err = kerr.LeaderNotAvailable
+			}
 		}
 	}
 	return lookups
+}
+
+// changelogWait is how long a request waits for the transactions that write to a changelog.
+const changelogWait = 2 * time.Second
+
+// isChangelog reports whether Kafka Streams restores exactly-once state from a topic. Other topics
+// must not wait, because lag monitors and new consumers make the same call.
+func isChangelog(t *metadata.Topic) bool {
+	return t.Transactions.Has(topicconfig.Output) && strings.HasSuffix(t.Name, "-changelog")
+}
+
+// awaitChangelog waits, until waiting ends, for the transactions that the ends of some partitions
+// must include (INV-X6). It then returns those that are pending.
+func (s *Server) awaitChangelog(
+	ctx, waiting context.Context, t *metadata.Topic, asked []kmsg.ListOffsetsRequestTopicPartition,
+) ([]*transaction.Record, error) {
+	var numbers []int32
+	for _, p := range asked {
+		if p.Timestamp == latest {
+			numbers = append(numbers, p.Partition)
+		}
+	}
+	coordinator, writers := s.deps.Transactions.Coordinator, transaction.OnChangelog(t.UID, numbers...)
+	if len(numbers) == 0 || coordinator.Await(waiting, writers) == nil {
+		return nil, nil
+	}
+	return coordinator.ListPending(ctx, writers)
 }
 
 func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool {

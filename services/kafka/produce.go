@@ -32,17 +32,17 @@ const (
 	failoverWait, blockedMemory = 5 * time.Second, time.Minute
 )
 
-// initProducer serves InitProducerId. The ID is random, so nothing is stored.
-func initProducer(
-	ctx context.Context,
-	c *Call,
-	req *kmsg.InitProducerIDRequest,
-	res *kmsg.InitProducerIDResponse,
+// initProducer serves InitProducerId. Without a transactional ID, the producer ID is random, and
+// nothing is stored.
+func (s *Server) initProducer(
+	ctx context.Context, c *Call, req *kmsg.InitProducerIDRequest, res *kmsg.InitProducerIDResponse,
 ) error {
+	if req.TransactionalID != nil && *req.TransactionalID != "" {
+		res.ErrorCode, _ = c.Report(ctx, s.initTransactions(ctx, c, req, res))
+		return nil
+	}
 	err := c.Ticket.Require(ctx, access.Need{Actions: []access.Action{access.Write}, AnyName: true})
 	switch _, denied := errors.AsType[*access.Denial](err); {
-	case req.TransactionalID != nil && *req.TransactionalID != "":
-		err = c.refuseTransaction(ctx)
 	case denied:
 		err = kerr.ClusterAuthorizationFailed
 	case err != nil:
@@ -86,7 +86,7 @@ type write struct {
 	target     *metadata.Topic // that the batch was built for
 	routed     *metadata.Topic // when the batch was last sent
 	routedTo   *metadata.Range
-	batch      []byte
+	batch      []byte // as it was sent, until it is converted
 	order      batchOrder
 	idempotent bool
 	response   *kmsg.ProduceResponseTopicPartition
@@ -99,7 +99,12 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	ctx, cancel := context.WithTimeout(ctx, min(max(timeout, minProduceTimeout), maxProduceTimeout))
 	defer cancel()
 	writes := s.prepareWrites(ctx, c, req, res)
-	s.appendBatches(ctx, c, writes)
+	if req.TransactionID != nil && *req.TransactionID != "" {
+		s.stageBatches(ctx, c, req, writes)
+	} else {
+		s.convertBatches(ctx, c, writes)
+		s.appendBatches(ctx, c, writes)
+	}
 	c.silent = req.Acks == 0
 	for _, w := range writes {
 		if w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err); w.err == nil {
@@ -174,7 +179,7 @@ func (s *Server) recordOutcome(w *write, item *produce.Item, took time.Duration)
 	}
 }
 
-// prepareWrites authorizes, converts and charges the batches, and adds their entries to res.
+// prepareWrites authorizes the batches, finds their topics, and adds their entries to res.
 func (s *Server) prepareWrites(
 	ctx context.Context,
 	c *Call,
@@ -182,15 +187,8 @@ func (s *Server) prepareWrites(
 	res *kmsg.ProduceResponse,
 ) (writes []*write) {
 	var refusal error
-	switch {
-	case req.TransactionID != nil && *req.TransactionID != "":
-		refusal = c.refuseTransaction(ctx)
-	case req.Acks < -1 || req.Acks > 1:
+	if req.Acks < -1 || req.Acks > 1 {
 		refusal = kerr.InvalidRequiredAcks
-	}
-	importer := records.Importer{
-		Decoders: s.decoders, Borrow: c.borrow, Now: storage.Time(time.Now().UnixNano()),
-		Reserve: func(n int) error { return c.reserveOverlapped(ctx, n) },
 	}
 	for _, topic := range req.Topics {
 		var t *metadata.Topic
@@ -210,17 +208,16 @@ func (s *Server) prepareWrites(
 			w := &write{
 				topic:      topic.Topic,
 				target:     t,
+				batch:      p.Records,
 				idempotent: records.IsIdempotent(p.Records),
 				response:   &entries[i],
 				err:        err,
 			}
 			if writes = append(writes, w); err == nil {
-				w.batch, w.err = convertBatch(c, &importer, t, p)
+				w.err = checkNumber(t, p.Partition)
 			}
 		}
 	}
-	c.Ticket.Charge(importer.Decoded)
-	c.allowOverlap(len(writes), importer.Decoded)
 	return writes
 }
 
@@ -235,20 +232,39 @@ func (s *Server) findTarget(ctx context.Context, c *Call, topic kmsg.ProduceRequ
 	return t, err
 }
 
-func convertBatch(
-	c *Call, importer *records.Importer, t *metadata.Topic, p kmsg.ProduceRequestTopicPartition,
-) ([]byte, error) {
-	if err := checkNumber(t, p.Partition); err != nil {
-		return nil, err
+func (s *Server) newImporter(ctx context.Context, c *Call) *records.Importer {
+	return &records.Importer{
+		Decoders: s.decoders, Borrow: c.borrow, Now: storage.Time(time.Now().UnixNano()),
+		Reserve: func(n int) error { return c.reserveOverlapped(ctx, n) },
 	}
+}
+
+// convertBatches converts and charges the writes that have no error yet.
+func (s *Server) convertBatches(ctx context.Context, c *Call, writes []*write) {
+	importer, scope := s.newImporter(ctx, c), c.Ticket.ProducerScope()
+	for _, w := range writes {
+		if w.err == nil {
+			layout := w.target.Partitions
+			w.convert(
+				importer,
+				records.Target{
+					Pinned:    layout.Count > 0,
+					Partition: w.response.Partition,
+					Epoch:     layout.Epoch,
+					Scope:     scope,
+				},
+			)
+		}
+	}
+	c.Ticket.Charge(importer.Decoded)
+	c.allowOverlap(len(writes), importer.Decoded)
+}
+
+func (w *write) convert(importer *records.Importer, to records.Target) {
 	if importer.Decoded > maxDecodedBytes {
-		return nil, admission.ErrBudget
+		w.err = admission.ErrBudget
+		return
 	}
-	b, err := importer.Import(p.Records, records.Target{
-		Pinned:    t.Partitions.Count > 0,
-		Partition: p.Partition,
-		Epoch:     t.Partitions.Epoch,
-		Scope:     c.Ticket.ProducerScope(),
-	})
-	return b, wrapBatchError(err)
+	w.batch, w.err = importer.Import(w.batch, to)
+	w.err = wrapBatchError(w.err)
 }

@@ -14,22 +14,9 @@ import (
 // calls between Kafka's brokers.
 const maxRefusedBytes = maxFieldBytes / 2
 
-// refuseTransaction returns an authorization error, because some clients retry any other until
-// they time out. Java does not, and would replace the text of that error by its own.
-func (c *Call) refuseTransaction(ctx context.Context) error {
-	const text = "Malachi does not support Kafka transactions: remove transactional.id, and use at-least-once delivery"
-	if c.Warn(ctx, text); c.conn.library == java {
-		return Fail(kerr.InvalidRequest, text)
-	}
-	return Fail(kerr.TransactionalIDAuthorizationFailed, text)
-}
-
 // RefuseCoordinator returns the error for a kind of coordinator that does not exist.
-func (c *Call) RefuseCoordinator(ctx context.Context, kind int8) error {
-	const transaction, text = 1, "Malachi does not support this kind of Kafka group: use a classic consumer group"
-	if kind == transaction {
-		return c.refuseTransaction(ctx)
-	}
+func (c *Call) RefuseCoordinator(ctx context.Context) error {
+	const text = "Malachi does not support this kind of Kafka group: use a classic consumer group"
 	c.Warn(ctx, text)
 	return Fail(kerr.GroupAuthorizationFailed, text)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/producers"
 )
 
 // Bounds of the length of ProduceRequest.producer, in characters.
@@ -61,6 +62,10 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 		if h.Kind != batch.KindData {
 			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batch %d is a control batch: only brokers write those",
 				i)
+		}
+		if producers.IsLane(h.Producer) {
+			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil,
+				"batch %d has a producer id that is reserved for transactions: use a random one", i)
 		}
 		if seen != nil && !h.Producer.IsZero() {
 			if other, twice := seen[h.Producer]; twice {

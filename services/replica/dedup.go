@@ -198,7 +198,7 @@ func (p *primary) checkSequence(
 func (p *primary) ackDuplicate(
 	now time.Time, h *batch.Header, b []byte, at producers.Location, done func(wire.Appended, error),
 ) error {
-	end, isKafka := storage.EndAfter(at.Last, 1), h.Kafka
+	end, isKafka, isLane := storage.EndAfter(at.Last, 1), h.Kafka, producers.IsLane(h.Producer)
 	a := wire.Appended{
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
 		OriginalRange: at.Range,
@@ -206,11 +206,14 @@ func (p *primary) ackDuplicate(
 	here, quorum := at.Range == p.id.Range && at.Last >= p.base, p.open.Quorum
 	verify := func(ctx context.Context) { // not on this goroutine: it reads, and done may take the lock
 		var err error
-		if !here {
+		if !here && at != (producers.Location{}) {
 			err = p.s.history.CheckDurable(ctx, at, quorum)
 		}
-		if err == nil {
+		if err == nil && !isLane { // a lane never reuses a sequence, and a trim must not block it
 			err = p.compareWithOriginal(ctx, b, at, here)
+		}
+		if isLane && errors.Is(err, history.ErrDeclaredLost) {
+			err = nil
 		}
 		if isKafka && errors.Is(err, history.ErrOriginalRemoved) {
 			err = nil // the sequence includes the checksum of the records

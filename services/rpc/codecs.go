@@ -36,7 +36,8 @@ const (
 	ValueBytes = 100
 )
 
-// produceRequest is a ProduceRequest or a ProduceIfRequest. Both have their records in field 2.
+// produceRequest is a ProduceRequest, a ProduceIfRequest or a TopicWrite. All have their records in
+// field 2.
 type produceRequest interface {
 	proto.Message
 	GetRecords() []*v1.Record
@@ -57,7 +58,9 @@ func newJSONCodec(g gunzip) jsonCodec {
 // UnmarshalRead implements connect.Codec.
 func (c jsonCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
 	err := c.decodeBounded(ctx, src, msg)
-	if _, ok := msg.(produceRequest); ok && err != nil && strings.Contains(err.Error(), "unexpected token") {
+	_, produces := msg.(produceRequest)
+	_, transacts := msg.(*v1.TransactRequest)
+	if (produces || transacts) && err != nil && strings.Contains(err.Error(), "unexpected token") {
 		// Mostly "value":"x".
 		return fmt.Errorf(`%w: a record looks like {"key":{"text":"k"},"value":{"text":"x"}}`, err)
 	}
@@ -77,8 +80,13 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 			`or send the bytes as base64 in {"data":"..."}`)
 	}
 	small := buf.Len() < largeRequestBytes
-	if p, ok := msg.(produceRequest); ok && (!small || mayHoldJSON(buf.Bytes())) {
-		return c.decodeProduce(buf.Bytes(), p)
+	if !small || mayHoldJSON(buf.Bytes()) {
+		switch req := msg.(type) {
+		case produceRequest:
+			return c.decodeProduce(buf.Bytes(), req, storage.MaxBatchRecords)
+		case *v1.TransactRequest:
+			return c.decodeTransact(buf.Bytes(), req)
+		}
 	}
 	if small {
 		return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
@@ -106,8 +114,7 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 		return keepUndecoded(buf, m)
 	}
 	if buf.Len() >= largeRequestBytes {
-		_, produce := msg.(produceRequest)
-		if err := countFields(buf.Bytes(), produce); err != nil {
+		if err := countFields(buf.Bytes(), msg); err != nil {
 			return err
 		}
 	}
@@ -132,7 +139,7 @@ func keepUndecoded(buf *bytes.Buffer, m *emptypb.Empty) error {
 
 // countFields rejects a message, or a record of a produce request, with too many fields. It leaves
 // syntax errors to the codec.
-func countFields(data []byte, produce bool) error {
+func countFields(data []byte, msg any) error {
 	fields := func(b []byte, limit storage.Limit, others int, each func(protowire.Number, []byte) error) error {
 		for n := 0; len(b) > 0; n++ {
 			num, typ, size := protowire.ConsumeField(b)
@@ -151,30 +158,92 @@ func countFields(data []byte, produce bool) error {
 		}
 		return nil
 	}
-	if !produce {
-		return fields(data, storage.LimitFields, 0, nil)
-	}
-	return fields(data, storage.LimitRecords, 4, func(num protowire.Number, field []byte) error {
-		// Four single fields, and as many records as a batch may have.
-		if num != 2 {
-			return nil
-		}
+	valueOf := func(field []byte) []byte {
 		_, _, tag := protowire.ConsumeTag(field)
-		record, _ := protowire.ConsumeBytes(field[tag:])
-		return fields(record, storage.LimitHeaders, 7, nil)
-	})
+		value, _ := protowire.ConsumeBytes(field[tag:])
+		return value
+	}
+	records := 0
+	countRecords := func(request []byte) error {
+		// Four single fields, and as many records as a batch may have.
+		return fields(request, storage.LimitRecords, 4, func(num protowire.Number, field []byte) error {
+			if num != 2 {
+				return nil
+			}
+			if records++; records > storage.LimitRecords.Max+4 {
+				return tooLarge(storage.LimitRecords)
+			}
+			return fields(valueOf(field), storage.LimitHeaders, 7, nil)
+		})
+	}
+	switch msg.(type) {
+	case produceRequest:
+		return countRecords(data)
+	case *v1.TransactRequest:
+		const writes = 3
+		return fields(data, storage.LimitTransactionTopics, 3, func(num protowire.Number, field []byte) error {
+			if num == writes {
+				return countRecords(valueOf(field))
+			}
+			return fields(valueOf(field), storage.LimitFields, 0, nil)
+		})
+	}
+	return fields(data, storage.LimitFields, 0, nil)
 }
 
-// decodeProduce decodes the records one at a time and leaves the other fields to the protobuf
-// library.
-func (c jsonCodec) decodeProduce(data []byte, req produceRequest) error {
+// decodeProduce decodes up to limit records, one at a time.
+func (c jsonCodec) decodeProduce(data []byte, req produceRequest, limit int) error {
+	var records []*v1.Record
+	err := c.decodeWithList(data, req, "records", func(raw jsontext.Value) error {
+		if len(records) == limit {
+			return tooLarge(storage.LimitRecords)
+		}
+		r, err := c.decodeRecord(raw)
+		if _, typed := errors.AsType[*Error](err); typed || errors.Is(err, storage.ErrTooLarge) {
+			return InRecord(len(records), err)
+		}
+		if err != nil {
+			return fmt.Errorf("record %d: %w", len(records), err)
+		}
+		records = append(records, r)
+		return nil
+	})
+	switch req := req.(type) {
+	case *v1.ProduceRequest:
+		req.Records = records
+	case *v1.ProduceIfRequest:
+		req.Records = records
+	case *v1.TopicWrite:
+		req.Records = records
+	}
+	return err
+}
+
+func (c jsonCodec) decodeTransact(data []byte, req *v1.TransactRequest) error {
+	var writes []*v1.TopicWrite
+	room := storage.MaxBatchRecords
+	err := c.decodeWithList(data, req, "writes", func(raw jsontext.Value) error {
+		if len(writes) == storage.LimitTransactionTopics.Max {
+			return tooLarge(storage.LimitTransactionTopics)
+		}
+		w := &v1.TopicWrite{}
+		err := c.decodeProduce(raw, w, room)
+		writes, room = append(writes, w), room-len(w.Records)
+		return err
+	})
+	req.Writes = writes
+	return err
+}
+
+// decodeWithList passes each element of one list to add, and leaves the other fields to the
+// protobuf library.
+func (c jsonCodec) decodeWithList(data []byte, req proto.Message, list string, add func(jsontext.Value) error) error {
 	dec := jsontext.NewDecoder(bytes.NewBuffer(data))
 	if dec.PeekKind() != jsontext.KindBeginObject {
 		return c.UnmarshalOptions.Unmarshal(data, req)
 	}
 	var rest bytes.Buffer
 	others := jsontext.NewEncoder(&rest)
-	var records []*v1.Record
 	for first := true; first || dec.StackDepth() > 0; first = false {
 		if k := dec.PeekKind(); k == jsontext.KindBeginObject || k == jsontext.KindEndObject {
 			if err := copyToken(others, dec); err != nil {
@@ -186,12 +255,12 @@ func (c jsonCodec) decodeProduce(data []byte, req produceRequest) error {
 		if err != nil {
 			return err
 		}
-		isRecords := nameEquals(name, "records")
+		isList := nameEquals(name, list)
 		if err := others.WriteValue(name); err != nil {
 			return err
 		}
-		if isRecords && dec.PeekKind() == jsontext.KindBeginArray {
-			if records, err = c.decodeRecords(dec); err == nil {
+		if isList && dec.PeekKind() == jsontext.KindBeginArray {
+			if err = readElements(dec, add); err == nil {
 				err = others.WriteValue(jsontext.Value("[]"))
 			}
 			if err != nil {
@@ -210,16 +279,10 @@ func (c jsonCodec) decodeProduce(data []byte, req produceRequest) error {
 	if _, err := dec.ReadToken(); err != io.EOF {
 		return errors.New("unexpected data after the request")
 	}
-	if err := c.UnmarshalOptions.Unmarshal(rest.Bytes(), req); err != nil {
-		return err
+	if bytes.Count(rest.Bytes(), []byte{','}) > storage.LimitFields.Max {
+		return tooLarge(storage.LimitFields)
 	}
-	switch req := req.(type) {
-	case *v1.ProduceRequest:
-		req.Records = records
-	case *v1.ProduceIfRequest:
-		req.Records = records
-	}
-	return nil
+	return c.UnmarshalOptions.Unmarshal(rest.Bytes(), req)
 }
 
 func copyToken(to *jsontext.Encoder, from *jsontext.Decoder) error {
@@ -230,29 +293,18 @@ func copyToken(to *jsontext.Encoder, from *jsontext.Decoder) error {
 	return to.WriteToken(t)
 }
 
-func (c jsonCodec) decodeRecords(dec *jsontext.Decoder) (out []*v1.Record, err error) {
-	if _, err := dec.ReadToken(); err != nil {
-		return nil, err
+func readElements(dec *jsontext.Decoder, add func(jsontext.Value) error) error {
+	_, err := dec.ReadToken()
+	for err == nil && dec.PeekKind() != jsontext.KindEndArray {
+		var raw jsontext.Value
+		if raw, err = dec.ReadValue(); err == nil {
+			err = add(raw)
+		}
 	}
-	for dec.PeekKind() != jsontext.KindEndArray {
-		if len(out) == storage.MaxBatchRecords {
-			return nil, tooLarge(storage.LimitRecords)
-		}
-		raw, err := dec.ReadValue()
-		if err != nil {
-			return nil, err
-		}
-		r, err := c.decodeRecord(raw)
-		if _, typed := errors.AsType[*Error](err); typed || errors.Is(err, storage.ErrTooLarge) {
-			return nil, InRecord(len(out), err)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("record %d: %w", len(out), err)
-		}
-		out = append(out, r)
+	if err == nil {
+		_, err = dec.ReadToken()
 	}
-	_, err = dec.ReadToken()
-	return out, err
+	return err
 }
 
 // ParseRecord decodes a record in the JSON request format. The result may alias text.

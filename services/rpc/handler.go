@@ -47,6 +47,7 @@ type Services struct {
 	Access      malachiv1connect.AccessServiceHandler
 	Conditional malachiv1connect.ConditionalServiceHandler
 	Compaction  malachiv1connect.CompactionServiceHandler
+	Transaction malachiv1connect.TransactionServiceHandler
 	Routes      []Route
 	Methods     []Method
 }
@@ -127,6 +128,8 @@ func newRouter(s Services, d Deps) *router {
 		s.Conditional, malachiv1connect.UnimplementedConditionalServiceHandler{}))
 	malachiv1connect.RegisterCompactionServiceHandler(server, cmp.Or[malachiv1connect.CompactionServiceHandler](
 		s.Compaction, malachiv1connect.UnimplementedCompactionServiceHandler{}))
+	malachiv1connect.RegisterTransactionServiceHandler(server, cmp.Or[malachiv1connect.TransactionServiceHandler](
+		s.Transaction, malachiv1connect.UnimplementedTransactionServiceHandler{}))
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
 	malachiv1connect.RegisterAdminServiceHandler(server, s.Admin)
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)

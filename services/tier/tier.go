@@ -220,6 +220,9 @@ func New(cfg Config, deps Deps) *Service {
 		CheckEvictable: s.Audit.CheckEvictable,
 		BytesToFree:    deps.Disk.Room,
 		Logger:         log,
+		SaveProducers: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error {
+			return s.Compact.SaveProducers(ctx, t, r, start)
+		},
 	})
 	s.Compact = compact.New(cfg.Compact, compact.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Sweep: s.Sweep, Upload: s.Upload,

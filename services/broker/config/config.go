@@ -124,6 +124,10 @@ type Config struct {
 	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies,
 	// whatever the policy says. Default 1 h.
 	ProducerExpiry time.Duration
+	// TransactionMaxTimeout limits the transaction.timeout.ms of Kafka producers. Default 1 h.
+	TransactionMaxTimeout time.Duration
+	// TransactionMaxBytes limits the staged bytes of one Kafka transaction. Default 2 GiB.
+	TransactionMaxBytes uint64
 	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted.
 	// Default 24 h.
 	DeleteGrace time.Duration
@@ -246,6 +250,9 @@ func (c Config) Validate() error {
 	}
 	if len(c.BrokerNames) > 0 && c.TLS.CA == "" {
 		fault("broker_names requires tls_ca, because the names are matched against certificates")
+	}
+	if c.TransactionMaxTimeout < 0 {
+		fault("transaction_max_timeout %v: must not be negative", c.TransactionMaxTimeout)
 	}
 	if c.ProducerExpiry < 0 || c.DeleteGrace < 0 {
 		fault("producer_expiry %v, delete_grace %v: must not be negative", c.ProducerExpiry, c.DeleteGrace)

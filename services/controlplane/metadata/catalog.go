@@ -99,7 +99,7 @@ func (c *Catalog) Topics() iter.Seq[*Topic] {
 }
 
 // List returns, by name, up to limit active topics that have a prefix, sort
-// after a name and pass visible, unless that is nil.
+// after a name and pass visible, unless that is nil. It omits the staging topic.
 func (c *Catalog) List(prefix, after string, limit int, visible func(string) bool) []*Topic {
 	var topics []*Topic
 	for i, v := range c.views {
@@ -108,7 +108,7 @@ func (c *Catalog) List(prefix, after string, limit int, visible func(string) boo
 			if !strings.HasPrefix(e.name, prefix) {
 				return false
 			}
-			if e.name != after && (visible == nil || visible(e.name)) && c.owns(i, e.name) {
+			if e.name != after && !e.topic.IsStaging() && (visible == nil || visible(e.name)) && c.owns(i, e.name) {
 				topics = append(topics, e.topic)
 			}
 			return len(topics) < full

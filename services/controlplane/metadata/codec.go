@@ -73,7 +73,7 @@ func Encode(cmd Command) ([]byte, error) {
 	case *AdoptLevel:
 		p.Body = &intrav1.MetadataCommand_AdoptLevel{AdoptLevel: &intrav1.AdoptLevel{}}
 	default:
-		if !tierToProto(cmd, p) && !importToProto(cmd, p) && !foldToProto(cmd, p) {
+		if !tierToProto(cmd, p) && !importToProto(cmd, p) && !foldToProto(cmd, p) && !transactionsToProto(cmd, p) {
 			panic(fmt.Sprintf("metadata: no encoding of %T", cmd))
 		}
 	}
@@ -198,6 +198,9 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			break
 		}
 		if cmd = d.decodeImport(b); cmd != nil {
+			break
+		}
+		if cmd = d.decodeTransactions(&p, st); cmd != nil {
 			break
 		}
 		return nil, level, fmt.Errorf("unknown metadata command at feature level %d: %w", level, storage.ErrNewerFormat)

@@ -298,6 +298,8 @@ const (
 	OutcomeNoMember      Outcome = 11
 	OutcomeNotOwner      Outcome = 12
 	OutcomeHasMembers    Outcome = 13
+	OutcomeNoLane        Outcome = 14
+	OutcomeStagingLost   Outcome = 15
 )
 
 // Result is the deterministic response to a command.
@@ -312,6 +314,7 @@ type Result struct {
 	RingVersion uint64
 	Groups      []GroupResult // ChangeGroups: one for each change
 	Expired     []GroupID     // ExpireGroups: the deleted groups; not in Raft results
+	Transaction bool          // only the table of transactions has changed; not in Raft results
 }
 
 // State limits. A command that would exceed one is rejected with OutcomeLimit.

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Consumer groups are versioned separately from their topic, so a commit does not wake the topic's
@@ -100,6 +101,22 @@ func (s *state) changeGroups(c *ChangeGroups) Result {
 }
 
 func (s *state) changeGroup(c *GroupChange) GroupResult {
+	return s.planGroupChange(c, func(old, next groupEntry) {
+		if next.group == nil {
+			s.dropGroup(old)
+		} else {
+			s.storeGroup(next)
+		}
+	})
+}
+
+// CheckGroupChange returns the result that a change would have.
+func (v *View) CheckGroupChange(c *GroupChange) GroupResult {
+	return v.st.planGroupChange(c, func(_, _ groupEntry) {})
+}
+
+// planGroupChange only reads s. It calls apply if the change replaces an entry.
+func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)) GroupResult {
 	if !s.owns(c.TopicName) {
 		return GroupResult{Outcome: OutcomeStaleRoute, Detail: "the topic name belongs to another metadata shard"}
 	}
@@ -130,7 +147,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		}
 	}
 	change := c.Change
-	change.CountCrashes = s.level >= LevelCrashes
+	change.CountCrashes, change.SetsOrigin = s.level >= LevelCrashes, s.level >= transaction.Level
 	now, err := group.Apply(old.group, &change, Lineage{t})
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
@@ -146,11 +163,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 	if next.owner, refusal = s.checkRoom(old.measure(), next.measure()); refusal != "" && c.Kind != group.Restore {
 		return GroupResult{Outcome: OutcomeLimit, Detail: refusal}
 	}
-	if now == nil {
-		s.dropGroup(old)
-	} else {
-		s.storeGroup(next)
-	}
+	apply(old, next)
 	return GroupResult{Outcome: OutcomeOK, Changed: id}
 }
 
@@ -184,6 +197,7 @@ func (s *state) forgetGroups(topic storage.TopicUID) {
 	for _, e := range of {
 		s.dropGroup(e)
 	}
+	s.marks.Delete(marksEntry{topic: topic})
 }
 
 func (s *state) eachGroup(topic storage.TopicUID, from string, yield func(groupEntry) bool) {
@@ -308,7 +322,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 		TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed),
 	}
 	p.IdleSince, p.Owner = int64(e.idleSince), uint64(e.owner)
-	p.Offsets = g.Offsets.ToProto()
+	p.Offsets, p.Origin = g.Offsets.ToProto(), int64(g.Origin)
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
@@ -334,7 +348,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		d := decoder{}
 		id := GroupID{storage.TopicUID(d.id(p.TopicUid)), p.Name}
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
-		g.Offsets = group.OffsetsFromProto(p.Offsets)
+		g.Offsets, g.Origin = group.OffsetsFromProto(p.Offsets), storage.Time(p.Origin)
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{
 				ID:        group.MemberID(d.id(m.GetId())),

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -45,6 +46,9 @@ func settingsLevel(cmd Command) storage.Level {
 
 // commandLevel returns the feature level that the rest of a command requires.
 func commandLevel(cmd Command) storage.Level {
+	if needsTransactionLevel(cmd) {
+		return transaction.Level
+	}
 	if needsPartitionerLevel(cmd) {
 		return partition.LevelPartitioner
 	}
@@ -104,6 +108,16 @@ func commandLevel(cmd Command) storage.Level {
 		return max(c.Level, LevelAdopt)
 	}
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
+}
+
+func needsTransactionLevel(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *PutTransaction, *ExpireTransactions, *StorePositions:
+		return true
+	case *CreateTopic:
+		return c.Name == transaction.StagingTopic
+	}
+	return false
 }
 
 // needsPartitionLevel reports whether a command has partitions, overrides, or a new name that

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // MaxTopics bounds the topics of one vnode, deleting ones included.
@@ -57,6 +58,8 @@ type state struct {
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
 	kafkaGroups     *btree.BTreeG[kafkaEntry]
+	marks           *btree.BTreeG[marksEntry]
+	transactions    *transaction.Table // immutable; may be nil
 	// Derived from groups and kafkaGroups: see shares.go.
 	kafkaBytes int
 	usages     *btree.BTreeG[usage]
@@ -86,6 +89,10 @@ func newState() state {
 		kafkaGroups:     btree.NewG(degree, func(a, b kafkaEntry) bool { return a.name < b.name }),
 		usages:          btree.NewG(degree, func(a, b usage) bool { return a.owner < b.owner }),
 		interner:        newInterner(),
+		marks: btree.NewG(
+			degree,
+			func(a, b marksEntry) bool { return bytes.Compare(a.topic[:], b.topic[:]) < 0 },
+		),
 	}
 }
 
@@ -106,6 +113,7 @@ func (s *state) clone() state {
 	c.importing, c.tombs, c.nonces = s.importing.Clone(), s.tombs.Clone(), s.nonces.Clone()
 	c.tombstonesByAge, c.compacted, c.groups = s.tombstonesByAge.Clone(), s.compacted.Clone(), s.groups.Clone()
 	c.kafkaGroups, c.floors, c.usages = s.kafkaGroups.Clone(), s.floors.Clone(), s.usages.Clone()
+	c.marks = s.marks.Clone()
 	return c
 }
 
@@ -249,6 +257,12 @@ func (s *state) apply(cmd Command) Result {
 		return s.expireGroups(c)
 	case *PutKafkaGroup:
 		return s.putKafkaGroup(c)
+	case *PutTransaction:
+		return s.putTransaction(c)
+	case *ExpireTransactions:
+		return s.expireTransactions(c)
+	case *StorePositions:
+		return s.storePositions(c)
 	}
 	panic(fmt.Sprintf("metadata: no application of %T", cmd))
 }
@@ -286,6 +300,10 @@ func topicName(cmd Command) string {
 		return c.TopicName
 	case *PutKafkaGroup:
 		return c.Name
+	case *PutTransaction, *ExpireTransactions:
+		return transaction.StagingTopic
+	case *StorePositions:
+		return c.Positions[0].Name
 	}
 	return ""
 }

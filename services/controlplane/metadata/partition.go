@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // ValidPartitions returns storage.ErrInvalid unless a topic can have n partitions.
@@ -202,6 +203,9 @@ func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 			" --kafka-partitions 0`"
 	case c.Partitions == nil:
 		allowed = true
+	case *c.Partitions == 0 && t.Transactions.Has(topicconfig.Output): // a repeated round would go to other ranges
+		return "transactions have written to the topic, so it cannot be made elastic: copy it to an elastic topic " +
+			"with `malachi copy`"
 	case *c.Partitions == 0:
 		allowed = t.IsPinned() && (merges || len(t.owners) == 1)
 	case *c.Partitions == 1:

@@ -25,6 +25,7 @@ func (v *View) Rebuild(level storage.Level) *Rebuild {
 	b := &Rebuild{st: v.st.clone()}
 	b.st.level = max(b.st.level, level)
 	b.st.recoverKafkaGroups(v)
+	b.st.transactions = v.st.transactions.AfterRecovery()
 	return b
 }
 

@@ -21,21 +21,25 @@ import (
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
-// tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors; the state of
-// a split; and an end frame with the CRC32C of all preceding bytes. The encoding is deterministic.
-// The header carries the feature level, so an older version stops before it can misread anything.
+// tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors; transactions;
+// the state of a split; and an end frame with the CRC32C of all preceding bytes. The encoding is
+// deterministic. The header carries the feature level, so an older version stops before it can
+// misread anything.
 const (
-	frameHeader     = 1
-	frameTopic      = 2
-	frameRange      = 3
-	frameSegments   = 4
-	frameTombstone  = 5
-	frameEnd        = 6
-	frameBuried     = 7
-	frameGroup      = 8
-	frameKafkaGroup = 9
-	frameFloors     = 10
-	frameChunk      = 18
+	frameHeader      = 1
+	frameTopic       = 2
+	frameRange       = 3
+	frameSegments    = 4
+	frameTombstone   = 5
+	frameEnd         = 6
+	frameBuried      = 7
+	frameGroup       = 8
+	frameKafkaGroup  = 9
+	frameFloors      = 10
+	frameLastCommit  = 11
+	frameTransaction = 12
+	frameMarks       = 13
+	frameChunk       = 18
 
 	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
 	maxFrame          = 1 << 20
@@ -116,6 +120,7 @@ func (w *frameWriter) writeState(st *state) {
 	w.writeGroups(st)
 	w.writeKafkaGroups(st)
 	w.writeFloors(st)
+	w.writeTransactions(st)
 	w.writeSplit(st)
 }
 
@@ -320,6 +325,9 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if err := r.readFloors(&st); err != nil {
+		return state{}, err
+	}
+	if err := r.readTransactions(&st); err != nil {
 		return state{}, err
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||

@@ -117,7 +117,12 @@ func (s *state) copyTopics(ownerOf func(name string) *state) {
 	})
 	s.byUID.Ascend(func(e uidEntry) bool {
 		owner := ownerOf(e.topic.Name)
-		owner.put(e.topic)
+		if owner.put(e.topic); e.topic.IsStaging() {
+			owner.transactions = s.transactions
+		}
+		if marks, ok := s.marks.Get(marksEntry{topic: e.uid}); ok {
+			owner.marks.ReplaceOrInsert(marks)
+		}
 		s.eachGroup(e.uid, "", func(g groupEntry) bool {
 			owner.storeGroup(g)
 			return true

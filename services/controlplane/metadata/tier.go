@@ -162,6 +162,10 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	}
+	if t.IsStaging() && c.Start > s.transactions.FindFirstHeld(r.ID) {
+		res.Outcome, res.Detail = OutcomeConflict, "an unfinished transaction has batches before that offset"
+		return res
+	}
 	next := *r
 	next.Closed = slices.Clone(r.Closed)
 	reached := false

@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -21,7 +22,8 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if c.Nonce.IsZero() || c.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce or uid")
 	}
-	if err := s.rules().validName("topic", c.Name); err != nil {
+	isStaging := c.Name == transaction.StagingTopic && s.level >= transaction.Level
+	if err := s.rules().validName("topic", c.Name); err != nil && !isStaging {
 		return reject(OutcomeInvalid, err.Error())
 	}
 	if err := s.rules().validInitialRanges(c.InitialRanges); err != nil {
@@ -123,6 +125,10 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 		return Result{
 			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version",
 		}
+	}
+	if c.Transactions.Has(topicconfig.Output) && t.IsPinned() && t.Partitions.Count == 0 {
+		return reject(OutcomeInvalid, "the topic has not finished becoming elastic: run `malachi topic update "+t.Name+
+			" --kafka-partitions 0`")
 	}
 	next := c.ApplyTo(t)
 	next.MetaVersion++

@@ -97,7 +97,7 @@ func manages(u *access.User, topic string) bool {
 func (c Change) check(u *access.User, topics iter.Seq[*metadata.Topic]) error {
 	active, added := 0, c.Initial
 	for t := range topics {
-		if manages(u, t.Name) {
+		if manages(u, t.Name) && !t.IsStaging() {
 			active += len(t.Owners())
 		}
 		if t.Name != c.Topic {

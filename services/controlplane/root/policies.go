@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -35,6 +36,9 @@ func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
 // returns false and a fallback that has the default segment sizes and never expires or moves data.
 func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	if i, ok := s.policyIndex(t.Policy); ok {
+		if t.IsStaging() {
+			return s.Policies[i].forStaging(), true
+		}
 		return s.Policies[i].withOverrides(t), true
 	}
 	p := s.Policy
@@ -48,6 +52,16 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	p.LocalRetentionMaxBytes = off.LocalRetentionMaxBytes
 	p.unresolved = true
 	return p, false
+}
+
+// forStaging keeps the replication of p, and nothing that uploads, indexes or deletes. Staging is
+// trimmed by whole segments, so they are small.
+func (p Policy) forStaging() Policy {
+	return Policy{
+		Version: p.Version, ReplicationFactor: p.ReplicationFactor, MinReplicas: p.MinReplicas, Acks: p.Acks,
+		SpreadBy: p.SpreadBy, MinDomains: p.MinDomains, Placement: p.Placement, MaxRanges: p.MaxRanges,
+		SegmentMaxBytes: min(p.SegmentMaxBytes, 64<<20), SegmentMaxAge: min(p.SegmentMaxAge, 10*time.Minute),
+	}
 }
 
 func (p Policy) withOverrides(t *metadata.Topic) Policy {

@@ -16,14 +16,23 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 	if err != nil {
 		return nil, err
 	}
-	plan := group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage())
-	cursor, err := encodeMemberCursor(m, &plan, plan.Read)
+	cursor, err := s.issueFirstCursor(ctx, m)
 	if err != nil {
 		return nil, err
 	}
 	return &v1.JoinResponse{
 		Member: m.id.String(), Cursor: cursor, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
 	}, nil
+}
+
+// issueFirstCursor returns the cursor of a new member.
+func (s *Service) issueFirstCursor(ctx context.Context, m *member) (string, error) {
+	start := group.Place{Member: m.id, Frontier: frontier.Frontier{Topic: m.topic.UID}}
+	if settled, _ := s.awaitGained(ctx, m, start); !settled { // its first poll tries again
+		return start.MemberToken(m.id, start.Generation)
+	}
+	plan := group.PlanPoll(m.group, start, start, m.lineage())
+	return encodeMemberCursor(m, &plan, plan.Read)
 }
 
 // Heartbeat keeps a member's session alive.

@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // defaultSession is the default session timeout.
@@ -61,8 +62,10 @@ type Records interface {
 type Deps struct {
 	Records Records
 	Fetch   *fetch.Service
-	Logger  *slog.Logger
-	Now     func() time.Time
+	// Await is transaction.Coordinator.Await.
+	Await  func(context.Context, transaction.Barrier) error
+	Logger *slog.Logger
+	Now    func() time.Time
 }
 
 // Service implements malachiv1connect.GroupServiceHandler.
@@ -198,7 +201,7 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	if err != nil {
 		return nil, fmt.Errorf("join group %.250q: %w", m.name, err)
 	}
-	if err := m.setGroup(g); err != nil {
+	if err := s.adoptGroup(m, g); err != nil {
 		return nil, err
 	}
 	m.alive = s.heartbeats.recordHeartbeat(m, began)
@@ -240,10 +243,15 @@ func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.
 		s.heartbeats.forget(m)
 		return nil
 	}
+	m.alive = s.heartbeats.recordHeartbeat(m, arrived)
+	return s.adoptGroup(m, g)
+}
+
+// adoptGroup is setGroup for the result of a change. It also takes a topic that is as new.
+func (s *Service) adoptGroup(m *member, g *group.Group) error {
 	if t, ok := s.deps.Records.CachedTopicByUID(m.topic.UID); ok {
 		m.topic = t
 	}
-	m.alive = s.heartbeats.recordHeartbeat(m, arrived)
 	return m.setGroup(g)
 }
 

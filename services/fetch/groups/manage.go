@@ -154,6 +154,11 @@ func (s *Service) applyReset(ctx context.Context, t *metadata.Topic, req *v1.Res
 	if req.GetDryRun() {
 		return nil
 	}
+	if c.Kind == group.Store {
+		if err := s.AwaitOffsets(ctx, t, req.GetGroup()); err != nil {
+			return err
+		}
+	}
 	_, err := s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: c,
 		Owner: metadata.OwnerOf(admission.From(ctx).User()),
@@ -187,6 +192,9 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
 	} else if err == nil && g == nil {
 		err = s.explainUncommitted(ctx, t, req.GetGroup())
+	}
+	if err == nil && g.IsKafka() {
+		err = s.AwaitOffsets(ctx, t, req.GetGroup())
 	}
 	if err != nil {
 		return nil, err

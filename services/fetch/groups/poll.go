@@ -70,9 +70,11 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		if err != nil {
 			return nil, err
 		}
-		return s.emptyPollResponse(m, &group.PollPlan{
-			Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read,
-		})
+		cursor, err := s.issueFirstCursor(ctx, m)
+		if err != nil {
+			return nil, err
+		}
+		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
 	}
 	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -100,6 +102,13 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	})
 	if err != nil {
 		return nil, err
+	}
+	if settled, err := s.awaitGained(ctx, m, read); err != nil {
+		return nil, err
+	} else if !settled {
+		read.Topic = m.topic.UID
+		cursor, err := read.MemberToken(m.id, read.Generation)
+		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
 	}
 	plan := group.PlanPoll(m.group, read, worked, m.lineage())
 	if plan.NeedsNewCursor(read) {

@@ -3,6 +3,7 @@
 //   - coordinator.go runs a classic.Group for each group that this broker coordinates, and run.go
 //     applies their timeouts.
 //   - members.go serves membership, offsets.go commits, and manage.go the calls of tools.
+//   - transactions.go serves the commits in transactions.
 //
 // Offsets and generations are durable in the metadata before a client receives them. Run
 // owns the background goroutines.
@@ -26,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
@@ -54,6 +56,7 @@ type ControlPlane interface {
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(context.Context, metadata.GroupChange) (*group.Group, error)
+	CheckGroupChange(metadata.GroupChange) error
 }
 
 // Deps are the collaborators of a Service. All are required.
@@ -61,6 +64,9 @@ type Deps struct {
 	Server       *kafka.Server
 	ControlPlane ControlPlane
 	Native       malachiv1connect.GroupServiceHandler
+	Transactions *transactions.Service
+	// AwaitOffsets is that of the native group service.
+	AwaitOffsets func(ctx context.Context, t *metadata.Topic, name string) error
 	Logger       *slog.Logger
 }
 
@@ -83,6 +89,7 @@ func New(self storage.BrokerID, deps Deps) *Service {
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.commit)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.fetchOffsets)
+	kafka.Register(deps.Server, kafka.API{Max: 5}, s.commitInTransaction)
 	kafka.Register(deps.Server, kafka.API{}, s.deleteOffsets)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.listGroups)
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.describeGroups)

@@ -286,6 +286,9 @@ func (s *Service) forgetOffsets(
 	if err := s.readTopic(ctx, name, w); err != nil {
 		return err
 	}
+	if err := s.deps.AwaitOffsets(ctx, w.topic, name); err != nil {
+		return err
+	}
 	named := map[int32]bool{}
 	for _, p := range asked {
 		named[p.Partition] = int(p.Partition) < w.topic.Partitions.Count

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 )
@@ -38,12 +39,17 @@ func (s *Service) describeCoordinator(
 	ctx context.Context, c *kafka.Call, kind int8, name string,
 ) kmsg.FindCoordinatorResponseCoordinator {
 	out := kmsg.FindCoordinatorResponseCoordinator{Key: name, NodeID: -1, Port: -1}
-	if kind != 0 {
-		out.ErrorCode, out.ErrorMessage = c.Report(ctx, c.RefuseCoordinator(ctx, kind))
-		return out
+	const ofGroup, ofTransaction = 0, 1
+	var broker storage.BrokerID
+	var err error
+	switch kind {
+	case ofGroup:
+		broker, err = s.locate(name), s.authorize(ctx, c, name, access.View)
+	case ofTransaction:
+		broker, err = c.LocateTransaction(ctx, name)
+	default:
+		err = c.RefuseCoordinator(ctx)
 	}
-	err := s.authorize(ctx, c, name, access.View)
-	broker := s.locate(name)
 	node, ok := s.deps.Server.Nodes().Find(broker)
 	switch level := s.deps.ControlPlane.CachedState().Level; {
 	case err != nil && !isTransient(err):

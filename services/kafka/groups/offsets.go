@@ -38,6 +38,8 @@ type topicWork struct {
 	// Set by readTopic. stored is never nil without an error.
 	topic  *metadata.Topic
 	stored *group.Group
+	// unstable has the offsets in unfinished transactions. It is set by readStable.
+	unstable group.Offsets
 }
 
 // prepareTopic names and authorizes a topic of a request.
@@ -99,7 +101,7 @@ func (s *Service) commit(
 		out, code := kmsg.OffsetCommitResponseTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, req.Group, w.err)
 		for _, p := range req.Topics[i].Partitions {
 			if w.err == nil {
-				code = report(ctx, c, req.Group, checkCommitted(w.topic, p))
+				code = report(ctx, c, req.Group, checkOffset(w.topic, p.Partition, p.Metadata))
 			}
 			out.Partitions = append(out.Partitions,
 				kmsg.OffsetCommitResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
@@ -123,6 +125,9 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
 		err := s.readTopic(ctx, req.Group, &topics[i])
+		if err == nil && req.Generation < 0 { // a tool resets the offsets
+			err = s.deps.AwaitOffsets(ctx, topics[i].topic, req.Group)
+		}
 		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
 			id := metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}
 			before[i] = cmp.Or(s.deps.ControlPlane.CachedGroup(id), new(group.Group)).Offsets
@@ -153,13 +158,13 @@ func (s *Service) checkCommitter(ctx context.Context, name string, who classic.C
 	return s.apply(ctx, name, who, func(g *classic.Group) error { return g.CheckCommit(who, s.now()) })
 }
 
-func checkCommitted(t *metadata.Topic, p kmsg.OffsetCommitRequestTopicPartition) error {
+func checkOffset(t *metadata.Topic, number int32, note *string) error {
 	switch {
 	case t.Partitions.Count == 0:
 		return kafka.ErrElastic
-	case p.Partition < 0 || int(p.Partition) >= t.Partitions.Count:
+	case number < 0 || int(number) >= t.Partitions.Count:
 		return kerr.UnknownTopicOrPartition
-	case len(orEmpty(p.Metadata)) > group.MaxMetadata:
+	case len(orEmpty(note)) > group.MaxMetadata:
 		return kerr.OffsetMetadataTooLarge
 	}
 	return nil
@@ -173,7 +178,7 @@ func (s *Service) storeOffsets(
 ) error {
 	change, changed := group.Change{Kind: group.Store}, false
 	for _, p := range partitions {
-		if checkCommitted(w.topic, p) == nil {
+		if checkOffset(w.topic, p.Partition, p.Metadata) == nil {
 			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}
 			changed = changed || o != w.stored.Offsets.Find(o.Partition)
 			change.Offsets = append(change.Offsets, o)
@@ -227,7 +232,7 @@ func (s *Service) fetchOffsets(
 	defer cancel()
 	readAll := sync.OnceValues(func() (*metadata.Catalog, error) { return s.deps.ControlPlane.ReadAll(ctx) })
 	for _, asked := range req.Groups {
-		out, err := s.fetchGroupOffsets(ctx, c, req.Version, asked, readAll)
+		out, err := s.fetchGroupOffsets(ctx, c, req, asked, readAll)
 		if err != nil {
 			return err
 		}
@@ -247,10 +252,13 @@ func (s *Service) fetchOffsets(
 }
 
 func (s *Service) fetchGroupOffsets(
-	ctx context.Context, c *kafka.Call, version int16, asked kmsg.OffsetFetchRequestGroup,
+	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, asked kmsg.OffsetFetchRequestGroup,
 	readAll func() (*metadata.Catalog, error),
 ) (res kmsg.OffsetFetchResponseGroup, _ error) {
-	name, listsAll := asked.Group, asked.Topics == nil
+	name, listsAll, version, read := asked.Group, asked.Topics == nil, req.Version, s.readTopic
+	if req.RequireStable {
+		read = s.readStable
+	}
 	refusal := s.authorize(ctx, c, name, access.View)
 	if refusal == nil && c.ResponseBytes > maxResponseBytes {
 		refusal = kerr.CoordinatorLoadInProgress
@@ -265,7 +273,7 @@ func (s *Service) fetchGroupOffsets(
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
 			access.Manage, access.View)
 	}
-	runEach(ctx, topics, func(ctx context.Context, i int) error { return s.readTopic(ctx, name, &topics[i]) })
+	runEach(ctx, topics, func(ctx context.Context, i int) error { return read(ctx, name, &topics[i]) })
 	for i, w := range topics {
 		if errors.Is(w.err, storage.ErrTopicNotFound) {
 			w.err = nil
@@ -287,9 +295,13 @@ func (s *Service) fetchGroupOffsets(
 			if err := c.ReserveEntries(1, len(o.Metadata)); err != nil {
 				return res, err
 			}
-			out.Partitions = append(out.Partitions, kmsg.OffsetFetchResponseGroupTopicPartition{
+			entry := kmsg.OffsetFetchResponseGroupTopicPartition{
 				Partition: number, Offset: o.Next, LeaderEpoch: -1, Metadata: &o.Metadata, ErrorCode: code,
-			})
+			}
+			if code == 0 && w.unstable.Has(number) {
+				entry.Offset, entry.ErrorCode = -1, report(ctx, c, name, kerr.UnstableOffsetCommit)
+			}
+			out.Partitions = append(out.Partitions, entry)
 		}
 		if len(numbers) > 0 || !listsAll {
 			res.Topics = append(res.Topics, out)

@@ -28,11 +28,16 @@ type Target struct {
 	Epoch uint32
 	// Scope is the caller's namespace of producers.
 	Scope string
+	// StagedBy is the producer ID of a transactional batch, and zero for others.
+	StagedBy storage.ProducerID
 }
 
 // deriveID returns the stored ID of a Kafka producer, which numbers each partition separately.
 // Brokers of all versions must agree on it, or a retry would be stored twice.
 func (t Target) deriveID(producer []byte) storage.ProducerID {
+	if !t.StagedBy.IsZero() {
+		return t.StagedBy
+	}
 	if !t.Pinned {
 		t.Partition = -1
 	}
@@ -65,6 +70,10 @@ type Importer struct {
 func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	if err := checkHeader(b); err != nil {
 		return nil, err
+	}
+	if _, _, transactional := ReadTransactional(b); b[offAttributes+1]&flagTransactional != 0 &&
+		(!transactional || to.StagedBy.IsZero()) {
+		return nil, invalid("a transactional batch needs a producer ID, and a request with its transactional ID")
 	}
 	be, codec := binary.BigEndian, b[offAttributes+1]&codecMask
 	payload, err := im.decompress(codec, b[headerBytes:])
@@ -144,8 +153,8 @@ func checkHeader(b []byte) error {
 		return invalid("send exactly one batch of magic 2 for each partition")
 	case size > int64(len(b)) || crc32.Checksum(b[offAttributes:], castagnoli) != be.Uint32(b[offCRC:]):
 		return ErrChecksum
-	case be.Uint16(b[offAttributes:])&(flagTransactional|flagControl) != 0:
-		return invalid("transactional and control batches are not supported")
+	case be.Uint16(b[offAttributes:])&flagControl != 0:
+		return invalid("clients cannot write control batches")
 	case count > storage.MaxBatchRecords:
 		return storage.LimitRecords.Exceeded(int(count))
 	case count == 0 || be.Uint32(b[offLastDelta:]) != count-1:

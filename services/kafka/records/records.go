@@ -56,3 +56,12 @@ func invalid(text string) error { return fmt.Errorf("%s: %w", text, storage.ErrI
 func IsIdempotent(b []byte) bool {
 	return len(b) >= headerBytes && int64(binary.BigEndian.Uint64(b[offProducer:])) >= 0
 }
+
+// ReadTransactional returns the producer of a Kafka batch, if the batch belongs to a transaction.
+// It need not be valid.
+func ReadTransactional(b []byte) (producer int64, epoch int16, ok bool) {
+	if !IsIdempotent(b) || b[offAttributes+1]&flagTransactional == 0 {
+		return 0, 0, false
+	}
+	return int64(binary.BigEndian.Uint64(b[offProducer:])), int16(binary.BigEndian.Uint16(b[offEpoch:])), true
+}

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 const (
@@ -165,7 +166,7 @@ func (h *History) loadRangeTable(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time,
 	known map[storage.RangeID]*producers.Table,
 ) (*producers.Table, error) {
-	if table, err := h.loadLastTable(ctx, r.Closed, before, now); table != nil || err != nil {
+	if table, err := h.loadLastTable(ctx, t, r.Closed, before, now); table != nil || err != nil {
 		return table, err
 	}
 	var all []*producers.Table
@@ -189,13 +190,14 @@ func (h *History) loadRangeTable(
 // loadLastTable returns the table of the last non-empty segment before a seq, or nil if there is
 // none.
 func (h *History) loadLastTable(
-	ctx context.Context, entries []*metadata.Segment, before uint32, now storage.Time,
+	ctx context.Context, t *metadata.Topic, entries []*metadata.Segment, before uint32, now storage.Time,
 ) (*producers.Table, error) {
+	expires := !t.Transactions.Has(topicconfig.Output) // lanes do not (INV-X2)
 	for _, seg := range slices.Backward(entries) {
 		switch {
 		case seg.ID.Seq >= before || seg.CountWithData() == 0:
 		case seg.CreateTime == 0, seg.DeleteTime() != 0, seg.Compacted() != nil,
-			now-seg.SealTime > storage.Time(h.Window()):
+			expires && now-seg.SealTime > storage.Time(h.Window()):
 			// Restored, deleted or too old. Compaction spares a segment whose table is still
 			// needed.
 			return producers.NewTable(), nil
@@ -204,11 +206,11 @@ func (h *History) loadLastTable(
 			if err != nil {
 				return nil, err
 			}
-			if table, err := h.loadLastTable(ctx, p.Segments(), before, now); table != nil || err != nil {
+			if table, err := h.loadLastTable(ctx, t, p.Segments(), before, now); table != nil || err != nil {
 				return table, err
 			}
 		default:
-			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
+			expired := expires && len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
 			return h.readTable(ctx, seg, expired)
 		}
 	}
@@ -286,6 +288,9 @@ func (h *History) scanProducers(
 	return table, whole, nil
 }
 
+// ErrDeclaredLost is a result of CheckDurable.
+var ErrDeclaredLost = fmt.Errorf("the batch was written, but declared lost: %w", storage.ErrOutcomeUnknown)
+
 // CheckDurable returns nil if a batch in a sealed segment is as durable as a new append would be:
 // on as many disks, or in a bucket.
 func (h *History) CheckDurable(ctx context.Context, at producers.Location, quorum int) error {
@@ -305,8 +310,7 @@ func (h *History) CheckDurable(ctx context.Context, at producers.Location, quoru
 	end, _, _ := seg.Remaining()
 	switch {
 	case !end.Holds(at.Last):
-		return fmt.Errorf("the batch was written, but declared lost with segment %s: %w",
-			seg.ID, storage.ErrOutcomeUnknown)
+		return fmt.Errorf("segment %s: %w", seg.ID, ErrDeclaredLost)
 	case seg.Place() != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
 		return nil
 	}

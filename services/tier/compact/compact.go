@@ -91,6 +91,8 @@ type Broker struct {
 	Store Store
 	// FinishReplicas seals the local replicas of sealed segments.
 	FinishReplicas func(context.Context)
+	// DrainStaging is transactions.Service.Drain.
+	DrainStaging func(context.Context) (await func(context.Context) error, _ error)
 	// Rest pauses after a step that started at began, if clients are active.
 	Rest func(ctx context.Context, began time.Time)
 	Peer func(storage.BrokerID) (Peer, error)
@@ -131,6 +133,7 @@ type Service struct {
 	topics *topics.View
 
 	scrubbed sync.Map // by topic UID, the last erasure for which the journal was scrubbed
+	drains   sync.Map // by topic UID, the drain that its erasures wait for
 	running  atomic.Pointer[pass]
 	mu       sync.Mutex
 	failures map[task]*pause.Breaker

@@ -12,6 +12,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 const (
@@ -130,6 +132,10 @@ func (s *Service) completeErasures(ctx context.Context, t *metadata.Topic) error
 	if last == 0 {
 		return nil
 	}
+	last, err := s.drainStaging(ctx, t, last)
+	if err != nil {
+		return err
+	}
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return err
@@ -150,8 +156,34 @@ func (s *Service) completeErasures(ctx context.Context, t *metadata.Topic) error
 	if err := s.propose(ctx, t, metadata.CompleteErasures{Through: last, Remains: left}); err != nil {
 		return err
 	}
+	s.drains.Delete(t.UID)
 	s.deps.Logger.InfoContext(ctx, "erasures are complete", "topic", t.Name, "last_id", last)
 	return nil
+}
+
+// drain waits for the staged records from before some erasures of a topic.
+type drain struct {
+	through uint64 // the last of them
+	await   func(context.Context) error
+}
+
+// drainStaging returns the last erasure, up to last, whose key cannot be in the staging topic any
+// more (INV-X9). It keeps its progress, so that later transactions do not delay it.
+func (s *Service) drainStaging(ctx context.Context, t *metadata.Topic, last uint64) (uint64, error) {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return last, nil
+	}
+	known, _ := s.drains.Load(t.UID)
+	d, _ := known.(drain)
+	if d.through < t.Compaction.Incomplete()[0].ID {
+		await, err := s.Broker.DrainStaging(ctx)
+		if err != nil {
+			return 0, err
+		}
+		d = drain{last, await}
+		s.drains.Store(t.UID, d)
+	}
+	return d.through, d.await(ctx)
 }
 
 func (s *Service) purgeBroker(ctx context.Context, id storage.BrokerID, t *metadata.Topic) error {
@@ -188,6 +220,9 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 	if err := s.purgeReplicas(ctx, t); err != nil {
 		return nil, err
 	}
+	if err := s.purgeStaging(ctx, t); err != nil {
+		return nil, err
+	}
 	// The coordinator repeats this call for as long as any other broker is offline.
 	id := t.Compaction.LastPurgeable()
 	if scrubbed, _ := s.scrubbed.Load(t.UID); scrubbed != id {
@@ -198,6 +233,20 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 		s.scrubbed.Store(t.UID, id)
 	}
 	return &intrav1.PurgeResponse{}, nil
+}
+
+func (s *Service) purgeStaging(ctx context.Context, t *metadata.Topic) error {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return nil
+	}
+	staging, err := s.readTopic(ctx, transaction.StagingTopic, storage.TopicUID{})
+	switch {
+	case errors.Is(err, storage.ErrTopicNotFound):
+		return nil
+	case err != nil:
+		return err
+	}
+	return s.purgeReplicas(ctx, staging)
 }
 
 // purgeReplicas deletes the obsolete replicas, and fails while a file could keep or regain their

@@ -112,7 +112,7 @@ func (p *pass) limitWork(work map[storage.RangeID]*rangeWork) {
 		if w.compacts = superseded || r.purge > 0 || hasShadows && p.plan.compacts; w.compacts {
 			w.end = max(w.end, w.rules.Scanned())
 		}
-		total += 2 * CountBytes(r.Range, w.at, w.end)
+		total += 2 * r.CountBytes(w.at, w.end)
 	}
 	p.totalBytes.Store(total)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // A pass starts by itself once a topic has as many new bytes as compacted ones, so it writes about
@@ -214,36 +215,20 @@ func (p *plan) mayReplace(r *rangePlan, i int) bool {
 		}
 		return false
 	}
-	if p.hasElapsed(seg.SealTime, p.minAge) || seg.CreateTime == 0 {
+	old := p.hasElapsed(seg.SealTime, p.minAge)
+	if old && !p.topic.Transactions.Has(topicconfig.Output) || seg.CreateTime == 0 { // lanes never expire
 		return true
 	}
-	if !wanted && seg.Base >= r.Compaction.Clean {
+	if !old && !wanted && seg.Base >= r.Compaction.Clean {
 		return false
 	}
 	// A compacted segment has no producer table, so a later segment must hold it first.
-	heirs := p.findHeirs(r.Range, r.Closed[i+1:], map[storage.RangeID]bool{})
-	if wanted && len(heirs) > 0 {
+	heirs := p.topic.FindHeirs(r.Range, r.Closed[i+1:])
+	isIdle := seg.HasOnlyControls() && r.State != metadata.RangeSealed // a roll would only add another such
+	if len(heirs) > 0 && (wanted || old && p.policy.Compaction && !isIdle) {
 		p.addRolls(heirs...)
 	}
 	return len(heirs) == 0
-}
-
-// findHeirs returns the active ranges whose next segment would load its producer table from before
-// the given entries of r.
-func (p *plan) findHeirs(
-	r *metadata.Range, later []*metadata.Segment, seen map[storage.RangeID]bool,
-) (heirs []*metadata.Range) {
-	if seen[r.ID] || slices.ContainsFunc(later, func(s *metadata.Segment) bool { return s.CountWithData() > 0 }) {
-		return nil
-	}
-	if seen[r.ID] = true; r.State != metadata.RangeSealed {
-		return []*metadata.Range{r}
-	}
-	for _, id := range r.Children {
-		child := p.topic.Range(id)
-		heirs = append(heirs, p.findHeirs(child, child.Closed, seen)...)
-	}
-	return heirs
 }
 
 // hasElapsed also maintains next.
@@ -282,9 +267,9 @@ func (p *plan) planCompaction() {
 	requested := false
 	for _, r := range p.ranges {
 		from := r.FirstDirty()
-		p.cleanBytes += CountBytes(r.Range, r.Start, from)
+		p.cleanBytes += r.CountBytes(r.Start, from)
 		if from < r.scanEnd {
-			p.dirtyBytes += CountBytes(r.Range, from, r.scanEnd)
+			p.dirtyBytes += r.CountBytes(from, r.scanEnd)
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
 		}
@@ -359,15 +344,4 @@ func (p *plan) hasGroupBefore(r *rangePlan, o storage.Offset) bool {
 func (p *plan) isDue() bool {
 	return p.compacts || len(p.erasures) > 0 ||
 		slices.ContainsFunc(p.ranges, func(r *rangePlan) bool { return r.purge > 0 || r.repair > 0 })
-}
-
-// CountBytes estimates the size of a range's sealed data between two offsets.
-func CountBytes(r *metadata.Range, from, to storage.Offset) (n uint64) {
-	for _, seg := range r.Closed {
-		end, bytes, _ := seg.Remaining()
-		if low, high := max(from, seg.Base), min(to, end.Next()); low < high {
-			n += uint64(float64(bytes) * float64(high-low) / float64(end.Next()-seg.Base))
-		}
-	}
-	return n
 }

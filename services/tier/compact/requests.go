@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 const (
@@ -76,7 +77,8 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 // rollRanges gives the ranges that hold up a request or a purge one more sealed segment, with the
 // producer table in it.
 func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
-	if len(t.Compaction.Pending()) == 0 && !t.WantsPass() && t.Partitions.Epoch == 0 { // it has no shadow tombstones
+	if len(t.Compaction.Pending()) == 0 && !t.WantsPass() && t.Partitions.Epoch == 0 &&
+		!t.Transactions.Has(topicconfig.Output) { // it has no shadow tombstones and no lanes
 		return nil
 	}
 	ranges := makePlan(s.inputOf(t)).roll
@@ -108,11 +110,11 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 // retries are still detected after those are deleted.
 func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error {
 	p := &plan{planInput: s.inputOf(t)}
-	if p.hasElapsed(r.SegmentAt(start-1).SealTime, p.minAge) {
+	if !t.Transactions.Has(topicconfig.Output) && p.hasElapsed(r.SegmentAt(start-1).SealTime, p.minAge) {
 		return nil
 	}
 	kept := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(start) })
-	heirs := p.findHeirs(r, r.Closed[kept:], map[storage.RangeID]bool{})
+	heirs := t.FindHeirs(r, r.Closed[kept:])
 	return runEach(ctx, len(heirs), func(ctx context.Context, i int) error {
 		_, _, err := s.Broker.Checkpoint(ctx, t, heirs[i])
 		return err

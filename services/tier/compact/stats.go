@@ -51,7 +51,7 @@ func measureLag(in planInput) time.Duration {
 	var dirty []*metadata.Segment
 	var cleanBytes, dirtyBytes uint64
 	for _, r := range in.topic.Ranges() {
-		cleanBytes += CountBytes(r, r.Start, r.FirstDirty())
+		cleanBytes += r.CountBytes(r.Start, r.FirstDirty())
 		for _, seg := range r.Closed {
 			if seg.Base >= r.FirstDirty() {
 				dirty = append(dirty, seg)

@@ -61,8 +61,16 @@ func (s *Service) Preview(ctx context.Context, t *metadata.Topic, p tiering.Poli
 
 // AdvanceStart expires a range's segments before start, which must be the end of one of them. If
 // that segment is folded, it first splits the folded entry. Errors: storage.ErrConflict (t is
-// outdated; plan again), those of buckets.Buckets.Page, and those of a proposal.
+// outdated; plan again), those of buckets.Buckets.Page, of Deps.SaveProducers, and of a proposal.
 func (s *Service) AdvanceStart(ctx context.Context, t *metadata.Topic, r storage.RangeID, start storage.Offset) error {
+	if lanes := topics.FindLanes(t, t.Range(r)); lanes != nil && lanes.Base < start && lanes.DeleteTime() == 0 {
+		if err := s.deps.SaveProducers(ctx, t, t.Range(r), start); err != nil { // INV-X2
+			if lanes.Base > t.Range(r).Start { // the earlier segments may be what fills the disk
+				_ = s.AdvanceStart(ctx, t, r, lanes.Base)
+			}
+			return err
+		}
+	}
 	if err := s.deps.Fold.SplitAt(ctx, t, r, start); err != nil {
 		return err
 	}

@@ -46,6 +46,8 @@ type Deps struct {
 	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not
 	// paused.
 	CheckEvictable func(context.Context, *metadata.Segment) error
+	// SaveProducers is compact.Service.SaveProducers.
+	SaveProducers func(context.Context, *metadata.Topic, *metadata.Range, storage.Offset) error
 	// BytesToFree returns how much disk space must be freed.
 	BytesToFree func() uint64
 	Logger      *slog.Logger

@@ -120,7 +120,7 @@ func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound)
 		return false
 	}
 	if before.KafkaOffsets != nil && r.State != metadata.RangeSealed && seg.End == r.SealedEnd &&
-		seg.CountControls() == uint64(seg.End.Next()-seg.Base) {
+		seg.HasOnlyControls() {
 		return false // it holds only the producer table, which Prepare would write to yet another segment
 	}
 	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data

@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Plan returns the tiering actions that are due for a topic, except for expiry within a folded
@@ -62,8 +63,13 @@ func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Rang
 	out := make([]tiering.Range, 0, len(t.Ranges()))
 	for _, r := range t.Ranges() {
 		pr := tiering.Range{ID: r.ID, Start: r.Start, Segments: make([]tiering.Segment, 0, r.Len())}
+		lanes := FindLanes(t, r)
 		for _, seg := range r.Closed {
-			pr.Segments = append(pr.Segments, Segment(t, seg, local(seg)))
+			planned := Segment(t, seg, local(seg))
+			if planned.HasLanes = seg == lanes; planned.HasLanes {
+				planned.OnlyLanes = seg.HasOnlyControls() && r.State != metadata.RangeSealed
+			}
+			pr.Segments = append(pr.Segments, planned)
 		}
 		if r.Open != nil {
 			pr.Segments = append(pr.Segments, tiering.Segment{Seq: r.Open.ID.Seq, Base: r.Open.Base, Open: true})
@@ -71,6 +77,17 @@ func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Rang
 		out = append(out, pr)
 	}
 	return out
+}
+
+// FindLanes returns the segment of r from which an active range would load its lanes, or nil.
+func FindLanes(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return nil
+	}
+	if seg := r.LastWithData(); seg != nil && seg.CreateTime != 0 && len(t.FindHeirs(r, nil)) > 0 {
+		return seg
+	}
+	return nil
 }
 
 // Segment converts an entry of t with this many local replicas to planner input.

@@ -147,6 +147,11 @@ var settings = []setting{
 	{"allowed_origins", listSetter(func(c *serverConfig) *[]string { return &c.AllowedOrigins })},
 	{"allowed_hosts", listSetter(func(c *serverConfig) *[]string { return &c.AllowedHosts })},
 	{"producer_expiry", durationSetter(func(c *serverConfig) *time.Duration { return &c.ProducerExpiry })},
+	{
+		"transaction_max_timeout",
+		durationSetter(func(c *serverConfig) *time.Duration { return &c.TransactionMaxTimeout }),
+	},
+	{"transaction_max_bytes", sizeSetter(func(c *serverConfig, n uint64) { c.TransactionMaxBytes = n })},
 	{"delete_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
 	{"fold_segments", intSetter(func(c *serverConfig) *int { return &c.FoldSegments })},
 	{"fold_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.FoldAfter })},

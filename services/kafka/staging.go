@@ -1,0 +1,160 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/services/kafka/records"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/transaction"
+)
+
+// maxEstimates limits the partitions of producers whose offsets a broker predicts.
+const maxEstimates = 1 << 16
+
+type estimateKey struct {
+	producer int64
+	to       transaction.Destination
+}
+
+// estimates is a cache. After a miss, the estimated offsets start again at the partition's end.
+type estimates struct {
+	mu    sync.Mutex
+	byKey lru.Map[estimateKey, transaction.Estimate]
+}
+
+func (e *estimates) load(key estimateKey) transaction.Estimate {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.byKey.Get(key)
+}
+
+func (e *estimates) store(key estimateKey, estimate transaction.Estimate) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.byKey.Put(key, estimate); e.byKey.Len() > maxEstimates {
+		e.byKey.RemoveOldest()
+	}
+}
+
+func (w *write) destination() transaction.Destination {
+	if w.target.Partitions.Count == 0 {
+		return transaction.Destination{Topic: w.target.UID, Partition: transaction.ByKey}
+	}
+	return transaction.Destination{Topic: w.target.UID, Partition: w.response.Partition}
+}
+
+// stageBatches stages the writes of a transactional Produce request that have no error yet. The
+// connection's next request waits for it.
+func (s *Server) stageBatches(ctx context.Context, c *Call, req *kmsg.ProduceRequest, all []*write) {
+	var who transaction.Identity
+	writes := slices.DeleteFunc(slices.Clone(all), func(w *write) bool {
+		producer, epoch, ok := records.ReadTransactional(w.batch)
+		if sender := IdentityOf(producer, epoch); ok && w.err == nil && sender == cmp.Or(who, sender) {
+			who = sender
+			return false
+		}
+		w.err = cmp.Or(w.err, Fail(kerr.InvalidRecord, "a request with a transactional ID needs transactional "+
+			"batches of one producer"))
+		return true
+	})
+	if len(writes) == 0 {
+		return
+	}
+	r, err := s.findTransaction(ctx, c, req, who, writes)
+	if err == nil {
+		err = s.deps.Transactions.CheckRoom(&r)
+	}
+	if err == nil {
+		err = s.stageInto(ctx, c, &r, writes)
+	}
+	err = c.CodeTransaction(ctx, *req.TransactionID, err, kerr.InvalidProducerEpoch, kerr.NotEnoughReplicas)
+	for _, w := range writes {
+		w.err = cmp.Or(w.err, err)
+	}
+}
+
+// findTransaction returns the open transaction that has the partitions of the writes. It uses their
+// cached topics only if the transaction has named those already.
+func (s *Server) findTransaction(
+	ctx context.Context, c *Call, req *kmsg.ProduceRequest, who transaction.Identity, writes []*write,
+) (r transaction.Record, err error) {
+	id, coordinator := *req.TransactionID, s.deps.Transactions.Coordinator
+	if err := c.AuthorizeTransaction(ctx, id); err != nil {
+		return r, err
+	}
+	cached := coordinator.CachedTable().Find(id)
+	for _, fresh := range []bool{false, true} {
+		addition := transaction.Addition{Begins: req.Version >= implicitProduceVersion}
+		for start, end := 0, 0; start < len(writes); start = end {
+			var numbers []int32
+			for end = start; end < len(writes) && writes[end].topic == writes[start].topic; end++ {
+				numbers = append(numbers, writes[end].response.Partition)
+			}
+			t := writes[start].target
+			if fresh || cached.Identity != who || cached.FindTarget(t.UID) == nil {
+				if t, err = s.ReadTopic(ctx, t.Name); err != nil {
+					return r, err
+				}
+			}
+			for _, w := range writes[start:end] {
+				w.target = t
+			}
+			target, err := s.prepareTarget(ctx, t, numbers)
+			if err != nil {
+				return r, err
+			}
+			addition.Targets = append(addition.Targets, target)
+		}
+		if r, err = coordinator.Add(ctx, id, who, addition); err == nil || isTransient(err) {
+			break
+		}
+	}
+	return r, err
+}
+
+func (s *Server) stageInto(ctx context.Context, c *Call, r *transaction.Record, all []*write) error {
+	importer := s.newImporter(ctx, c)
+	var writes []*write
+	var batches [][]byte
+	var headers []batch.Header
+	for _, w := range all {
+		producer := transaction.KafkaProducer(r.Producer, w.destination())
+		if w.convert(importer, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer}); w.err == nil {
+			h, _ := batch.ParseHeader(w.batch) // the importer has built it
+			writes, batches, headers = append(writes, w), append(batches, w.batch), append(headers, h)
+		}
+	}
+	c.Ticket.Charge(importer.Decoded)
+	results, err := s.deps.Transactions.Stage(ctx, batches)
+	for i := range results {
+		if w := writes[i]; results[i].Err != nil {
+			w.err = results[i].Err
+		} else if w.target.Partitions.Count > 0 {
+			w.response.BaseOffset = s.estimateOffset(ctx, r, w, &headers[i], &results[i])
+		}
+	}
+	return err
+}
+
+func (s *Server) estimateOffset(
+	ctx context.Context, r *transaction.Record, w *write, h *batch.Header, staged *produce.Result,
+) int64 {
+	key := estimateKey{r.Producer, w.destination()}
+	estimate := s.estimates.load(key)
+	offset := estimate.Next(r, h, staged.Duplicate, func() int64 {
+		ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+		defer cancel()
+		end, _ := askForEnd(ctx, w.target.Partition(key.to.Partition), s.deps.Replicas.Committed) // or a lower one
+		return end
+	})
+	s.estimates.store(key, estimate)
+	return offset
+}

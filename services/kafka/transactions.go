@@ -1,0 +1,280 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
+)
+
+// transactionWait is how long a call waits for a publication, before its client has to repeat it.
+const transactionWait = 5 * time.Second
+
+// The first versions in which a transaction begins implicitly and has its own epoch (KIP-890).
+const implicitProduceVersion, bumpingEndVersion = 12, 5
+
+func (s *Server) registerTransactions() {
+	Register(s, API{Max: 3}, s.addPartitions)
+	Register(s, API{Max: 4}, s.addOffsets)
+	Register(s, API{Max: 5}, s.endTransaction)
+	Register(s, API{Max: 1}, s.listTransactions)
+	Register(s, API{}, s.describeTransactions)
+	Register(s, API{}, s.describeProducers)
+}
+
+// advertiseTransactions makes clients use the versions of KIP-890.
+func (s *Server) advertiseTransactions(res *kmsg.ApiVersionsResponse) {
+	const feature, version = "transaction.version", 2
+	if s.deps.ControlPlane.CachedState().Level >= transaction.Level {
+		res.SupportedFeatures = []kmsg.ApiVersionsResponseSupportedFeature{
+			{Name: feature, MinVersion: 1, MaxVersion: version},
+		}
+		res.FinalizedFeatures = []kmsg.ApiVersionsResponseFinalizedFeature{
+			{Name: feature, MinVersionLevel: version, MaxVersionLevel: version},
+		}
+		res.FinalizedFeaturesEpoch = int64(transaction.Level)
+	}
+}
+
+// AuthorizeTransaction checks a transactional ID, and that the caller has the transaction grant or
+// one of the others.
+func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...access.Action) error {
+	if id == "" || len(id) > storage.LimitTransactionalID.Max || !utf8.ValidString(id) ||
+		strings.HasPrefix(id, transaction.PrivatePrefix) {
+		text := fmt.Sprintf("a transactional.id must have 1 to %d bytes of UTF-8, and must not start with %s",
+			storage.LimitTransactionalID.Max, transaction.PrivatePrefix)
+		c.Warn(ctx, "refused the transactional.id of a Kafka client", "error", text)
+		return Fail(kerr.InvalidRequest, "%s", text)
+	}
+	actions := append([]access.Action{access.Transaction}, others...)
+	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(id)})
+	if denial, ok := errors.AsType[*access.Denial](err); ok {
+		return Fail(kerr.TransactionalIDAuthorizationFailed, "%s", denial.Text)
+	}
+	return err
+}
+
+// LocateTransaction returns the broker that a client should use for a transactional ID. Any broker
+// serves any ID, so brokers need not agree on it.
+func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.BrokerID, error) {
+	s := c.conn.server
+	if err := c.AuthorizeTransaction(ctx, id, access.View); err != nil {
+		return 0, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	if err := s.ensureStaging(ctx, c); err != nil {
+		return 0, err
+	}
+	return s.findCoordinator(id), nil
+}
+
+func (s *Server) findCoordinator(id string) storage.BrokerID {
+	var key storage.TopicUID
+	binary.BigEndian.PutUint64(key[:], metadata.HashName(id))
+	return s.viewForTopic(s.Nodes(), transaction.StagingTopic).Leader(key, 0)
+}
+
+// ensureStaging refuses transactions below their feature level. It returns an authorization error,
+// because some clients retry any other until they time out. Java does not, and would replace the
+// text of that error by its own.
+func (s *Server) ensureStaging(ctx context.Context, c *Call) error {
+	err := s.deps.Transactions.EnsureStaging(ctx)
+	tooLow, ok := errors.AsType[*controlplane.LevelError](err)
+	if !ok {
+		return err
+	}
+	if c.Warn(ctx, "refused a Kafka transaction", "error", tooLow); c.conn.library == java {
+		return Fail(kerr.InvalidRequest, "transactional.id is set: %v", tooLow)
+	}
+	return Fail(kerr.TransactionalIDAuthorizationFailed, "transactional.id is set: %v", tooLow)
+}
+
+// CodeTransaction gives its code to an error of a transaction.Coordinator, and logs the causes that
+// a response cannot carry. fenced and transient are the codes that the API has for those cases.
+func (c *Call) CodeTransaction(ctx context.Context, id string, err error, fenced, transient *kerr.Error) error {
+	code := kerr.InvalidTxnState
+	switch _, coded := errors.AsType[*kerr.Error](err); {
+	case err == nil || coded:
+		return err
+	case errors.Is(err, transaction.ErrFenced):
+		code = fenced
+	case errors.Is(err, transaction.ErrUnknownProducer):
+		code = kerr.InvalidProducerIDMapping
+	case errors.Is(err, transaction.ErrOtherKind):
+		code = kerr.InvalidRequest
+	case errors.Is(err, storage.ErrTooLarge), errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrDiskFull):
+		code = kerr.PolicyViolation
+	case errors.Is(err, transaction.ErrState), errors.Is(err, transaction.ErrDoomed),
+		errors.Is(err, transaction.ErrStagingLost):
+	case errors.Is(err, transaction.ErrBusy) && transient == kerr.CoordinatorNotAvailable:
+		return Fail(kerr.ConcurrentTransactions, "%s", storage.Text(err))
+	case isTransient(err) || errors.Is(err, context.Canceled):
+		return Fail(transient, "%s", storage.Text(err))
+	default:
+		return err
+	}
+	c.Warn(ctx, "refused a call of a Kafka transaction with "+code.Message,
+		"transaction", access.Redact(id), "error", storage.Text(err))
+	return Fail(code, "%s", storage.Text(err))
+}
+
+// coordinate runs a call of the transaction coordinator, and returns its error with a code.
+// knowsFenced says whether the call's version has PRODUCER_FENCED.
+func (s *Server) coordinate(
+	ctx context.Context, c *Call, id string, knowsFenced bool, do func(context.Context) error,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, transactionWait)
+	defer cancel()
+	err := c.AuthorizeTransaction(ctx, id)
+	if err == nil &&
+		(c.Ticket.CheckHealth() != nil || s.deps.ControlPlane.CheckContact(transaction.StagingTopic) != nil) {
+		err = kerr.NotCoordinator
+	}
+	if err == nil {
+		err = do(ctx)
+	}
+	fenced := kerr.InvalidProducerEpoch
+	if knowsFenced {
+		fenced = kerr.ProducerFenced
+	}
+	return c.CodeTransaction(ctx, id, err, fenced, kerr.CoordinatorNotAvailable)
+}
+
+// IdentityOf returns the identity in a request, which is zero if it has none.
+func IdentityOf(producer int64, epoch int16) transaction.Identity {
+	if producer < 0 {
+		return transaction.Identity{}
+	}
+	return transaction.Identity{Producer: producer, Epoch: epoch}
+}
+
+// initTransactions is InitProducerId with a transactional ID.
+func (s *Server) initTransactions(
+	ctx context.Context, c *Call, req *kmsg.InitProducerIDRequest, res *kmsg.InitProducerIDResponse,
+) error {
+	id, timeout := *req.TransactionalID, time.Duration(req.TransactionTimeoutMillis)*time.Millisecond
+	return s.coordinate(ctx, c, id, req.Version >= 4, func(ctx context.Context) error {
+		if most := s.deps.Transactions.MaxTimeout(); timeout <= 0 || timeout > most {
+			c.Warn(
+				ctx,
+				"refused the transaction.timeout.ms of a Kafka producer: lower it, or raise transaction_max_timeout",
+				"timeout",
+				timeout,
+				"transaction_max_timeout",
+				most,
+			)
+			return kerr.InvalidTransactionTimeout
+		}
+		if err := s.ensureStaging(ctx, c); err != nil {
+			return err
+		}
+		who, err := s.deps.Transactions.Coordinator.Init(ctx, id, IdentityOf(req.ProducerID, req.ProducerEpoch),
+			req.TransactionTimeoutMillis, uint64(metadata.OwnerOf(c.Ticket.User())))
+		if err == nil {
+			res.ProducerID, res.ProducerEpoch = who.Producer, who.Epoch
+		}
+		return err
+	})
+}
+
+// addPartitions serves AddPartitionsToTxn. It adds all or none.
+func (s *Server) addPartitions(
+	ctx context.Context, c *Call, req *kmsg.AddPartitionsToTxnRequest, res *kmsg.AddPartitionsToTxnResponse,
+) error {
+	failures := make([]error, len(req.Topics))
+	err := s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2, func(ctx context.Context) error {
+		addition := transaction.Addition{Targets: make([]transaction.Target, len(req.Topics)), Begins: true}
+		for i, asked := range req.Topics {
+			t, err := c.FindTopic(ctx, asked.Topic, access.Write)
+			if err == nil {
+				t, err = s.ReadTopic(ctx, t.Name) // a publication would skip a deleted topic of this name
+			}
+			if err == nil {
+				addition.Targets[i], err = s.prepareTarget(ctx, t, asked.Partitions)
+			}
+			if isTransient(err) {
+				return err
+			}
+			failures[i] = err
+		}
+		if cmp.Or(failures...) != nil {
+			return kerr.OperationNotAttempted
+		}
+		_, err := s.deps.Transactions.Coordinator.Add(ctx, req.TransactionalID,
+			IdentityOf(req.ProducerID, req.ProducerEpoch), addition)
+		return err
+	})
+	for i, asked := range req.Topics {
+		out := kmsg.AddPartitionsToTxnResponseTopic{Topic: asked.Topic}
+		code, _ := c.Report(ctx, cmp.Or(failures[i], err))
+		for _, number := range asked.Partitions {
+			out.Partitions = append(out.Partitions,
+				kmsg.AddPartitionsToTxnResponseTopicPartition{Partition: number, ErrorCode: code})
+		}
+		res.Topics = append(res.Topics, out)
+	}
+	return nil
+}
+
+// prepareTarget checks the partitions that a transaction writes to, and gives their topic its role.
+func (s *Server) prepareTarget(ctx context.Context, t *metadata.Topic, numbers []int32) (transaction.Target, error) {
+	target := transaction.Target{Topic: t.UID, Name: t.Name}
+	if len(numbers) == 0 {
+		return target, Fail(kerr.InvalidRequest, "topic %s is listed without partitions", t.Name)
+	}
+	for _, number := range numbers {
+		if err := checkNumber(t, number); err != nil {
+			return target, err
+		}
+	}
+	if t.Partitions.Count > 0 {
+		target.Partitions = numbers
+	}
+	return target, s.deps.Transactions.EnsureRole(ctx, t, topicconfig.Output)
+}
+
+// addOffsets serves AddOffsetsToTxn. It only begins the transaction: TxnOffsetCommit checks the
+// group.
+func (s *Server) addOffsets(
+	ctx context.Context, c *Call, req *kmsg.AddOffsetsToTxnRequest, res *kmsg.AddOffsetsToTxnResponse,
+) error {
+	res.ErrorCode, _ = c.Report(ctx, s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2,
+		func(ctx context.Context) error {
+			_, err := s.deps.Transactions.Coordinator.Add(ctx, req.TransactionalID,
+				IdentityOf(req.ProducerID, req.ProducerEpoch), transaction.Addition{Begins: true})
+			return err
+		}))
+	return nil
+}
+
+// endTransaction serves EndTxn.
+func (s *Server) endTransaction(ctx context.Context, c *Call, req *kmsg.EndTxnRequest, res *kmsg.EndTxnResponse) error {
+	res.ErrorCode, _ = c.Report(ctx, s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2,
+		func(ctx context.Context) error {
+			next, err := s.deps.Transactions.Coordinator.End(ctx, req.TransactionalID,
+				IdentityOf(req.ProducerID, req.ProducerEpoch), req.Commit, req.Version >= bumpingEndVersion)
+			switch {
+			case err == nil:
+				res.ProducerID, res.ProducerEpoch = next.Producer, next.Epoch
+			case errors.Is(err, transaction.ErrUnknownProducer): // with its own code, Flink would fail every restart
+				err = fmt.Errorf("%s: %w", storage.Text(err), transaction.ErrState)
+			}
+			return err
+		}))
+	return nil
+}

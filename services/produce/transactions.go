@@ -1,0 +1,152 @@
+package produce
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/transaction"
+)
+
+// OwnBatch is a batch that this broker has built. The primary can keep and change Data.
+type OwnBatch struct {
+	Topic *metadata.Topic
+	Data  []byte
+}
+
+// AppendOwn stores batches in any order, and returns the result of each. It waits for failovers
+// until ctx ends. It checks nothing, and never follows a topic's name to another topic.
+func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch) []Result {
+	began, writes := time.Now(), make([]*write, len(batches))
+	var topics []*metadata.Topic
+	byTopic := map[storage.TopicUID][]*write{}
+	for i, b := range batches {
+		h, _ := batch.ParseHeader(b.Data) // the builder has checked it
+		if writes[i] = (&write{header: h, data: b.Data}); byTopic[b.Topic.UID] == nil {
+			topics = append(topics, b.Topic)
+		}
+		byTopic[b.Topic.UID] = append(byTopic[b.Topic.UID], writes[i])
+	}
+	calls := make([]*call, len(topics))
+	for i, t := range topics {
+		c := newCall(s, t, byTopic[t.UID], true)
+		calls[i], c.unordered, c.sharesGoroutine = c, true, true
+		c.sendRound(ctx, c.firstRound)
+		c.sharesGoroutine = false
+	}
+	s.deps.Flush()
+	for i, c := range calls {
+		if c.finish(ctx); !topics[i].IsStaging() {
+			_, _ = s.collectResults(c.topic, c.writes, false, began) // for its metrics
+		}
+	}
+	results := make([]Result, len(writes))
+	for i, w := range writes {
+		results[i], _ = w.summarize()
+	}
+	return results
+}
+
+// Part holds the records of a transaction for one partition, or for transaction.ByKey.
+type Part struct {
+	*batch.Builder
+	Partition int32
+}
+
+// Divide validates records and places them as Append would, so that every publication of their
+// transaction agrees. It returns the parts by partition, and a warning or "". t must be current.
+func (s *Service) Divide(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, records []*v1.Record,
+) (_ []Part, warning string, _ error) {
+	req := &Request{Records: protoRecords(records), named: listNamed(records)}
+	if _, err := s.checkNamed(ctx, t, req); err != nil {
+		return nil, "", err
+	}
+	switch {
+	case len(records) == 0:
+		return nil, "", rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the write has no records: leave it out")
+	case t.IsPinned() && t.Partitions.Count == 0:
+		return nil, "", newBecomingElasticError(t)
+	}
+	now, parsed := storage.Time(s.deps.Now().UnixNano()), make([]batch.Record, len(records))
+	for i := range parsed {
+		var err error
+		if parsed[i], err = req.Records.At(i, now); err != nil {
+			return nil, "", rpc.InRecord(i, err)
+		}
+	}
+	deleted, warning, err := s.placeTombstones(ctx, ticket, t, req, parsed)
+	if err != nil {
+		return nil, "", err
+	}
+	builders, keyless, one := map[int32]*batch.Builder{}, s.chooseKeyless(t, ticket.Zone()), []int32{transaction.ByKey}
+	for i := range parsed {
+		r, numbers := &parsed[i], one
+		if t.Partitions.Count > 0 {
+			one[0] = choosePartition(t, req.namedAt(i), r.Key, keyless)
+		}
+		if holding, ok := deleted[string(r.Key)]; ok && isKeyedTombstone(r) && req.namedAt(i) == nil {
+			numbers = holding
+		}
+		for _, number := range numbers {
+			builders[number] = cmp.Or(builders[number], new(batch.Builder))
+			if err := builders[number].Add(r, keyless); err != nil {
+				return nil, "", wrapRecordError(i, err)
+			}
+		}
+	}
+	var parts []Part
+	for _, number := range slices.Sorted(maps.Keys(builders)) {
+		parts = append(parts, Part{builders[number], number})
+		ticket.Charge(builders[number].Bytes())
+	}
+	return parts, warning, nil
+}
+
+func isKeyedTombstone(r *batch.Record) bool { return r.Tombstone && r.Key != nil }
+
+// placeTombstones returns the partitions that must get the tombstone of each deleted key.
+func (s *Service) placeTombstones(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, records []batch.Record,
+) (targets map[string][]int32, warning string, _ error) {
+	var keys [][]byte
+	for i := range records {
+		if t.Partitions.Count > 1 && isKeyedTombstone(&records[i]) && req.namedAt(i) == nil {
+			keys = append(keys, records[i].Key)
+		}
+	}
+	switch {
+	case len(keys) == 0:
+		return nil, "", nil
+	case t.IsRepartitioned(): // shadow tombstones follow the write, so they could not be atomic
+		return nil, "", rpc.Fail(v1.Reason_CONFLICT, nil, "the topic has records from before its partitions were "+
+			"added, so a tombstone in a transaction must name its partition: set to_partition, or delete the key "+
+			"with Produce")
+	}
+	valued := map[string]bool{}
+	for i := range records {
+		valued[string(records[i].Key)] = valued[string(records[i].Key)] || !records[i].Tombstone
+	}
+	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
+	if ticket.Charge(found.Scanned); err != nil {
+		return nil, "", err
+	}
+	targets = map[string][]int32{}
+	for key, h := range found.Keys {
+		h.NotAtHome = h.NotAtHome && !valued[key]
+		home, others := h.PlanTombstone()
+		if targets[key] = others; home {
+			targets[key] = append(slices.Clone(others), t.Partitions.HomeOf([]byte(key)))
+		}
+	}
+	return targets, describeSearch(t, found), nil
+}

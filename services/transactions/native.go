@@ -1,0 +1,204 @@
+package transactions
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
+)
+
+// attemptTimeout is less than the timeout of an attempt, so that a request can still abort its own.
+const attemptTimeout = transaction.NativeTimeoutMS * time.Millisecond * 2 / 3
+
+// Transact commits a native transaction. The proto file documents the contract.
+func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.TransactResponse, error) {
+	ticket := admission.From(ctx)
+	request, err := identify(ticket, req)
+	if err == nil {
+		err = s.cp.CheckContact(transaction.StagingTopic)
+	}
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	defer cancel()
+	n := &native{s: s, ticket: ticket, req: req}
+	if n.staging, err = s.cp.EnsureStaging(ctx); err != nil {
+		return nil, err
+	}
+	duplicate, err := s.Coordinator.Transact(ctx, request, n.prepare)
+	switch {
+	case err == nil:
+		return &v1.TransactResponse{Duplicate: duplicate, Warning: n.warning}, nil
+	case rpc.Retryable(err): // this attempt, or an earlier one, can still be published
+		failure := rpc.Annotate(err, "", "producer", req.GetProducer())
+		failure.OutcomeUnknown = true
+		return nil, failure
+	}
+	return nil, err
+}
+
+// identify validates a request as far as that needs no metadata.
+func identify(ticket *admission.Ticket, req *v1.TransactRequest) (r transaction.Request, err error) {
+	invalid := func(format string, args ...any) error {
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, format, args...)
+	}
+	name, records, topics := req.GetProducer(), 0, map[string]bool{}
+	for _, w := range req.GetWrites() {
+		if topics[w.GetTopic()] {
+			return r, invalid("topic %.250q occurs twice: put its records into one write", w.GetTopic())
+		}
+		topics[w.GetTopic()], records = true, records+len(w.GetRecords())
+	}
+	r.Sequence, r.Owner = req.GetSequence(), uint64(metadata.OwnerOf(ticket.User()))
+	switch {
+	case len(topics) > storage.LimitTransactionTopics.Max:
+		return r, storage.LimitTransactionTopics.Exceeded(len(topics))
+	case records > storage.LimitRecords.Max:
+		return r, storage.LimitRecords.Exceeded(records)
+	case len(topics) == 0 && req.GetPosition() == nil:
+		return r, invalid("the transaction is empty: send writes, a position, or both")
+	case name == "" && req.GetPosition() == nil && r.Sequence != 0:
+		return r, invalid("sequence needs a producer: name one, or send neither")
+	case name == "" && req.GetPosition() == nil:
+		name, r.Sequence = transaction.PrivatePrefix+rand.Text(), 1
+	case r.Sequence == 0:
+		return r, invalid("sequence is missing: number the transactions of a producer or member from 1")
+	}
+	name = cmp.Or(name, transaction.PrivatePrefix+req.GetPosition().GetMember())
+	switch {
+	case len(name) > storage.LimitTransactionalID.Max:
+		return r, storage.LimitTransactionalID.Exceeded(len(name))
+	case strings.HasPrefix(name, transaction.PrivatePrefix) && !transaction.IsPrivateName(name):
+		return r, invalid("producer %.250q: a name that starts with ~ cannot contain /", name)
+	}
+	r.ID = transaction.ScopeName(name, r.Owner)
+	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
+	r.Digest = xxhash.Sum64(encoded)
+	return r, err
+}
+
+// native is the work of one Transact call.
+type native struct {
+	s       *Service
+	ticket  *admission.Ticket
+	req     *v1.TransactRequest
+	staging *metadata.Topic
+	parts   [][]produce.Part // by target
+	warning string
+}
+
+// prepare reads the topics linearizably: a publication would skip a deleted topic of the same name.
+func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
+	writes := n.req.GetWrites()
+	if len(writes) > 0 && n.s.diskShort.Load() {
+		return plan, ErrDiskShort
+	}
+	topics := make([]*metadata.Topic, len(writes))
+	var reads errgroup.Group
+	for i, w := range writes {
+		reads.Go(func() (err error) {
+			if err = metadata.ValidTopicName(w.GetTopic()); err != nil {
+				return &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
+			}
+			topics[i], err = n.s.cp.ReadTopic(ctx, w.GetTopic())
+			return err
+		})
+	}
+	err := n.preparePosition(ctx, &plan)
+	if err = cmp.Or(reads.Wait(), err); err != nil {
+		return plan, err
+	}
+	for i, t := range topics {
+		parts, warning, err := n.s.deps.Produce.Divide(ctx, n.ticket, t, writes[i].GetRecords())
+		if err != nil {
+			return plan, rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
+		}
+		target := transaction.Target{Topic: t.UID, Name: t.Name}
+		for _, p := range parts {
+			if p.Partition != transaction.ByKey {
+				target.Partitions = append(target.Partitions, p.Partition)
+			}
+		}
+		plan.Targets, n.parts, n.warning = append(
+			plan.Targets,
+			target,
+		), append(
+			n.parts,
+			parts,
+		), cmp.Or(
+			n.warning,
+			warning,
+		)
+	}
+	for _, t := range topics { // last, because a refused request should leave no role
+		if err := n.s.EnsureRole(ctx, t, topicconfig.Output); err != nil {
+			return plan, err
+		}
+	}
+	plan.Stage = n.stage
+	return plan, nil
+}
+
+func (n *native) preparePosition(ctx context.Context, plan *transaction.Plan) error {
+	if n.req.GetPosition() == nil {
+		return nil
+	}
+	t, position, check, err := n.s.deps.PreparePosition(ctx, n.req.GetPosition())
+	if err != nil || len(position.At) == 0 {
+		return err
+	}
+	plan.Positions, plan.Check = []transaction.Position{position}, check
+	return n.s.EnsureRole(ctx, t, topicconfig.Input)
+}
+
+// stage implements transaction.Plan.Stage.
+func (n *native) stage(ctx context.Context, attempt transaction.Identity) (span transaction.Span, _ error) {
+	if len(n.parts) == 0 {
+		return span, ctx.Err()
+	}
+	number := n.s.chooseNativePartition(n.staging)
+	var batches [][]byte
+	for target, parts := range n.parts {
+		for _, p := range parts {
+			options := transaction.NativeOptions(attempt, number, target, p.Partition)
+			options.Codec = batch.CodecNone
+			b, err := p.Build(nil, options)
+			if err != nil {
+				return span, err
+			}
+			batches = append(batches, b)
+		}
+	}
+	results, err := n.s.Stage(ctx, batches)
+	for i, r := range results {
+		switch end := r.Base + storage.Offset(r.Records); {
+		case r.Err != nil:
+			n.s.avoidNativePartition(number)
+			return span, fmt.Errorf("stage the records: %w", r.Err)
+		case i == 0:
+			span = transaction.Span{Range: r.Range, Start: r.Base, End: end}
+		case r.Range != span.Range: // after a recovery
+			return span, transaction.ErrStagingLost
+		default:
+			span.Start, span.End = min(span.Start, r.Base), max(span.End, end)
+		}
+	}
+	return span, err
+}

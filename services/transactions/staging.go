@@ -1,0 +1,107 @@
+package transactions
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
+)
+
+// ErrDiskShort refuses to stage more, so that committed transactions can still be published.
+var ErrDiskShort = fmt.Errorf("the free disk space is reserved for committed transactions: "+
+	"add space, shorten retention, or end open transactions: %w", storage.ErrDiskFull)
+
+// ReadEnd implements transaction.Env. It waits for a failover.
+func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error) {
+	for n := 0; ; n++ {
+		t, err := e.cp.ReadTopic(ctx, transaction.StagingTopic) // the cache can lack a segment
+		if err != nil {
+			return transaction.Span{}, err
+		}
+		r := t.RangeAt(partition.PositionOf(number))
+		end := r.SealedEnd
+		if r.State != metadata.RangeActive {
+			err = fmt.Errorf("range %s is being sealed after a recovery", r.ID)
+		} else if r.Open != nil {
+			end, err = e.deps.Replicas.Latest(ctx, r.Open)
+		}
+		if err == nil {
+			return transaction.Span{Range: r.ID, Start: end.Next(), End: end.Next()}, nil
+		}
+		if e.Pause(ctx, n+3) != nil {
+			return transaction.Span{}, fmt.Errorf("find the end of staging partition %d: %s: %w",
+				number, storage.Text(err), storage.ErrUnavailable)
+		}
+	}
+}
+
+// CheckRoom returns nil if an open Kafka transaction may stage more. Errors: ErrDiskShort,
+// *storage.LimitError.
+func (s *Service) CheckRoom(r *transaction.Record) error {
+	if s.diskShort.Load() {
+		return ErrDiskShort
+	}
+	t, _ := s.cp.CachedTopic(transaction.StagingTopic)
+	if bytes := measureSpan(t, r); bytes > s.cfg.MaxBytes {
+		limit := storage.Limit{
+			Name:    "transaction_bytes",
+			Subject: "transaction",
+			Unit:    "bytes",
+			Max:     int(s.cfg.MaxBytes),
+		}
+		return fmt.Errorf("commit more often, or raise transaction_max_bytes: %w", limit.Exceeded(int(bytes)))
+	}
+	return nil
+}
+
+// measureSpan estimates the sealed bytes in the span of a transaction. staging may be nil.
+func measureSpan(staging *metadata.Topic, r *transaction.Record) uint64 {
+	if staging == nil || !r.HoldsSpan() || staging.Range(r.Span.Range) == nil {
+		return 0
+	}
+	end := r.Span.End
+	if r.State == transaction.Open {
+		end = storage.MaxOffset
+	}
+	return staging.Range(r.Span.Range).CountBytes(r.Span.Start, end)
+}
+
+// Stage appends batches to the staging topic, in any order. They are pinned to their partition.
+func (s *Service) Stage(ctx context.Context, batches [][]byte) ([]produce.Result, error) {
+	t, err := s.cp.EnsureStaging(ctx)
+	if err != nil {
+		return nil, err
+	}
+	own := make([]produce.OwnBatch, len(batches))
+	for i, b := range batches {
+		own[i] = produce.OwnBatch{Topic: t, Data: b}
+	}
+	return s.deps.Produce.AppendOwn(ctx, own), nil
+}
+
+// chooseNativePartition prefers one whose primary is this broker, and then one that can get it.
+func (s *Service) chooseNativePartition(staging *metadata.Topic) int32 {
+	first, chosen := s.firstNative.Load()+uint32(s.cfg.Self), int32(-1)
+	for i := range uint32(transaction.NativePartitions) {
+		number := transaction.KafkaPartitions + int32((first+i)%transaction.NativePartitions)
+		switch open := staging.RangeAt(partition.PositionOf(number)).Open; {
+		case open != nil && open.Primary() == s.cfg.Self:
+			return number
+		case open == nil && chosen < 0 && i < transaction.NativePartitions/8:
+			chosen = number
+		}
+	}
+	if chosen < 0 {
+		return transaction.KafkaPartitions + int32(first%transaction.NativePartitions)
+	}
+	return chosen
+}
+
+// avoidNativePartition makes chooseNativePartition try a failed partition last.
+func (s *Service) avoidNativePartition(number int32) {
+	s.firstNative.Store(uint32(number-transaction.KafkaPartitions+1) - uint32(s.cfg.Self))
+}

@@ -1,0 +1,158 @@
+// Package transactions runs the protocol of package storage/transaction in a broker. Any broker
+// serves any transactional ID.
+//
+//   - native.go serves Transact, and manage.go the calls of operators.
+//   - staging.go writes to the staging topic, and trim.go deletes from it.
+//   - publisher.go runs publications, which outlive their requests.
+//   - run.go applies timeouts, and takes over the publications of failed brokers.
+//
+// Run owns all goroutines. All durable state is in the metadata and the staging topic.
+package transactions
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
+)
+
+// The defaults of Config.
+const (
+	DefaultMaxTimeout = time.Hour
+	DefaultMaxBytes   = 2 << 30
+)
+
+// Config holds the settings of a Service. Zero values stand for the defaults.
+type Config struct {
+	Self storage.BrokerID
+	// MaxTimeout limits the timeout that a Kafka producer asks for.
+	MaxTimeout time.Duration
+	// MaxBytes limits the span of a transaction in the staging topic.
+	MaxBytes uint64
+}
+
+// Replicas reads segments. See router.Router for the contracts.
+type Replicas interface {
+	Latest(context.Context, *metadata.Segment) (storage.End, error)
+	Read(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
+}
+
+// Deps are the collaborators of a Service. All are required.
+type Deps struct {
+	ControlPlane *controlplane.ControlPlane
+	Produce      *produce.Service
+	Replicas     Replicas
+	Admission    *admission.Controller
+	// PreparePosition is groups.Service.PreparePosition.
+	PreparePosition func(context.Context, *v1.TransactPosition) (
+		*metadata.Topic, transaction.Position, func(context.Context) error, error)
+	// SaveProducers is compact.Service.SaveProducers.
+	SaveProducers func(context.Context, *metadata.Topic, *metadata.Range, storage.Offset) error
+	// RequestSeal does not block.
+	RequestSeal func(storage.SegmentID)
+	// Impaired reports whether a broker is down or degraded.
+	Impaired func(storage.BrokerID) bool
+	// IsDiskShort reports whether this broker's free space is needed for publications.
+	IsDiskShort func() bool
+	// ClockFault returns the reason to distrust this broker's clock, or "".
+	ClockFault func() string
+	Logger     *slog.Logger
+}
+
+// Service implements malachiv1connect.TransactionServiceHandler, and the transactions of the Kafka
+// listener. It is safe for concurrent use.
+type Service struct {
+	// Coordinator serves Kafka's calls. Its Init needs EnsureStaging.
+	Coordinator transaction.Coordinator
+
+	cfg      Config
+	deps     Deps
+	cp       *controlplane.ControlPlane
+	work     *tasks.Group
+	warnings pause.Limiter
+	counters counters
+
+	diskShort, trimming atomic.Bool
+	// firstNative is the native staging partition that this broker tries first.
+	firstNative atomic.Uint32
+
+	mu         sync.Mutex
+	publishers map[transaction.Commit]*publisher
+}
+
+// New returns the service. It does no I/O.
+func New(cfg Config, deps Deps) *Service {
+	cfg.MaxTimeout, cfg.MaxBytes = cmp.Or(cfg.MaxTimeout, DefaultMaxTimeout), cmp.Or(cfg.MaxBytes, DefaultMaxBytes)
+	s := &Service{
+		cfg: cfg, deps: deps, cp: deps.ControlPlane, work: tasks.NewGroup(),
+		publishers: map[transaction.Commit]*publisher{},
+	}
+	s.Coordinator = transaction.Coordinator{Env: env{s}, Self: cfg.Self}
+	return s
+}
+
+// MaxTimeout returns the setting.
+func (s *Service) MaxTimeout() time.Duration { return s.cfg.MaxTimeout }
+
+// EnsureStaging creates the staging topic at its first use. Errors: *controlplane.LevelError, and
+// retryable ones.
+func (s *Service) EnsureStaging(ctx context.Context) error {
+	_, err := s.cp.EnsureStaging(ctx)
+	return err
+}
+
+// EnsureRole gives a topic a role before a transaction names it. t may come from the cache.
+func (s *Service) EnsureRole(ctx context.Context, t *metadata.Topic, role topicconfig.Roles) error {
+	if t.Transactions.Has(role) {
+		return nil
+	}
+	_, err := s.cp.UpdateTopic(ctx,
+		controlplane.TopicUpdate{Name: t.Name, UID: t.UID, Update: topicconfig.Update{Transactions: role}})
+	return err
+}
+
+// env implements transaction.Env.
+type env struct{ *Service }
+
+func (e env) CachedTable() *transaction.Table { return e.cp.CachedTransactions() }
+
+func (e env) ReadTable(ctx context.Context) (*transaction.Table, error) {
+	return e.cp.ReadTransactions(ctx)
+}
+
+func (e env) Put(ctx context.Context, expect uint64, next transaction.Record) error {
+	err := e.cp.PutTransaction(ctx, expect, next)
+	if err == nil && next.State == transaction.Idle {
+		e.counters.ended[next.Last].Add(1)
+	}
+	return err
+}
+
+func (env) Pause(ctx context.Context, n int) error {
+	const most = 128 * time.Millisecond
+	wait := min(time.Millisecond<<min(n, 10), most)
+	return pause.For(ctx, wait/2+rand.N(wait/2))
+}
+
+func (env) Random() uint64 { return rand.Uint64() }
+
+func (env) Now() storage.Time { return now() }
+
+func now() storage.Time { return storage.Time(time.Now().UnixNano()) }
