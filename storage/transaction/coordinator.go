@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -162,7 +162,7 @@ func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Additio
 			return r, nil
 		}
 	}
-	r, err := c.change(ctx, id, func(r Record) (Record, error) {
+	return c.change(ctx, id, func(r Record) (Record, error) {
 		r, err := step(r)
 		if err == nil && r.State == Idle {
 			r.State, r.Began, r.Last, r.LastBy = Open, c.Now(), 0, Identity{}
@@ -170,7 +170,6 @@ func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Additio
 		}
 		return r, err
 	})
-	return r, err
 }
 
 // AddPositions is Add, followed by a linearizable check that the producer's group member may commit
@@ -209,7 +208,7 @@ func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, b
 	if commit {
 		wanted = Committed
 	}
-	step := func(r Record) (Record, error) {
+	r, err := c.change(ctx, id, func(r Record) (Record, error) {
 		switch ended := r.State == Idle && r.LastBy == who && !r.Native; {
 		case ended && r.Last == wanted:
 			return r, errUnchanged
@@ -232,20 +231,19 @@ func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, b
 		end, err := c.ReadEnd(ctx, r.Partition)
 		r.Span.End, r.Bumps = max(r.Span.Start, end.End), bumps
 		return c.decide(r), err
+	})
+	if errors.Is(err, ErrStagingLost) {
+		_, failure := c.Abort(ctx, id, r.Serial, Aborted)
+		return who, errors.Join(err, failure)
 	}
-	for {
-		r, err := c.change(ctx, id, step)
-		if errors.Is(err, ErrStagingLost) {
-			_, failure := c.Abort(ctx, id, r.Serial, Aborted)
-			return who, errors.Join(err, failure)
-		}
-		if err != nil || r.State == Idle {
-			return r.Identity, err
-		}
-		if completed, err := c.awaitPublication(ctx, r); completed || err != nil {
-			return r.finish(Committed, r.Bumps).Identity, err
-		}
+	if err != nil || r.State == Idle {
+		return r.Identity, err
 	}
+	completed, err := c.awaitPublication(ctx, r)
+	if err == nil && !completed { // a repetition here could commit the producer's next transaction
+		err = fmt.Errorf("another broker has ended the transaction: retry for its outcome: %w", ErrBusy)
+	}
+	return r.finish(Committed, r.Bumps).Identity, err
 }
 
 // decide returns the record that commits a transaction.
@@ -305,7 +303,7 @@ const maxCauseBytes = 500
 // Explain stores why a publication is delayed, so that every broker can show it.
 func (c Coordinator) Explain(ctx context.Context, of *Record, cause string) error {
 	return c.changeCommitting(ctx, of, func(r Record) Record {
-		r.Cause = string(slices.Clip([]rune(cause[:min(len(cause), maxCauseBytes)]))) // valid UTF-8
+		r.Cause = strings.ToValidUTF8(cause[:min(len(cause), maxCauseBytes)], "")
 		return r
 	})
 }
