@@ -54,7 +54,8 @@ type server struct {
 	bundles malachiv1connect.BundleServiceClient
 	bundler bundler
 
-	conditional malachiv1connect.ConditionalServiceClient
+	conditional  malachiv1connect.ConditionalServiceClient
+	transactions malachiv1connect.TransactionServiceClient
 
 	// Guarded by brokers.mu.
 	failures     int       // consecutive; above 0, calls go to other brokers

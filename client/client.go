@@ -27,6 +27,12 @@
 // of its group and commits its position to the cluster. It yields single records or batches, or
 // calls a handler with retries and a dead-letter topic.
 //
+// # Transactions
+//
+// Transact writes to several topics atomically. OpenProducer numbers transactions under a name, for
+// a program that resumes after a restart. Member.Process consumes, transforms and produces exactly
+// once.
+//
 // # Authentication
 //
 // Set Config.Credential, for example to StaticCredential with the result of ReadKeyFile. Producing
@@ -257,6 +263,8 @@ type Client struct {
 	groups  malachiv1connect.GroupServiceClient
 	access  malachiv1connect.AccessServiceClient
 	compact malachiv1connect.CompactionServiceClient
+
+	transactions malachiv1connect.TransactionServiceClient
 	// start runs a background task. Close cancels its context after flushing.
 	start func(run func(context.Context))
 	abort context.CancelFunc
@@ -270,8 +278,9 @@ type Client struct {
 	bufs    sync.Pool // *pending
 	closed  atomic.Bool
 
-	conditional producerPool
-	level       atomic.Uint32
+	conditional   producerPool
+	transactional producerPool
+	level         atomic.Uint32
 
 	unobserved unobservedFailures
 	warnings   *warnings
@@ -318,6 +327,7 @@ func New(cfg Config) (*Client, error) {
 	c.groups = malachiv1connect.NewGroupServiceClient(answering)
 	c.access = malachiv1connect.NewAccessServiceClient(answering)
 	c.compact = malachiv1connect.NewCompactionServiceClient(answering)
+	c.transactions = malachiv1connect.NewTransactionServiceClient(answering)
 	return c, nil
 }
 
@@ -360,7 +370,8 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 			groups:  malachiv1connect.NewGroupServiceClient(callers),
 			access:  malachiv1connect.NewAccessServiceClient(callers),
 
-			conditional: malachiv1connect.NewConditionalServiceClient(callers),
+			conditional:  malachiv1connect.NewConditionalServiceClient(callers),
+			transactions: malachiv1connect.NewTransactionServiceClient(callers),
 		}
 	}
 	b = &brokers{
@@ -417,6 +428,10 @@ func (c *Client) Access() malachiv1connect.AccessServiceClient { return c.access
 
 // Compaction returns the generated client for compaction and erasure, which behaves like Admin.
 func (c *Client) Compaction() malachiv1connect.CompactionServiceClient { return c.compact }
+
+// Transactions returns the generated client for transactions, which behaves like Admin. To commit
+// one, use Transact.
+func (c *Client) Transactions() malachiv1connect.TransactionServiceClient { return c.transactions }
 
 // Cluster returns the ID of the client's cluster, or "" before a broker has reported it.
 func (c *Client) Cluster() string {

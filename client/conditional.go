@@ -183,32 +183,32 @@ func explainConditional(e *Error, unknown bool, took time.Duration) error {
 	}
 }
 
-// conditionalProducer is an idempotent producer that one call uses at a time.
-type conditionalProducer struct {
+// pooledProducer is an idempotent producer that one call uses at a time.
+type pooledProducer struct {
 	id       string
 	sequence uint64
 	server   string // the base URL to try first
 }
 
-// producerPool reuses producers, because a range remembers only a limited number of them.
+// producerPool reuses producers, because the cluster remembers only a limited number of them.
 type producerPool struct {
 	mu   sync.Mutex
-	idle []*conditionalProducer
+	idle []*pooledProducer
 }
 
-func (pool *producerPool) take() *conditionalProducer {
+func (pool *producerPool) take() *pooledProducer {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	last := len(pool.idle) - 1
 	if last < 0 {
-		return &conditionalProducer{id: rand.Text()}
+		return &pooledProducer{id: rand.Text()}
 	}
 	p := pool.idle[last]
 	pool.idle = pool.idle[:last]
 	return p
 }
 
-func (pool *producerPool) put(p *conditionalProducer) {
+func (pool *producerPool) put(p *pooledProducer) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	pool.idle = append(pool.idle, p)

@@ -35,6 +35,8 @@ var (
 	ErrConflict = storage.ErrConflict
 	// ErrConditionFailed: ProduceIf stored nothing. The error is a *ConditionError.
 	ErrConditionFailed = errors.New("condition failed")
+	// ErrStaleSequence: another transaction has taken the sequence of a NamedProducer.
+	ErrStaleSequence = storage.ErrStaleSequence
 	// ErrUnavailable: a required part of the cluster is unreachable.
 	ErrUnavailable = storage.ErrUnavailable
 	// ErrOverloaded: the cluster is at its limit of concurrent work, or the user at a rate limit.
@@ -129,6 +131,7 @@ var sentinels = map[malachiv1.Reason]error{
 	malachiv1.Reason_POLICY_UNRESOLVED:  storage.ErrPolicyUnresolved,
 	malachiv1.Reason_CONFLICT:           storage.ErrConflict,
 	malachiv1.Reason_CONDITION_FAILED:   ErrConditionFailed,
+	malachiv1.Reason_STALE_SEQUENCE:     storage.ErrStaleSequence,
 	malachiv1.Reason_UNAVAILABLE:        storage.ErrUnavailable,
 	malachiv1.Reason_NO_QUORUM:          storage.ErrUnavailable,
 	malachiv1.Reason_RANGE_BLOCKED:      storage.ErrUnavailable,

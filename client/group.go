@@ -235,9 +235,18 @@ func (m *Member) Batches(ctx context.Context, cfg BatchConfig) iter.Seq2[[]Recor
 			yield(nil, fmt.Errorf("group %s: a limit of BatchConfig is negative: %w", m.group, ErrInvalid))
 			return
 		}
-		loop := groupLoop{Member: m, yieldBatch: yield, limits: member.BatchLimits{
+		loop := groupLoop{Member: m, limits: member.BatchLimits{
 			Items: cmp.Or(cfg.MaxRecords, 500), Wait: storage.Time(cmp.Or(cfg.MaxWait, time.Second)),
 		}}
+		loop.processBatch = func(ctx context.Context, _ *membership, batch []Record) (member.Outcome, error) {
+			return yieldOnce(ctx, yield, batch, nil)
+		}
+		loop.reportDamage = func(damage error) error {
+			if yield(nil, damage) {
+				return nil
+			}
+			return errLoopDone
+		}
 		if err := loop.run(ctx); err != nil {
 			yield(nil, err)
 		}

@@ -20,16 +20,17 @@ import (
 // errLoopDone ends a groupLoop that has nothing more to yield.
 var errLoopDone = errors.New("the loop is done")
 
-// groupLoop is one call of Records, Batches or Handle. It performs the steps that
-// the state machine chooses, on the application's goroutine.
+// groupLoop is one call of Records, Batches, Handle or Process. It performs the steps that the
+// state machine chooses, on the application's goroutine.
 type groupLoop struct {
 	*Member
 	// process hands the page's current item to the application. An error ends the loop.
 	process func(context.Context, *membership, *pageReader) (member.Outcome, error)
-	// Batches sets these instead.
-	yieldBatch func([]Record, error) bool
-	limits     member.BatchLimits
-	gathered   []Record
+	// Batches and Process set these instead. An error of either function ends the loop.
+	processBatch func(context.Context, *membership, []Record) (member.Outcome, error)
+	reportDamage func(error) error
+	limits       member.BatchLimits
+	gathered     []Record
 
 	background sync.WaitGroup
 	page       *pageReader
@@ -177,7 +178,7 @@ func (l *groupLoop) deliverItem(ctx context.Context, m *membership) error {
 		return nil
 	}
 	item := member.Item{Slice: p.header.Slice, End: p.end}
-	if l.yieldBatch != nil {
+	if l.processBatch != nil {
 		return l.gatherItem(ctx, m, item)
 	}
 	return l.runDelivery(m, item, func() (member.Outcome, error) { return l.process(ctx, m, p) })
@@ -194,8 +195,8 @@ func (l *groupLoop) gatherItem(ctx context.Context, m *membership, item member.I
 	}
 	if l.page.err == nil {
 		l.gathered = append(l.gathered, l.page.record)
-	} else if !l.yieldBatch(nil, l.page.err) {
-		return errLoopDone
+	} else if err := l.reportDamage(l.page.err); err != nil {
+		return err
 	}
 	m.updateState(func(s *member.State) { s.Gather(item, m.readClock(), l.limits) })
 	return nil
@@ -206,7 +207,7 @@ func (l *groupLoop) deliverBatch(ctx context.Context, m *membership) error {
 		if len(l.gathered) == 0 {
 			return member.Finished, nil
 		}
-		return yieldOnce(ctx, l.yieldBatch, l.gathered, nil)
+		return l.processBatch(ctx, m, l.gathered)
 	})
 }
 
@@ -322,7 +323,7 @@ func (l *groupLoop) rejoinGroup(ctx context.Context, m *membership) error {
 	case l.cfg.Name != "": // joining would evict the other program, which would do the same
 		g, _ := l.describeGroup(ctx)
 		if slices.ContainsFunc(g.GetMembers(), func(o *malachiv1.GroupMemberInfo) bool {
-			return o.GetName() == l.name
+			return o.GetName() == l.name && o.GetMember() != queryState(m, (*member.State).ID)
 		}) {
 			return fmt.Errorf("another consumer has joined group %s under the name %s and replaced this one: %w",
 				l.group, l.name, cause)

@@ -181,21 +181,12 @@ func (h *handling) callHandler(ctx context.Context, r Record) (err error) {
 }
 
 func (h *handling) storeDeadLetter(ctx context.Context, r Record, attempts int, failure error) error {
-	text := strings.ToValidUTF8(failure.Error(), "\uFFFD")
-	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
-	var headers []Header
+	fields := describeDeadLetter(h.reader.topic, h.group, r.ID, attempts, failure)
+	letter, described := withDeadLetterHeaders(r, fields)
 	var logged []any
-	for _, field := range [][2]string{
-		{"topic", h.reader.topic}, {"group", h.group}, {"id", r.ID}, {"attempts", strconv.Itoa(attempts)},
-		{"error", text},
-	} {
-		headers = append(headers, Header{Key: DeadLetterPrefix + field[0], Value: []byte(field[1])})
+	for _, field := range fields {
 		logged = append(logged, field[0], field[1])
 	}
-	r.Headers = slices.DeleteFunc(slices.Clone(r.Headers), func(h Header) bool {
-		return strings.HasPrefix(h.Key, DeadLetterPrefix)
-	})
-	letter, described := withHeaders(r, headers)
 	if err := h.client.Produce(ctx, h.limits.DeadLetterTopic, letter); err != nil {
 		return fmt.Errorf("store record %s in the dead-letter topic %s: %w", r.ID, h.limits.DeadLetterTopic, err)
 	}
@@ -205,4 +196,25 @@ func (h *handling) storeDeadLetter(ctx context.Context, r Record, attempts int, 
 		h.client.warn("a dead letter had no room for its headers, and was stored without them", logged...)
 	}
 	return nil
+}
+
+// describeDeadLetter returns the headers of a dead letter, without their prefix.
+func describeDeadLetter(topic, group, id string, attempts int, failure error) [][2]string {
+	text := strings.ToValidUTF8(failure.Error(), "\uFFFD")
+	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
+	return [][2]string{
+		{"topic", topic}, {"group", group}, {"id", id}, {"attempts", strconv.Itoa(attempts)}, {"error", text},
+	}
+}
+
+// withDeadLetterHeaders is withHeaders, and drops the headers of an earlier failure.
+func withDeadLetterHeaders(r Record, fields [][2]string) (Record, bool) {
+	var headers []Header
+	for _, field := range fields {
+		headers = append(headers, Header{Key: DeadLetterPrefix + field[0], Value: []byte(field[1])})
+	}
+	r.Headers = slices.DeleteFunc(slices.Clone(r.Headers), func(h Header) bool {
+		return strings.HasPrefix(h.Key, DeadLetterPrefix)
+	})
+	return withHeaders(r, headers)
 }

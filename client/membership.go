@@ -26,6 +26,7 @@ type membership struct {
 	epoch        time.Time
 	server       atomic.Pointer[server] // the last broker that responded
 	pollInFlight atomic.Bool
+	sequence     uint64 // of the last transaction; only the loop's goroutine uses it
 
 	mu    sync.Mutex
 	state *member.State

@@ -191,6 +191,8 @@ const (
 	Stopped
 	// Finished means that it asked for the next item.
 	Finished
+	// Committed means that a transaction has stored its output together with BatchEnd.
+	Committed
 )
 
 // EndDelivery records the outcome for the delivered item or batch.
@@ -199,6 +201,9 @@ func (s *State) EndDelivery(outcome Outcome) {
 	case outcome == Finished:
 		s.markProcessed()
 	case outcome == Stopped && s.cfg.Manual: // the application may still acknowledge it
+	case outcome == Committed:
+		s.Acknowledge()
+		s.committed = s.serial
 	default:
 		s.pending = false
 		s.batch = gathering{}
