@@ -1,0 +1,233 @@
+package transaction
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+// shard is an Env without faults, whose publications have no records.
+type shard struct {
+	Log
+	table *Table
+	rng   *rand.Rand
+	now   storage.Time
+	lost  bool
+}
+
+func newShard() (*shard, Coordinator) {
+	s := &shard{rng: rand.New(rand.NewPCG(1, 2))}
+	return s, Coordinator{Env: s, Self: 1}
+}
+
+func (s *shard) CachedTable() *Table                       { return s.table }
+func (s *shard) ReadTable(context.Context) (*Table, error) { return s.table, nil }
+func (s *shard) Random() uint64                            { return s.rng.Uint64() }
+func (s *shard) Now() storage.Time                         { return s.now }
+func (s *shard) IsIntact(Span) bool                        { return !s.lost }
+
+func (*shard) Pause(context.Context, int) error                 { return context.DeadlineExceeded }
+func (*shard) FindStart(storage.RangeID) (storage.Offset, bool) { return 0, true }
+func (*shard) ReadEnd(context.Context, int32) (Span, error)     { return Span{Range: stagingRange}, nil }
+
+func (s *shard) Put(_ context.Context, expect uint64, next Record) error {
+	table, err := s.table.Put(expect, next, s)
+	if err == nil {
+		s.table = table
+	}
+	return err
+}
+
+func (s *shard) Publish(ctx context.Context, r Record) (bool, error) {
+	return true, Coordinator{Env: s}.Publish(ctx, NewPublication(r), s)
+}
+
+// store replaces the record of an ID.
+func (s *shard) store(r Record) error {
+	r.Stamp = s.Random() | 1
+	return s.Put(context.Background(), s.table.Find(r.ID).Stamp, r)
+}
+
+func expect(t *testing.T, what string, got, want error) {
+	t.Helper()
+	if !errors.Is(got, want) {
+		t.Fatalf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+func initID(t *testing.T, c Coordinator, id string, former Identity) Identity {
+	t.Helper()
+	who, err := c.Init(t.Context(), id, former, 1000, 0)
+	expect(t, "init", err, nil)
+	return who
+}
+
+func begin(t *testing.T, c Coordinator, id string, who Identity) Record {
+	t.Helper()
+	r, err := c.Add(t.Context(), id, who, Addition{Targets: []Target{{Topic: inputTopic}}, Begins: true})
+	expect(t, "begin", err, nil)
+	return r
+}
+
+func TestInitFencesOnlyThePredecessor(t *testing.T) {
+	s, c := newShard()
+	first := initID(t, c, "a", Identity{})
+	if first.Epoch != 0 || first.Producer <= 0 {
+		t.Fatalf("a new ID starts as %+v", first)
+	}
+	second := initID(t, c, "a", first)
+	if retried := initID(t, c, "a", first); retried != second || second.Epoch != 1 {
+		t.Fatalf("Init returned %+v, and its retry %+v", second, retried)
+	}
+	begin(t, c, "a", second)
+	third := initID(t, c, "a", Identity{})
+	if r := s.table.Find("a"); r.State != Idle {
+		t.Fatalf("the predecessor's transaction has state %d", r.State)
+	}
+	_, err := c.End(t.Context(), "a", second, true, false)
+	expect(t, "a commit of the predecessor", err, ErrFenced)
+	_, err = c.Init(t.Context(), "a", second, 1000, 0)
+	expect(t, "Init of the predecessor", err, ErrFenced)
+	begin(t, c, "a", third)
+}
+
+func TestLastEpochIsFollowedByANewProducerID(t *testing.T) {
+	s, c := newShard()
+	last := Identity{Producer: 7, Epoch: maxEpoch}
+	expect(t, "store", s.store(Record{ID: "a", Identity: last}), nil)
+	begin(t, c, "a", last)
+	next, err := c.End(t.Context(), "a", last, true, true)
+	if err != nil || next.Epoch != 0 || next.Producer == last.Producer || next.Producer <= 0 {
+		t.Fatalf("the commit returned %+v, %v", next, err)
+	}
+	if again, err := c.End(t.Context(), "a", last, true, true); again != next || err != nil {
+		t.Fatalf("its retry returned %+v, %v", again, err)
+	}
+	begin(t, c, "a", next)
+}
+
+func TestCommitFailsAfterATimeoutOrALoss(t *testing.T) {
+	s, c := newShard()
+	who := initID(t, c, "a", Identity{})
+	_, err := c.Abort(t.Context(), "a", begin(t, c, "a", who).Serial, TimedOut)
+	expect(t, "time out", err, nil)
+	_, err = c.End(t.Context(), "a", who, true, false)
+	if expect(t, "commit after the timeout", err, ErrFenced); !strings.Contains(err.Error(), "timeout of 1000 ms") {
+		t.Errorf("the error does not name the limit: %v", err)
+	}
+	who, s.lost = initID(t, c, "a", who), true
+	begin(t, c, "a", who)
+	_, err = c.End(t.Context(), "a", who, true, false)
+	if expect(t, "commit after a loss", err, ErrStagingLost); s.table.Find("a").Last != Aborted {
+		t.Errorf("the record is %+v", s.table.Find("a"))
+	}
+}
+
+func TestRecoveryReusesNoNumberAndNoIdentity(t *testing.T) {
+	inv.Covers(t, "INV-X2")
+	s, c := newShard()
+	open, decided := initID(t, c, "open", Identity{}), initID(t, c, "decided", Identity{})
+	begin(t, c, "open", open)
+	expect(t, "decide", s.store(c.decide(begin(t, c, "decided", decided))), nil)
+	before := s.table.Find("decided").Commit
+
+	s.table = s.table.AfterRecovery()
+	if r := s.table.Find("decided"); r.State != Committing || r.Commit != before {
+		t.Fatalf("the committed transaction has become %+v", r)
+	}
+	expect(t, "decide", s.store(c.decide(begin(t, c, "new", initID(t, c, "new", Identity{})))), nil)
+	if after := s.table.Find("new").Commit; after.Generation == before.Generation {
+		t.Errorf("commit %+v is in the generation of %+v, whose later numbers may be used", after, before)
+	}
+	_, err := c.End(t.Context(), "open", open, true, false)
+	expect(t, "commit of the open transaction", err, ErrUnknownProducer)
+	if next := initID(t, c, "decided", decided); next.Producer == decided.Producer {
+		t.Errorf("the producer ID was kept: %+v", next)
+	}
+}
+
+func TestOneUserCannotTakeAllLanesOrAllRoom(t *testing.T) {
+	inv.Covers(t, "INV-X8")
+	for name, c := range map[string]struct {
+		record  Record
+		refusal error
+		most    int
+	}{
+		"lanes": {Record{State: Committing}, ErrNoLane, producers.Lanes / 2},
+		"room": {
+			Record{Unfinished: Unfinished{Targets: []Target{{Partitions: make([]int32, 32<<10)}}}},
+			storage.ErrTooLarge, MaxBytes / (64 << 10) * 3 / 4,
+		},
+	} {
+		s, _ := newShard()
+		fill := func(owner uint64) (n int) {
+			for r := c.record; ; n++ {
+				r.ID, r.Owner = fmt.Sprint(owner, "-", n), owner
+				if err := s.store(r); err != nil {
+					expect(t, name, err, c.refusal)
+					return n
+				}
+			}
+		}
+		if first, second := fill(1), fill(2); first > c.most || first < c.most-1 || second < first/5 {
+			t.Errorf("%s: one user got %d, and the next %d", name, first, second)
+		}
+	}
+}
+
+func TestOversizedTransactionIsRefusedAndCanEnd(t *testing.T) {
+	s, c := newShard()
+	who := initID(t, c, "a", Identity{})
+	begin(t, c, "a", who)
+	_, err := c.Add(t.Context(), "a", who,
+		Addition{Targets: []Target{{Name: strings.Repeat("n", LimitRecord.Max)}}, Begins: true})
+	if limit, _ := errors.AsType[*storage.LimitError](err); limit == nil || len(s.table.Find("a").Targets) != 1 {
+		t.Fatalf("got %v", err)
+	}
+	_, err = c.End(t.Context(), "a", who, false, false)
+	expect(t, "abort", err, nil)
+}
+
+func TestOnlyIdleAndUnchangedRecordsExpire(t *testing.T) {
+	s, _ := newShard()
+	for _, r := range []Record{{ID: "idle"}, {ID: "open", State: Open}, {ID: "reused"}, {ID: PrivatePrefix + "m"}} {
+		expect(t, "store", s.store(r), nil)
+	}
+	if due := s.table.ListExpired(minIdle+1, 10); len(due) != 1 || due[0].ID != PrivatePrefix+"m" {
+		t.Errorf("due after an hour: %v", due)
+	}
+	due := s.table.ListExpired(maxIdle+1, 10)
+	expect(t, "store", s.store(Record{ID: "reused"}), nil)
+	var left []string
+	for r := range s.table.Expire(due).All("") {
+		left = append(left, r.ID)
+	}
+	if fmt.Sprint(left) != "[open reused]" {
+		t.Errorf("left after a week: %v", left)
+	}
+}
+
+func TestUsersDoNotShareStagingPartitions(t *testing.T) {
+	inv.Covers(t, "INV-X8")
+	s, c := newShard()
+	owners := map[int32]uint64{}
+	for owner := range uint64(4) {
+		for i := range 2 * KafkaPartitions {
+			id := fmt.Sprint(owner, "-", i)
+			_, err := c.Init(t.Context(), id, Identity{}, 1000, owner+1)
+			expect(t, "init", err, nil)
+			n := s.table.Find(id).Partition
+			if other, used := owners[n]; used && other != owner {
+				t.Fatalf("users %d and %d share partition %d", other, owner, n)
+			}
+			owners[n] = owner
+		}
+	}
+}
