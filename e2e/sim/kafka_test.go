@@ -30,19 +30,31 @@ func (r *run) newKafka(options ...kgo.Opt) *kgo.Client {
 	return k
 }
 
-func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
-	k := r.newKafka(kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.UnknownTopicRetries(-1),
-		kgo.RecordPartitioner(kgo.ManualPartitioner()))
-	defer k.Close()
-	ctx, java := r.newContext(), kgo.StickyKeyPartitioner(nil).ForTopic(t.Name)
-	defer context.AfterFunc(ctx, k.Close)() // an idempotent write outlasts its context
+func (r *run) newKafkaProducer(options ...kgo.Opt) *kgo.Client {
+	k := r.newKafka(append(options, kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.UnknownTopicRetries(-1),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 	// The client fetches its ID under a mutex. A second partition that waited there would stop the
 	// clock.
 	r.must(r.retry("InitProducerID", kafkaTime, func(ctx context.Context) error {
 		_, _, err := k.ProducerID(ctx)
 		return err
 	}))
-	var all []*kgo.Record
+	return k
+}
+
+func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
+	k := r.newKafkaProducer()
+	defer k.Close()
+	all := r.produceAll(k, t, records)
+	for i := 0; i < len(all) && t.Partitions > 0; i++ {
+		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
+	}
+}
+
+// produceAll returns when all records are acknowledged.
+func (r *run) produceAll(k *kgo.Client, t *model.Topic, records []*model.Record) (all []*kgo.Record) {
+	ctx, java := r.newContext(), kgo.StickyKeyPartitioner(nil).ForTopic(t.Name)
+	defer context.AfterFunc(ctx, k.Close)() // an idempotent write outlasts its context
 	for _, record := range records {
 		next := &kgo.Record{
 			Topic: t.Name, Key: []byte(record.Key),
@@ -68,14 +80,21 @@ func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 			r.world.Sleep(time.Second)
 		}
 	}
-	for i := 0; i < len(all) && t.Partitions > 0; i++ {
-		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
+	return all
+}
+
+// beforeKIP890 has the versions in which a producer keeps its epoch between transactions.
+func beforeKIP890() *kversion.Versions {
+	versions := kversion.Stable()
+	for key, last := range map[kmsg.Key]int16{kmsg.Produce: 11, kmsg.TxnOffsetCommit: 4, kmsg.EndTxn: 4} {
+		versions.SetMaxKeyVersion(key.Int16(), last)
 	}
+	return versions
 }
 
 // request sends a request until the codes that it returns are final.
 func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
-	versions := kversion.Stable()
+	versions := beforeKIP890()
 	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 9) // the last that takes a topic's name
 	// One client makes all attempts, so that it moves on from a seed broker that is down.
 	k := r.newKafka(kgo.MaxVersions(versions))

@@ -46,6 +46,12 @@ var kinds = []kind{
 	{"trim TOPIC native|kafka", 2, (*run).trim, "TrimTopic kafka/DeleteRecords"},
 	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
 
+	{"transact TOPIC TOPIC KEY 1|4|8 value|value|tombstone", 4, (*run).transact, "Transact"},
+	{"kafka-transact TOPIC TOPIC KEY commit|commit|commit|abort|abandon|fence|operator classic|kip890", 4,
+		(*run).transactWithKafka, "kafka/AddPartitionsToTxn kafka/EndTxn AbortTransaction"},
+	{"pipe TOPIC 2|100", 2, (*run).pipe, ""},
+	{"kafka-offsets PARTITIONED", 2, (*run).commitInTransactions, "kafka/AddOffsetsToTxn kafka/TxnOffsetCommit"},
+
 	{"check TOPIC", always, (*run).checkStep, ""},
 	{"check-rewritten TOPIC", 2, (*run).checkRewritten, ""},
 	{"copy-nulls 0|2|3", 1, (*run).copyNulls, ""},
@@ -119,6 +125,7 @@ var kinds = []kind{
 var omittedCalls = map[string]string{
 	"Subscribe kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
+		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
@@ -126,6 +133,7 @@ var omittedCalls = map[string]string{
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",
+	"GiveUpTransaction":               "it tears a transaction on purpose; see e2e/sim/scenarios",
 	"RaiseLevel":                      "all brokers have one version; see e2e/upgrade",
 	"ReclaimBucket":                   "it follows a clone or a rollback of all disks, after which the manual promises nothing",
 }

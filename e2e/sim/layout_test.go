@@ -47,6 +47,11 @@ func (r *run) setPartitions(s step) string {
 		return "the topic is elastic"
 	case s[3] == "kafka" && n > 0 && isPartitioned(t):
 		r.addPartitionsWithKafka(t.Name, int32(n))
+	case n == 0:
+		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
+		if r.must(t.CheckElastic(r.isRefused(err))); err != nil {
+			return "the topic is transactional"
+		}
 	default:
 		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
 	}

@@ -136,16 +136,8 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 				target.Partitions = append(target.Partitions, p.Partition)
 			}
 		}
-		plan.Targets, n.parts, n.warning = append(
-			plan.Targets,
-			target,
-		), append(
-			n.parts,
-			parts,
-		), cmp.Or(
-			n.warning,
-			warning,
-		)
+		plan.Targets, n.parts = append(plan.Targets, target), append(n.parts, parts)
+		n.warning = cmp.Or(n.warning, warning)
 	}
 	for _, t := range topics { // last, because a refused request should leave no role
 		if err := n.s.EnsureRole(ctx, t, topicconfig.Output); err != nil {

@@ -12,6 +12,7 @@ package transactions
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"sync"
@@ -123,8 +124,11 @@ func (s *Service) EnsureRole(ctx context.Context, t *metadata.Topic, role topicc
 	if t.Transactions.Has(role) {
 		return nil
 	}
-	_, err := s.cp.UpdateTopic(ctx,
+	updated, err := s.cp.UpdateTopic(ctx,
 		controlplane.TopicUpdate{Name: t.Name, UID: t.UID, Update: topicconfig.Update{Transactions: role}})
+	if err == nil && updated.Partitions.Count < t.Partitions.Count { // the role prevents that from now on
+		return fmt.Errorf("topic %s has just been made elastic: %w", t.Name, storage.ErrUnavailable)
+	}
 	return err
 }
 

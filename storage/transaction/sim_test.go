@@ -73,6 +73,8 @@ type simulation struct {
 	ctx                  context.Context
 	mode                 mode
 	out, changelog, side *topic
+	// stateless workers do not wait for the changelog, which would also settle their position.
+	stateless bool
 
 	keys       [inputs]int
 	owner      string
@@ -105,7 +107,7 @@ func newSimulation(ctx context.Context, seed uint64, stats map[string]int) *simu
 	s := &simulation{
 		world: w, ctx: ctx, mode: mode(seed % 3), out: w.topics[0], changelog: w.topics[1], side: w.topics[2],
 		owner: "a", clients: map[string]*task{}, asked: map[int][]*event{}, processed: map[[2]any]bool{},
-		sunk: map[[2]any]int{},
+		sunk: map[[2]any]int{}, stateless: seed%5 == 0,
 	}
 	w.onAppend = s.checkAppend
 	for i := range s.keys {
@@ -342,8 +344,9 @@ func (s *simulation) process(name string, w *worker) (err error) {
 	if s.mode == native {
 		s.await(OnSlices(inputTopic, "", []frontier.Position{{}}))
 	} else { // Streams restores its state before it asks for its position
-		p = s.initProducer(name)
-		s.await(OnChangelog(s.changelog.Topic, 0))
+		if p = s.initProducer(name); !s.stateless {
+			s.await(OnChangelog(s.changelog.Topic, 0))
+		}
 	}
 	for _, e := range s.changelog.log[min(int(w.checkpoint), len(s.changelog.log)):] {
 		if e != nil {
@@ -426,7 +429,7 @@ func (s *simulation) checkAppend(t *topic, value []byte) *event {
 			count++
 		}
 	}
-	require(e.count == count, "INV-X6: a worker has restored the wrong state")
+	require(e.count == count || s.stateless, "INV-X6: a worker has restored the wrong state")
 	require(e.acknowledged <= int64(len(t.log)), "INV-X7: an acknowledged offset is too high")
 	if e.acknowledged == int64(len(t.log)) {
 		s.stats["exact offsets"]++

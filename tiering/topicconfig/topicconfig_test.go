@@ -18,6 +18,7 @@ var examples = Settings{
 	Policy:             "week",
 	Overrides:          override.Set{Cleanup: override.Compact},
 	Hold:               keep.Hold{PolicyVersion: 1},
+	Transactions:       Output,
 }
 
 // updateTo returns an update that sets one field to its value in s.
@@ -52,7 +53,7 @@ func TestEverySettingIsUpdatedAtItsLevel(t *testing.T) {
 			if UpdateLevel(set) != Level(s) {
 				t.Errorf("UpdateLevel is %d, and Level is %d", UpdateLevel(set), Level(s))
 			}
-			if field.Name == "Hold" { // the control plane sets it, and cannot reset it
+			if field.Name == "Hold" || field.Name == "Transactions" { // brokers set them, and cannot reset them
 				return
 			}
 			if UpdateLevel(reset) != Level(s) {

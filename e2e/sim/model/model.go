@@ -48,6 +48,8 @@ type Topic struct {
 	// producers. Change both with SetLayout.
 	Partitions int
 	Murmur2    bool
+	// Transactional means that a transaction has written to it.
+	Transactional bool
 
 	cluster   *Cluster
 	records   []*Record
@@ -212,6 +214,15 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 		}
 	}
 	t.Partitions, t.Murmur2 = partitions, murmur2
+}
+
+// CheckElastic checks the outcome of a request to make the topic elastic. Errors: *Violation.
+func (t *Topic) CheckElastic(refused bool) error {
+	if refused && !t.Transactional || !refused && t.Transactional && !t.damaged {
+		return Violate("conversion", "%s is transactional: %v, but its conversion was refused: %v",
+			t.Name, t.Transactional, refused)
+	}
+	return nil
 }
 
 // Straddle records that a write overlaps a change of the layout, so that its partition is unknown.

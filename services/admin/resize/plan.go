@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Round lists replacements that can run concurrently, as the fields of metadata.ReplaceRanges.
@@ -16,7 +17,7 @@ type Round struct {
 }
 
 // Goal returns the next round for a topic, which is empty once the goal is reached. It returns
-// storage.ErrInvalid if that is impossible.
+// storage.ErrInvalid or storage.ErrConflict if that is impossible.
 type Goal func(*metadata.Topic) (Round, error)
 
 // ToRanges is the goal of n equally wide ranges, where n is a power of two.
@@ -36,6 +37,9 @@ func ToPartitions(n int) Goal {
 	return func(t *metadata.Topic) (Round, error) {
 		only := [][]storage.RangeID{{t.Owners()[0].ID}}
 		switch count := t.Partitions.Count; {
+		case n == 0 && t.IsPinned() && t.Transactions.Has(topicconfig.Output):
+			return Round{}, fmt.Errorf("transactions have written to topic %s, so it cannot be made elastic: "+
+				"copy it to an elastic topic with `malachi copy`: %w", t.Name, storage.ErrConflict)
 		case n == 0 && t.IsPinned() && len(t.Owners()) > 1:
 			return Round{planResizeStep(t.Owners(), 0), new(uint32(0))}, nil
 		case n == 0 && t.IsPinned():

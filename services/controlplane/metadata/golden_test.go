@@ -216,6 +216,7 @@ func goldenLogs() map[string][]Command {
 		"level8-crashes":      goldenCrashCommands(),
 		"level15-kafkagroups": goldenKafkaGroupCommands(), "level14-partitions": goldenPartitionCommands(),
 		"level14-overrides": goldenOverrideCommands(), "level18-groups": goldenShareCommands(),
+		"level19-transactions": goldenTransactionCommands(),
 	}
 }
 

@@ -204,8 +204,7 @@ func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 	case c.Partitions == nil:
 		allowed = true
 	case *c.Partitions == 0 && t.Transactions.Has(topicconfig.Output): // a repeated round would go to other ranges
-		return "transactions have written to the topic, so it cannot be made elastic: copy it to an elastic topic " +
-			"with `malachi copy`"
+		return "transactions have written to the topic, so it cannot be made elastic"
 	case *c.Partitions == 0:
 		allowed = t.IsPinned() && (merges || len(t.owners) == 1)
 	case *c.Partitions == 1:

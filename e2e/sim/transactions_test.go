@@ -1,0 +1,167 @@
+package sim
+
+import (
+	"context"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// transactionTimeout outlasts a failover, and ends an abandoned transaction within healLimit.
+const transactionTimeout = 2 * kafkaTime
+
+// transact writes to two topics, which can be the same. The last record can be a tombstone.
+func (r *run) transact(s step) string {
+	var writes []client.Write
+	for _, name := range s[1:3] {
+		t := r.model.Topic(name)
+		records := r.newRecords(t, s[3], number(s[4]), model.Native)
+		if s[5] == "tombstone" && isElastic(t) {
+			records = append(records, t.Write(s[3], "", model.Native))
+		}
+		t.Transactional, writes = true, append(writes, client.Write{Topic: name, Records: toNative(records...)})
+	}
+	began := time.Now()
+	r.must(checkTime("a transaction", began, commandTime, r.client.Transact(r.newContext(), writes...)))
+	return ""
+}
+
+// transactWithKafka ends a transaction in one of several ways. No reader may see its records unless
+// it was committed. Every other transactional ID has been used before.
+func (r *run) transactWithKafka(s step) string {
+	id := []string{"writer", r.uniqueName("writer")}[r.rng.IntN(2)]
+	options := []kgo.Opt{kgo.TransactionalID(id), kgo.TransactionTimeout(transactionTimeout), kgo.RetryTimeout(kafkaTime)}
+	if s[5] == "classic" {
+		options = append(options, kgo.MaxVersions(beforeKIP890()))
+	}
+	k := r.newKafkaProducer(options...)
+	defer k.Close()
+	r.must(k.BeginTransaction())
+	for _, name := range s[1:3] {
+		t := r.model.Topic(name)
+		records := r.newRecords(t, s[3], 4, model.Murmur2)
+		r.produceAll(k, t, records)
+		if t.Transactional = true; s[4] != "commit" {
+			for _, record := range records {
+				t.Refuse(record)
+			}
+		}
+	}
+	switch s[4] {
+	case "abandon":
+		return ""
+	case "commit", "abort":
+		r.must(k.EndTransaction(r.newContext(), s[4] == "commit"))
+		return ""
+	case "fence":
+		r.newKafkaProducer(options...).Close()
+	case "operator":
+		open := call(r, r.client.Transactions().GetTransaction, &v1.GetTransactionRequest{Id: id}).GetTransaction()
+		call(r, r.client.Transactions().AbortTransaction, &v1.AbortTransactionRequest{Id: id, Serial: open.GetSerial()})
+	}
+	if k.EndTransaction(r.newContext(), kgo.TryCommit) == nil {
+		r.violate("fencing", "the transaction of %s has committed after it was aborted", id)
+	}
+	return ""
+}
+
+// pipe copies a topic's unread records into a new one, exactly once. The copy therefore has what
+// the group would have received.
+func (r *run) pipe(s step) string {
+	t, output := r.model.Topic(s[1]), r.uniqueName("piped")
+	call(r, r.admin.CreateTopic, &v1.CreateTopicRequest{Name: output, Nonce: output, Policy: "forever"})
+	member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
+		client.GroupConfig{Name: "member0", Session: sessionTimeout, ExitAtEnd: true, MaxRecords: number(s[2])})
+	r.must(err)
+	r.must(member.Process(r.t.Context(), func(_ context.Context, batch []client.Record, out *client.Output) error {
+		for _, in := range batch {
+			out.Add(output, client.Record{Key: in.Key, Value: in.Value, Tombstone: in.Tombstone, Headers: in.Headers})
+		}
+		return nil
+	}))
+	read, err := r.readAll(output)
+	r.must(err)
+	read.Reader = model.Group
+	r.compare(t, read)
+	t.Commit(read, true)
+	r.must(r.delete(output))
+	return ""
+}
+
+// commitInTransactions is consumeInKafkaGroup with transactions. It first aborts a position that
+// would skip all records.
+func (r *run) commitInTransactions(s step) string {
+	t := r.pickTopic(s[1], isPartitioned)
+	if t == nil {
+		return allElastic
+	}
+	r.awaitIdleKafkaGroup(t)
+	ends := map[int32]kgo.EpochOffset{}
+	for n, end := range r.listOffsets(t, latest) {
+		ends[int32(n)] = kgo.EpochOffset{Offset: end}
+	}
+	r.must(r.endWithOffsets(t, "", -1, ends, false))
+	k := r.newKafkaMember(t)
+	defer k.CloseAllowingRebalance()
+	r.pollToEnd(t, k, kafkaTime+2*sessionTimeout, func(seen []model.Seen) {
+		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(func(context.Context) error {
+			member, generation := k.GroupMetadata()
+			return r.endWithOffsets(t, member, generation, k.UncommittedOffsets()[t.Name], true)
+		})))
+		k.AllowRebalance()
+	})
+	r.compare(t, model.Read{Reader: model.KafkaGroup})
+	return ""
+}
+
+// endWithOffsets runs a transaction that has only offsets, by the rules before KIP-890.
+func (r *run) endWithOffsets(
+	t *model.Topic, member string, generation int32, offsets map[int32]kgo.EpochOffset, commit bool,
+) error {
+	const id = "offsets"
+	var who *kmsg.InitProducerIDResponse
+	start := kmsg.NewPtrInitProducerIDRequest()
+	start.TransactionalID, start.TransactionTimeoutMillis = new(id), int32(transactionTimeout.Milliseconds())
+	r.must(request(r, start, func(res *kmsg.InitProducerIDResponse) []int16 {
+		who = res
+		return whileBusy(res.ErrorCode)
+	}))
+	r.must(request(r, &kmsg.AddOffsetsToTxnRequest{
+		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch, Group: kafkaGroup(t),
+	}, func(res *kmsg.AddOffsetsToTxnResponse) []int16 { return whileBusy(res.ErrorCode) }))
+	topic := kmsg.TxnOffsetCommitRequestTopic{Topic: t.Name}
+	for n := range int32(t.Partitions) {
+		if at, ok := offsets[n]; ok {
+			topic.Partitions = append(topic.Partitions,
+				kmsg.TxnOffsetCommitRequestTopicPartition{Partition: n, Offset: at.Offset, LeaderEpoch: -1})
+		}
+	}
+	refusal := request(r, &kmsg.TxnOffsetCommitRequest{
+		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch, Group: kafkaGroup(t),
+		MemberID: member, Generation: generation, Topics: []kmsg.TxnOffsetCommitRequestTopic{topic},
+	}, func(res *kmsg.TxnOffsetCommitResponse) (codes []int16) {
+		for _, p := range res.Topics[0].Partitions {
+			codes = append(codes, whileBusy(p.ErrorCode)...)
+		}
+		return codes
+	})
+	r.must(request(r, &kmsg.EndTxnRequest{
+		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch,
+		Commit: commit && refusal == nil,
+	}, func(res *kmsg.EndTxnResponse) []int16 { return whileBusy(res.ErrorCode) }))
+	return refusal
+}
+
+// whileBusy makes request repeat a call that Kafka's producers repeat too.
+func whileBusy(code int16) []int16 {
+	if code == kerr.ConcurrentTransactions.Code {
+		code = kerr.CoordinatorLoadInProgress.Code
+	}
+	return []int16{code}
+}
