@@ -49,7 +49,7 @@ sdk-lint: sdk-compile .tools/sdk-python ## lint and type-check the SDKs, their t
 	$(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy $(PY_SOURCES)
 
 .PHONY: sdk-test
-sdk-test: sdk-compile .tools/sdk-python ## run the SDKs' unit tests and simulations
+sdk-test: build sdk-compile .tools/sdk-python ## run the SDKs' unit tests, simulations and transaction tests
 	cd $(TS) && npm test -s
 	cd sdk/python && $(PY_BIN)/pytest -q --durations=3
 

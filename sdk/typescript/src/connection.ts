@@ -57,6 +57,8 @@ export interface CallOptions extends Abortable {
   atMostOnce?: boolean;
   /** Called for each attempt whose outcome is unknown. */
   onUnknown?: () => void;
+  /** Called before each retry. It can end the call by throwing. */
+  onRetry?: () => void;
   headers?: Headers;
   /** Compresses the request, if the protocol is Connect. */
   compressor?: Compressor | undefined;
@@ -157,6 +159,7 @@ export class Connection {
         if (!failure.temporary || failure.outcomeUnknown || performance.now() + delay >= deadline) throw failure;
         this.reportRetry("a call", start, failure);
         await sleep(delay, options.signal);
+        options.onRetry?.();
       }
     }
   }

@@ -96,6 +96,7 @@ export function invalid(message: string): MalachiError {
 export const stateLevel = 11;
 /** The feature level of named partitions, and of tombstones without a key. */
 export const placeLevel = 16;
+export const transactionLevel = 19;
 
 export function needsLevel(level: number, feature: string): MalachiError {
   const advice = `upgrade the brokers, and run malachi cluster level ${level}`;

@@ -4,18 +4,20 @@ import { countClears, flushSince } from "./clears.js";
 import type { Client } from "./client.js";
 import { type Connection, connectionOf } from "./connection.js";
 import { pollWaitMs, type Start, startPosition } from "./consumer.js";
+import type { RecordInput, TombstoneInput } from "./encoder.js";
 import { checkRange, invalid, MalachiError } from "./errors.js";
 import { Encoding, Reason } from "./gen/malachi/v1/common_pb.js";
 import { FetchService, type StartPosition } from "./gen/malachi/v1/fetch_pb.js";
 import { GroupService } from "./gen/malachi/v1/group_pb.js";
 import { ProduceService } from "./gen/malachi/v1/produce_pb.js";
-import { type Handler, type HandleOptions, Retrier } from "./handler.js";
+import { type Handler, type HandleOptions, makeDeadLetter, Retrier } from "./handler.js";
 import type { Mark, MemberConfig, Request } from "./member.js";
 import { Membership } from "./membership.js";
 import { awaitMerge } from "./merge.js";
 import { checkPageOptions, type PageOptions } from "./records.js";
+import { Draft } from "./transaction.js";
 import type { ConsumerRecord } from "./types.js";
-import { type Abortable, abortable, follow, maxTimerMs, onAbort, sleep, throwIfAborted } from "./wait.js";
+import { type Abortable, abortable, backoffMs, follow, maxTimerMs, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 export interface GroupOptions extends PageOptions, Abortable {
   /** The start position of a new group. The default is `earliest`. */
@@ -51,6 +53,17 @@ export interface BatchOptions {
   maxWaitMs?: number;
 }
 
+/** Collects the records that are committed with a batch. It is valid until the handler ends. */
+export interface Output {
+  /** Copies a record into the transaction. It throws if the record is invalid. */
+  add(topic: string, record: RecordInput | TombstoneInput): void;
+  /** Adds a record of the batch that could not be processed, with the headers of a dead letter. */
+  addDeadLetter(topic: string, record: ConsumerRecord, cause: unknown): void;
+}
+
+/** Transforms a batch. It fails by throwing, or by returning a promise that rejects. */
+export type ProcessHandler = (batch: readonly ConsumerRecord[], out: Output) => unknown;
+
 type Delivery = Pick<MemberConfig, "maxRecords" | "maxWaitMs" | "commitEach">;
 
 const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
@@ -84,6 +97,8 @@ interface Loop {
   committing?: Promise<unknown> | undefined;
   /** Resolves when the flushes so far have ended. */
   flushing: Promise<unknown>;
+  /** Only transactions may commit the delivered records. */
+  readonly transactional: boolean;
   /** The failure of `beforeCommit`. */
   failure?: { readonly error: unknown };
 }
@@ -178,6 +193,56 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /**
+   * Calls the handler for each page until `stop`, and commits its output and the page's position in
+   * one transaction. The output of each record is thus stored exactly once, although the handler
+   * can get a record again. If the handler throws, the page is not committed, and this throws its
+   * error.
+   */
+  async process(handler: ProcessHandler): Promise<void> {
+    if (typeof handler !== "function") throw invalid(`the handler is of type ${typeof handler}: use a function`);
+    if (this.#config.manual || this.#config.canFlush) {
+      throw invalid('process commits with its output: remove commit: "manual" and beforeCommit');
+    }
+    let failures = 0;
+    // The member passes a page's cursor to the group only after this body has finished with it. By
+    // then the page's transaction has succeeded, or the membership has ended.
+    for await (const batch of this.#run({ ...singly, maxRecords: Infinity }, undefined, true)) {
+      const loop = this.#loop as Loop;
+      if (await this.#transactPage(loop.membership, (out) => handler(batch, out))) failures = 0;
+      else await sleep(backoffMs(++failures), loop.interrupt.signal);
+    }
+  }
+
+  /** Returns false if it has ended the membership, because only the group knows where to continue. */
+  async #transactPage(membership: Membership, fill: (out: Output) => unknown): Promise<boolean> {
+    const { state } = membership;
+    const position = { ...this.#group, member: state.id, cursor: state.yielded.page.cursor };
+    const handler = { returned: false };
+    const draft = new Draft(this.#connection);
+    const run = async (): Promise<void> => {
+      await fill({
+        add: (topic, record) => draft.add(topic, record),
+        addDeadLetter: (topic, record, cause) =>
+          draft.add(topic, makeDeadLetter(this.#group, record, 1, cause, this.#connection.logger)),
+      });
+      handler.returned = true;
+    };
+    try {
+      await draft.run(run, { position, signal: this.#options.signal });
+      return true;
+    } catch (error) {
+      if (!handler.returned || !(error instanceof MalachiError) || this.#options.signal?.aborted) throw error;
+      const gone = error.reason === Reason.MEMBER_GONE;
+      if (!gone && error.reason !== Reason.STALE_SEQUENCE && !error.outcomeUnknown) throw error;
+      // If this fails, the next join replaces the member.
+      const [leaving] = await Promise.allSettled([membership.leave(this.#connection.requestTimeoutMs)]);
+      membership.evicted ||= gone && leaving.status === "fulfilled";
+      if (!membership.evicted) this.#reportLoss(`could not confirm a transaction (${error.message})`);
+      return false;
+    }
+  }
+
+  /**
    * Commits everything that the running loop has yielded, including the current record or batch.
    * With automatic commits, it calls `beforeCommit` first. After an eviction it throws
    * `MEMBER_GONE`.
@@ -187,6 +252,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   async commit(): Promise<void> {
     const loop = this.#loop;
     if (!loop) return this.#commitAfterLoop();
+    if (loop.transactional) throw invalid("process commits each batch with its output: do not call commit");
     const { membership } = loop;
     const { state } = membership;
     const commit = async (): Promise<void> => {
@@ -235,11 +301,16 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     if (membership.evicted || state.needsFlush(state.processed)) throw memberGone();
   }
 
-  async *#run(delivery: Delivery, deadLetterTopic?: string): AsyncGenerator<ConsumerRecord[], void> {
+  async *#run(
+    delivery: Delivery,
+    deadLetterTopic?: string,
+    transactional = false,
+  ): AsyncGenerator<ConsumerRecord[], void> {
     if (this.#loop) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
     const { signal } = this.#options;
     const config = { ...this.#config, ...delivery };
-    const join = (): Membership => new Membership(this.#connection, this.#group, config, !!deadLetterTopic);
+    const join = (): Membership =>
+      new Membership(this.#connection, this.#group, config, !!deadLetterTopic || transactional);
     const [shutdown, unlisten] = follow(signal);
     const [interrupt] = follow(shutdown.signal);
     const loop: Loop = (this.#loop = {
@@ -247,6 +318,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       shutdown,
       interrupt,
       deadLetterTopic,
+      transactional,
       end: "",
       idlePolls: 0,
       stalls: 0,

@@ -1,9 +1,9 @@
 import { checkName, checkOptions } from "./arguments.js";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
-import { RecordEncoder } from "./encoder.js";
+import { RecordEncoder, type RecordInput } from "./encoder.js";
 import { checkRange, invalid } from "./errors.js";
-import { CountingLog } from "./log.js";
+import { CountingLog, type Logger } from "./log.js";
 import { Producer } from "./producer.js";
 import type { ConsumerRecord } from "./types.js";
 import { maxTimerMs, sleep, throwIfAborted } from "./wait.js";
@@ -107,17 +107,29 @@ export class Retrier {
 
   async #sendDeadLetter(record: ConsumerRecord, attempts: number, failure: unknown): Promise<void> {
     if (!this.#deadLetters) throw failure;
-    const fields = { ...this.#source, id: record.id, attempts: String(attempts), error: describeFailure(failure) };
-    const added = Object.entries(fields).map(([name, value]) => ({ key: headerPrefix + name, value }));
-    const letter = {
-      ...record,
-      headers: [...record.headers.filter(({ key }) => !key.startsWith(headerPrefix)), ...added],
-    };
-    const fits = new RecordEncoder().encodeIfFits(letter) !== undefined;
-    await this.#deadLetters.producer.send(fits ? letter : record, { signal: this.#signal });
+    const letter = makeDeadLetter(this.#source, record, attempts, failure, this.#connection.logger);
+    await this.#deadLetters.producer.send(letter, { signal: this.#signal });
     this.#deadLetters.log.add(`record ${record.id}, after ${attempts} attempts`);
-    if (!fits) this.#connection.logger.warn(`a dead letter had no room for these headers: ${JSON.stringify(fields)}`);
   }
+}
+
+/** Adds the headers that describe a failure. If the record has no room for them, it logs them. */
+export function makeDeadLetter(
+  source: { topic: string; group: string },
+  record: ConsumerRecord,
+  attempts: number,
+  failure: unknown,
+  logger: Logger,
+): RecordInput {
+  const fields = { ...source, id: record.id, attempts: String(attempts), error: describeFailure(failure) };
+  const added = Object.entries(fields).map(([name, value]) => ({ key: headerPrefix + name, value }));
+  const letter = {
+    ...record,
+    headers: [...record.headers.filter(({ key }) => !key.startsWith(headerPrefix)), ...added],
+  };
+  if (new RecordEncoder().encodeIfFits(letter)) return letter;
+  logger.warn(`a dead letter had no room for these headers: ${JSON.stringify(fields)}`);
+  return record;
 }
 
 /** Returns what a handler threw as well-formed text of at most `maxErrorBytes`. */

@@ -11,6 +11,7 @@ from ._filter import Filter
 from ._group import AsyncGroupConsumer, GroupConsumer
 from ._producer import AsyncProducer, Producer
 from ._records import NULL, Record
+from ._transaction import AsyncNamedProducer, NamedProducer, Output
 from .v1.common_pb import Gap, Reason
 
 __all__ = [
@@ -18,6 +19,7 @@ __all__ = [
     "AsyncClient",
     "AsyncConsumer",
     "AsyncGroupConsumer",
+    "AsyncNamedProducer",
     "AsyncProducer",
     "Client",
     "Code",
@@ -28,7 +30,9 @@ __all__ = [
     "Gap",
     "GroupConsumer",
     "MalachiError",
+    "NamedProducer",
     "NewRecord",
+    "Output",
     "Page",
     "Producer",
     "Reason",

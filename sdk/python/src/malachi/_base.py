@@ -17,14 +17,15 @@ from ._errors import MalachiError, check_callbacks, check_range, check_type, inv
 from ._http import Transport
 from ._runtime import THREADS, Runtime, Tasks, run
 from ._tracer import Tracer
+from ._transaction import Transactor
 
 
 class BaseClient:
     """A handle to one cluster. It does no I/O until the first call, and works after a fork.
 
-    `admin`, `groups`, `access`, `compaction` and `fetch` are the API's services. Their calls carry
-    the credential, fail over, and raise `MalachiError`. A call with side effects is not retried
-    after an unknown outcome.
+    `admin`, `groups`, `access`, `compaction`, `fetch` and `transactions` are the API's services.
+    Their calls carry the credential, fail over, and raise `MalachiError`. A call with side effects
+    is not retried after an unknown outcome.
 
     Args:
         servers: Base URLs of brokers or of a proxy. One reachable address is enough.
@@ -82,6 +83,7 @@ class BaseClient:
             retry_timeout=retry_timeout,
         )
         self._conditional = ConditionalWriter(self._connection, tracer)
+        self._transactor = Transactor(self._connection, tracer)
         self._add_services(Failover(self._connection))
 
     def _add_services(self, failover: "Failover") -> None:

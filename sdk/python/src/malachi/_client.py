@@ -9,12 +9,14 @@ from ._fetch import OnGap, find_last
 from ._filter import filter_by_key
 from ._records import Data, Record
 from ._runtime import run
+from ._transaction import AsyncNamedProducer, NamedProducer, Writes
 from ._wait import Cancel
 from .v1.access_connect import AccessServiceClient, AccessServiceClientSync
 from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
 from .v1.compaction_connect import CompactionServiceClient, CompactionServiceClientSync
 from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
 from .v1.group_connect import GroupServiceClient, GroupServiceClientSync
+from .v1.transaction_connect import TransactionServiceClient, TransactionServiceClientSync
 
 # The interceptor makes every call. Without this placeholder, a generated client would create an
 # HTTP client with process-wide threads, which do not survive a fork.
@@ -42,6 +44,7 @@ class Client(SyncClientBase):
         self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.transactions = TransactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
     def get(
         self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
@@ -71,6 +74,21 @@ class Client(SyncClientBase):
         """
         return run(self._conditional.append(topic, key, records, last_id, cancel))
 
+    def transact(self, writes: Writes, *, cancel: Cancel | None = None) -> None:
+        """Store records in several topics: all of them or none. Return when they are readable.
+
+        Calls may be concurrent, and do not wait for any producer. Temporary failures are retried
+        without duplicates. The records may be stored despite an error with `outcome_unknown`.
+        """
+        run(self._transactor.write(writes, cancel))
+
+    def open_producer(self, name: str, *, cancel: Cancel | None = None) -> NamedProducer:
+        """Read the last sequence of a name, and return a producer that continues after it.
+
+        The name needs the grant `transaction`, unless it starts with `~`.
+        """
+        return NamedProducer(self._transactor, run(self._transactor.read_stamp(name, cancel)))
+
     def close(self) -> None:
         """Close the connections. Close producers and group consumers first."""
         self._connection.close()
@@ -91,6 +109,7 @@ class AsyncClient(AsyncClientBase):
         self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.transactions = TransactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
 
     async def get(
         self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
@@ -105,6 +124,14 @@ class AsyncClient(AsyncClientBase):
     async def produce_if(self, topic: str, key: Data, *records: Data | NewRecord, last_id: str | None) -> list[str]:
         """`Client.produce_if` for asyncio. If it is canceled, the outcome is unknown."""
         return await self._conditional.append(topic, key, records, last_id, None)
+
+    async def transact(self, writes: Writes) -> None:
+        """`Client.transact` for asyncio. If it is canceled, the outcome is unknown."""
+        await self._transactor.write(writes, None)
+
+    async def open_producer(self, name: str) -> AsyncNamedProducer:
+        """`Client.open_producer` for asyncio."""
+        return AsyncNamedProducer(self._transactor, await self._transactor.read_stamp(name, None))
 
     async def close(self) -> None:
         """Close the connections. Close producers and group consumers first."""

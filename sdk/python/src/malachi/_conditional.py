@@ -11,7 +11,7 @@ from connectrpc.code import Code
 from protobuf import Oneof
 
 from ._connection import GET_ROUTES, Connection, method
-from ._errors import STATE_LEVEL, ConditionFailedError, MalachiError, check_type, needs_level
+from ._errors import STATE_LEVEL, ConditionFailedError, MalachiError, check_type, invalid, needs_level
 from ._process import check_fork, reset_after_fork
 from ._records import NO_VALUE, Data, Headers, encode_record, require_value, to_bytes
 from ._tracer import EndSpan, Tracer, trace_record
@@ -29,13 +29,18 @@ _DEDUPLICATION_WINDOW = 1800
 
 @dataclass(frozen=True)
 class NewRecord:
-    """A record for `produce_if` that is more than a value. The fields are as in `Producer.send`."""
+    """A record for `produce_if` or `transact` that is more than a value.
+
+    The fields are as in `Producer.send`. Only `transact` takes `key` and `to_partition`.
+    """
 
     value: Data = NO_VALUE
     _: KW_ONLY
     headers: Headers = ()
     time: datetime | None = None
     tombstone: bool = False
+    key: Data | None = None
+    to_partition: int | None = None
 
     def __post_init__(self) -> None:
         require_value(self.value, self.tombstone)
@@ -72,6 +77,8 @@ class ConditionalWriter:
         try:
             for given in records:
                 new = given if isinstance(given, NewRecord) else NewRecord(given)
+                if new.key is not None or new.to_partition is not None:
+                    raise invalid("a record of produce_if has a key or to_partition: pass only the call's key")
                 record, size = encode_record(new.value, key, new.headers, new.time, new.tombstone)
                 if self._tracer:
                     spans.append(trace_record(self._tracer, topic, record, size)[1])

@@ -20,6 +20,7 @@ from .v1.produce_pb import ProduceError
 STATE_LEVEL = 11
 # The feature level of named partitions, and of tombstones without a key.
 PLACE_LEVEL = 16
+TRANSACTION_LEVEL = 19
 
 _KNOWN_REASONS = frozenset(Reason)
 _TEMPORARY_REASONS = {

@@ -14,6 +14,7 @@ from ._errors import check_count, check_range
 from ._grouploop import BaseGroupConsumer
 from ._handler import Handling
 from ._member import Shape
+from ._pipeline import ProcessHandler, process_pages
 from ._records import Record
 from ._runtime import run
 
@@ -54,6 +55,14 @@ class GroupConsumer(BaseGroupConsumer):
         exception is raised, and the record stays uncommitted.
         """
         run(Handling(self, handler, max_attempts, min_backoff, max_backoff, dead_letter_topic).run())
+
+    def process(self, handler: ProcessHandler) -> None:
+        """Call a function for each page until `stop`, and commit its output with the page.
+
+        The output of each record is stored exactly once, although the handler can get a record
+        again. If the handler raises, the page is not committed, and its exception is raised.
+        """
+        run(process_pages(self, handler))
 
     def commit(self) -> None:
         """Commit the finished records, and inside the loop also the current one."""
@@ -148,6 +157,11 @@ class AsyncGroupConsumer(BaseGroupConsumer):
         """Await a function for each record, as `GroupConsumer.handle` describes."""
         await self._wait_for_leave()
         await Handling(self, handler, max_attempts, min_backoff, max_backoff, dead_letter_topic).run()
+
+    async def process(self, handler: ProcessHandler) -> None:
+        """Await a function for each page, as `GroupConsumer.process` describes."""
+        await self._wait_for_leave()
+        await process_pages(self, handler)
 
     async def commit(self) -> None:
         """Commit the finished records, and inside the loop also the current one."""

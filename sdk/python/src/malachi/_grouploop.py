@@ -125,6 +125,7 @@ class BaseGroupConsumer:
         self._template.name = self._name or f"{socket.gethostname()[:200]}-{secrets.token_hex(8)}"
         self._current = Membership(self._connection, self._template, self._config)
         self._loop = object()  # identifies the latest loop
+        self._transactional_loop: object = None  # only its transactions may commit its records
         self._dropped = False  # the last delivered records can no longer be committed
         self._lingering = False  # the loop has ended, and the membership remains only for a commit
         self._last_clear = BaseProducer._last_clear  # when the member last held no record
@@ -265,6 +266,8 @@ class BaseGroupConsumer:
 
     async def _commit(self) -> None:
         check_fork()
+        if self._transactional_loop is self._loop:
+            raise invalid("process commits each batch with its output: do not call commit")
         current, state = self._current, self._current.state
         if not self._dropped and not state.id:
             return

@@ -12,14 +12,12 @@ from ._errors import MalachiError, check_count, check_range, check_type, invalid
 from ._grouploop import BaseGroupConsumer
 from ._member import Precaution, Shape, Slice
 from ._producer import BaseProducer
-from ._records import Record, add_headers, encode_record, logger
+from ._records import Record, encode_dead_letter, logger
 from ._runtime import NotAwaitedError
 from ._wait import Throttle, raise_if_canceled
 from .v1.produce_pb import GetRoutesRequest
 
-_PREFIX = "malachi-dead-letter-"
 _CRASHED = "the process ended while it handled this record, or sent no heartbeat within the session timeout"
-_MAX_ERROR_BYTES = 1024
 
 
 class Handling:
@@ -118,8 +116,7 @@ class Handling:
             raise failure or AssertionError("only a member with a dead-letter topic counts crashes")
         if not await member._current.confirm_lease(member._cancel):
             return False
-        reason = _CRASHED if failure is None else f"{type(failure).__name__}: {failure}"
-        await self._send_dead_letter(self._producer, record, attempts, reason)
+        await self._send_dead_letter(self._producer, record, attempts, _CRASHED if failure is None else failure)
         return True
 
     async def _attempt(self, record: Record) -> Exception | None:
@@ -166,22 +163,11 @@ class Handling:
                 return None
             raise
 
-    async def _send_dead_letter(self, producer: BaseProducer, record: Record, attempts: int, reason: str) -> None:
+    async def _send_dead_letter(
+        self, producer: BaseProducer, record: Record, attempts: int, cause: Exception | str
+    ) -> None:
         member = self._member
-        values = {
-            "topic": member._topic,
-            "group": member._group,
-            "id": record.id,
-            "attempts": str(attempts),
-            "error": reason.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"),
-        }
-        kept = [header for header in record.headers if not header[0].startswith(_PREFIX)]
-        letter, size = encode_record(record.value, record.key, kept, record._wire.time, record.tombstone)
-        if grown := add_headers(letter, size, {_PREFIX + name: value.encode() for name, value in values.items()}):
-            size = grown
-        else:
-            letter, size = encode_record(record.value, record.key, record.headers, record._wire.time, record.tombstone)
-            logger.warning("a dead letter for topic %s has no room for its headers: %s", self._topic, values)
+        letter, size = encode_dead_letter(member._topic, member._group, record, attempts, cause)
         await producer._send(letter, size, record.key, member._cancel)
         self._log_dead_letters(self._log.add())
 

@@ -20,6 +20,8 @@ Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
 # An upper bound on the protobuf framing of a record, and of each of its headers.
 _FRAMING_BYTES = 40
 _MAX_BYTES, _MAX_HEADERS = 1 << 20, 64
+_DEAD_LETTER_PREFIX = "malachi-dead-letter-"
+_MAX_ERROR_BYTES = 1024
 
 logger = logging.getLogger("malachi")
 
@@ -150,6 +152,26 @@ def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes
         return None
     record.headers.extend(Header(key=name, value=to_payload(value)) for name, value in headers.items())
     return size
+
+
+def encode_dead_letter(
+    topic: str, group: str, record: Record, attempts: int, cause: Exception | str
+) -> tuple[common_pb.Record, int]:
+    """Like `encode_record`. It adds headers about the failure, or logs them if there is no room."""
+    reason = cause if isinstance(cause, str) else f"{type(cause).__name__}: {cause}"
+    values = {
+        "topic": topic,
+        "group": group,
+        "id": record.id,
+        "attempts": str(attempts),
+        "error": reason.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"),
+    }
+    kept = [header for header in record.headers if not header[0].startswith(_DEAD_LETTER_PREFIX)]
+    letter, size = encode_record(record.value, record.key, kept, record._wire.time, record.tombstone)
+    if grown := add_headers(letter, size, {_DEAD_LETTER_PREFIX + name: text.encode() for name, text in values.items()}):
+        return letter, grown
+    logger.warning("a dead letter has no room for its headers: %s", values)
+    return encode_record(record.value, record.key, record.headers, record._wire.time, record.tombstone)
 
 
 def to_timestamp(name: str, time: datetime) -> Timestamp:
