@@ -1,6 +1,16 @@
 import { AccessMode } from "@malachilog/client/v1/access_pb";
 import { useQuery } from "@tanstack/react-query";
-import { Activity, KeyRound, Layers, LogOut, type LucideIcon, SlidersHorizontal, SunMoon, Users } from "lucide-react";
+import {
+  Activity,
+  GitCommitHorizontal,
+  KeyRound,
+  Layers,
+  LogOut,
+  type LucideIcon,
+  SlidersHorizontal,
+  SunMoon,
+  Users,
+} from "lucide-react";
 import { type ReactNode, useEffect, useRef } from "react";
 import { Link, Redirect, Route, Switch, useLocation } from "wouter";
 import { Access } from "./access/Access";
@@ -20,6 +30,7 @@ import { Policies } from "./policies/Policies";
 import { Policy } from "./policies/Policy";
 import { Topic } from "./topics/Topic";
 import { Topics } from "./topics/Topics";
+import { Transactions } from "./transactions/Transactions";
 import { Empty, Logo, Notice, Page } from "./ui/elements";
 import { Boundary, Loaded } from "./ui/Loaded";
 
@@ -67,6 +78,7 @@ function Shell({ error }: { error: Error | null }): ReactNode {
           {caller.can("view") && item("/", "Overview", Activity)}
           {item("/topics", "Topics", Layers)}
           {caller.canSeeAnyGroup && item("/groups", "Consumer groups", Users)}
+          {caller.can("view") && item("/transactions", "Transactions", GitCommitHorizontal)}
           {caller.canSeePolicies && item("/policies", "Policies", SlidersHorizontal)}
           {item("/access", "Access", KeyRound)}
         </nav>
@@ -109,6 +121,7 @@ function Routes(): ReactNode {
       <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
       <Route path="/groups" component={Groups} />
       <Route path="/groups/:topic/:group">{({ topic }) => <Group topic={topic} group={groupOfPath(path)} />}</Route>
+      <Route path="/transactions" component={Transactions} />
       <Route path="/policies" component={Policies} />
       <Route path="/policies/:name">{({ name }) => <Policy name={name} />}</Route>
       <Route path="/access" component={Access} />

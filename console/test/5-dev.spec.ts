@@ -1,11 +1,17 @@
 // The open single broker of `malachi dev`, which is what most people see first.
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { AdminService, Client, Consumer, GroupService, Producer } from "@malachilog/client";
+import { AccessMode, ClusterRole, WhoAmIResponseSchema } from "@malachilog/client/v1/access_pb";
 import {
   DescribeGroupRequestSchema,
   DescribeGroupResponseSchema,
   ListGroupsResponseSchema,
 } from "@malachilog/client/v1/group_pb";
+import {
+  GiveUpTransactionRequestSchema,
+  ListTransactionsResponseSchema,
+  Transaction_State,
+} from "@malachilog/client/v1/transaction_pb";
 import { expect, test } from "@playwright/test";
 import { execFileSync, spawn, spawnSync } from "node:child_process";
 import { randomInt } from "node:crypto";
@@ -233,4 +239,76 @@ devTest("a group's link leads to that group, whatever its name is", async ({ pag
     await expect(page.getByRole("heading", { level: 1 })).toHaveText(visibleName(name));
     await expect(page.getByRole("table", { name: "members" })).toContainText(`10.0.0.${i}`);
   }
+});
+
+devTest("transactions are listed, and ended only by the roles that may", async ({ page, url }) => {
+  devTest.skip(!process.env.CI && spawnSync("kcat", ["-V"]).status !== 0, "kcat is not installed");
+  const admin = new Client({ servers: [url], requestTimeoutMs: 60_000 }).service(AdminService);
+  await expect(() => admin.createTopic({ name: "orders", ifNotExists: true })).toPass();
+  const button = (name: string) => page.getByRole("button", { name, exact: true });
+  const rows = page.getByRole("table", { name: "transactions" }).locator("tbody tr");
+  await page.goto(url);
+  await page.getByRole("link", { name: "Transactions" }).click();
+  await expect(page.getByText("No transactions in progress")).toBeVisible();
+
+  // kcat commits at the end of its input, and reads that in blocks.
+  const id = "<b>billing</b>";
+  const args = ["-b", kafka, "-P", "-t", "orders", "-X", `transactional.id=${id}`];
+  const kcat = spawn("kcat", [...args, "-X", "transaction.timeout.ms=600000"], { stdio: ["pipe", "ignore", "ignore"] });
+  try {
+    kcat.stdin.write("hello\n".repeat(1000));
+    await expect(rows).toHaveText([/^<b>billing<\/b> Kafkaopen.*orders/]);
+    await button("Abort").click();
+    await expect(button("Abort transaction")).toBeDisabled();
+    await page.getByLabel("to confirm").fill(id);
+    await button("Abort transaction").click();
+    await expect(page.getByText("No transactions in progress")).toBeVisible();
+  } finally {
+    if (kcat.kill("SIGKILL")) await once(kcat, "exit");
+  }
+  await page.getByLabel("Show idle IDs").click();
+  await expect(rows).toHaveText([/idle, last aborted/]);
+
+  // A healthy broker has no stuck commit, and an open one has no roles.
+  const reply = (body: Uint8Array) => ({ contentType: "application/proto", body: Buffer.from(body) });
+  const cause = "<img src=x> is blocked";
+  const stuck = { id: " a\u202e", state: Transaction_State.COMMITTING, serial: 7n, groups: ["orders/team/app"], cause };
+  const grants = { cluster: ClusterRole.VIEW, transaction: ["billing-*"] };
+  await page.route("**/ListTransactions*", (route) => {
+    const transactions = [stuck, { id: "b", state: Transaction_State.OPEN }];
+    const list = create(ListTransactionsResponseSchema, { transactions });
+    return route.fulfill(reply(toBinary(ListTransactionsResponseSchema, list)));
+  });
+  await page.route("**/WhoAmI*", (route) => {
+    const me = create(WhoAmIResponseSchema, { mode: AccessMode.ENFORCE, grants });
+    return route.fulfill(reply(toBinary(WhoAmIResponseSchema, me)));
+  });
+  for (const [role, offered] of [
+    [ClusterRole.VIEW, []],
+    [ClusterRole.OPERATE, ["Abort"]],
+    [ClusterRole.ADMIN, ["Give up", "Abort"]],
+  ] as const) {
+    grants.cluster = role;
+    await page.reload();
+    await expect(rows.first()).toContainText(cause);
+    await expect(rows.getByRole("button")).toHaveText(offered);
+  }
+  await expect(rows.getByRole("link")).toHaveAttribute("href", "#/groups/orders/team%2Fapp");
+  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/transactions.png` });
+
+  // The confirmation is for the transaction that was shown, even if the ID has begun another.
+  await button("Give up").click();
+  Object.assign(stuck, { serial: 8n, cause: "another" });
+  await expect(rows.first()).toContainText("another");
+  await page.getByLabel("to confirm").fill(visibleName(stuck.id));
+  const [request] = await Promise.all([
+    page.waitForRequest(/GiveUpTransaction/),
+    button("Give up transaction").click(),
+  ]);
+  const sent = fromBinary(GiveUpTransactionRequestSchema, request.postDataBuffer() ?? Buffer.of());
+  expect([sent.id, sent.serial]).toEqual([stuck.id, 7n]);
+  await expect(page.getByRole("dialog").getByRole("alert")).toContainText("is not committing");
+
+  await page.goto(`${url}/#/access`);
+  await expect(page.getByText("transaction billing-*")).toBeVisible();
 });

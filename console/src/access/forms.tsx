@@ -26,6 +26,7 @@ const hints = {
   read: "Topics, without a group",
   consume: "TOPIC/GROUP; includes read",
   group: "Kafka groups; also needs consume",
+  transaction: "Transactional IDs and named producers",
   manage: "Topics, without their records",
   policy: "Policies for managed topics",
 };

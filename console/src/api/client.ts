@@ -9,6 +9,7 @@ import {
   GroupService,
   type Logger,
   MalachiError,
+  TransactionService,
 } from "@malachilog/client";
 import { isRefusal, refreshSession } from "./oidc";
 import { loadSession, saveSession } from "./session";
@@ -71,6 +72,7 @@ export const admin = client.service(AdminService);
 export const compaction = client.service(CompactionService);
 export const fetcher = client.service(FetchService);
 export const groups = client.service(GroupService);
+export const transactions = client.service(TransactionService);
 
 /** Options for a change, which may take longer than a query. */
 export const slow = { timeoutMs: 60_000 };
