@@ -55,6 +55,7 @@ func TestQuickStarts(t *testing.T) {
 	t.Run("Go", func(t *testing.T) {
 		t.Parallel()
 		runExample(t, root, server, "go run ./examples/go")
+		runExample(t, root, server, "go run ./examples/go/pipeline")
 	})
 	t.Run("generated code", func(t *testing.T) {
 		t.Parallel()
