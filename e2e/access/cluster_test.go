@@ -105,6 +105,7 @@ type caller struct {
 	api.GroupServiceClient
 	api.AdminServiceClient
 	api.AccessServiceClient
+	api.TransactionServiceClient
 }
 
 func (c *cluster) as(credential string, broker int, options ...connecthttp.Option) caller {
@@ -112,7 +113,7 @@ func (c *cluster) as(credential string, broker int, options ...connecthttp.Optio
 		c.Brokers[broker].URL(), options...))
 	return caller{
 		cc, api.NewProduceServiceClient(cc), api.NewFetchServiceClient(cc), api.NewGroupServiceClient(cc),
-		api.NewAdminServiceClient(cc), api.NewAccessServiceClient(cc),
+		api.NewAdminServiceClient(cc), api.NewAccessServiceClient(cc), api.NewTransactionServiceClient(cc),
 	}
 }
 

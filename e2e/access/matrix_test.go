@@ -14,6 +14,7 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
@@ -49,9 +50,14 @@ var allowed = map[string]string{
 	"SplitVnode AddVnode CancelVnodeSplit ReclaimBucket MoveBucket":                  "",
 	"PlanRestore RestorePolicies RestoreTopic AdoptTopic":                            "",
 	"PutUser DeleteUser ListUsers SetAccess GetAccessStatus":                         "",
-	"ListTopics":  "none write read consume other-group manage other-tenant policy view operate token",
-	"CreateToken": "none write read consume other-group manage other-tenant policy view operate",
-	"WhoAmI":      "none write read consume other-group manage other-tenant policy view operate token anonymous",
+	"Transact":          "write", // its other grants have their own test
+	"GetTransaction":    "transaction view operate",
+	"ListTransactions":  "view operate",
+	"AbortTransaction":  "operate",
+	"GiveUpTransaction": "",
+	"ListTopics":        "none write read consume other-group manage other-tenant policy transaction view operate token",
+	"CreateToken":       "none write read consume other-group manage other-tenant policy transaction view operate",
+	"WhoAmI":            "none write read consume other-group manage other-tenant policy transaction view operate token anonymous",
 }
 
 var principals = map[string]*v1.Grants{
@@ -62,6 +68,7 @@ var principals = map[string]*v1.Grants{
 	"other-group": {Consume: []string{"shop.*/g2"}},
 	"manage":      {Manage: []string{"shop.*"}},
 	"policy":      {Policy: []string{"*"}},
+	"transaction": {Transaction: []string{"shop.*"}},
 	"view":        {Cluster: v1.ClusterRole_VIEW},
 	"operate":     {Cluster: v1.ClusterRole_OPERATE},
 	"admin":       {Cluster: v1.ClusterRole_ADMIN},
@@ -99,9 +106,14 @@ func procedureOf(m protoreflect.MethodDescriptor) string {
 // call sends a request that names a missing topic, and has an invalid nonce so that it creates
 // nothing.
 func (c caller) call(ctx context.Context, m protoreflect.MethodDescriptor) error {
+	return c.callAbout(ctx, m, "shop.none")
+}
+
+// callAbout is call for another topic, which is also the name of a transactional ID.
+func (c caller) callAbout(ctx context.Context, m protoreflect.MethodDescriptor, topic string) error {
 	request, fields := dynamicpb.NewMessage(m.Input()), m.Input().Fields()
 	for name, value := range map[protoreflect.Name]string{
-		"topic": "shop.none", "topics": "shop.none", "name": "shop.none", "group": "g", "nonce": strings.Repeat("?", 999),
+		"topic": topic, "topics": topic, "name": topic, "id": topic, "group": "g", "nonce": strings.Repeat("?", 999),
 	} {
 		switch f := fields.ByName(name); {
 		case f == nil:
@@ -112,6 +124,9 @@ func (c caller) call(ctx context.Context, m protoreflect.MethodDescriptor) error
 		default:
 			request.Set(f, protoreflect.ValueOf(value))
 		}
+	}
+	if m.Name() == "Transact" {
+		proto.Merge(request, &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic}}})
 	}
 	spec := connect.Spec{StreamType: connect.StreamTypeUnary, Schema: m, Procedure: procedureOf(m)}
 	if m.Options().(*descriptorpb.MethodOptions).GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS {

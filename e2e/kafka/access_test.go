@@ -147,6 +147,7 @@ func TestDescribeACLsShowsTheGrantsToAnAdmin(t *testing.T) {
 	c := startEnforcing(t)
 	userKey := c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{
 		Write: []string{"shop.*"}, Consume: []string{"orders/a", "orders/b"}, Group: []string{"a%2Cb"},
+		Transaction: []string{"app-*"},
 	}})
 	adminKey, _ := newKey("admin")
 	describe := func(key string, name *string) (got []string) {
@@ -178,7 +179,8 @@ func TestDescribeACLsShowsTheGrantsToAnAdmin(t *testing.T) {
 	}
 	all := []string{
 		"User:app WRITE TOPIC PREFIXED shop.", "User:app READ TOPIC LITERAL orders", "User:app READ GROUP LITERAL a,b",
-		"User:app DELETE GROUP LITERAL a,b",
+		"User:app DELETE GROUP LITERAL a,b", "User:app WRITE TRANSACTIONAL_ID PREFIXED app-",
+		"User:app DESCRIBE TRANSACTIONAL_ID PREFIXED app-",
 	}
 	for _, c := range [][2][]string{
 		{describe(adminKey, nil), all}, {describe(adminKey, new("shop.carts")), all[:1]},

@@ -72,6 +72,10 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"group":   grantSet(access.Group, "Patterns of Kafka groups to use. Needs feature level 15."),
 			"manage":  grantSet(access.Manage, "Topic patterns to create, change and delete, with their groups."),
 			"policy":  grantSet(access.Policy, "Patterns of policies that topics may be bound to, besides `default`."),
+			"transaction": grantSet(
+				access.Transaction,
+				"Patterns of transactional IDs to use, as a Kafka producer or a named native one. Needs feature level 19.",
+			),
 			"cluster": schema.StringAttribute{
 				Optional: true, Validators: parsedBy(parseRole),
 				Description: "Role on the whole cluster: `view`, `operate` or `admin`.",
@@ -141,6 +145,11 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 	for _, element := range conditions.Elements() {
 		text, _ := element.(types.String) // empty if it is unknown
 		planned.Claims = append(planned.Claims, text.ValueString())
+	}
+	var transactions types.Set
+	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("transaction"), &transactions)...)
+	if len(transactions.Elements()) > 0 {
+		planned.Grants = access.Grants{{Action: access.Transaction}}
 	}
 	if planned.Level() > usersLevel {
 		u.cluster.requireLevel(ctx, planned.Level(), &resp.Diagnostics)

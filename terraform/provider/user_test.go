@@ -64,6 +64,8 @@ resource "malachi_user" "shop" {
   read_rate  = "off"
   open_calls = 50
   ranges     = 64
+
+  transaction = ["billing-*"]
 }
 data "malachi_cluster" "this" {}
 output "mode" {
@@ -78,6 +80,7 @@ output "mode" {
 		Grants: &v1.Grants{
 			Write: []string{"audit", "shop.*"}, Consume: []string{"shop.orders/billing"}, Manage: []string{"shop.*"},
 			Group: []string{"billing"}, Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,
+			Transaction: []string{"billing-*"},
 		},
 		Keys: []*v1.ApiKey{
 			{

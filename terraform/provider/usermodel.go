@@ -17,21 +17,22 @@ import (
 
 // userModel holds a malachi_user whose configured values are all known. A nil list is null.
 type userModel struct {
-	Name      string       `tfsdk:"name"`
-	Write     []string     `tfsdk:"write"`
-	Read      []string     `tfsdk:"read"`
-	Consume   []string     `tfsdk:"consume"`
-	Group     []string     `tfsdk:"group"`
-	Manage    []string     `tfsdk:"manage"`
-	Policy    []string     `tfsdk:"policy"`
-	Cluster   types.String `tfsdk:"cluster"`
-	OIDC      []string     `tfsdk:"oidc"`
-	Keys      []keyModel   `tfsdk:"keys"`
-	WriteRate types.String `tfsdk:"write_rate"`
-	ReadRate  types.String `tfsdk:"read_rate"`
-	OpenCalls types.Int64  `tfsdk:"open_calls"`
-	Ranges    types.Int64  `tfsdk:"ranges"`
-	Version   types.Int64  `tfsdk:"version"`
+	Name        string       `tfsdk:"name"`
+	Write       []string     `tfsdk:"write"`
+	Read        []string     `tfsdk:"read"`
+	Consume     []string     `tfsdk:"consume"`
+	Group       []string     `tfsdk:"group"`
+	Transaction []string     `tfsdk:"transaction"`
+	Manage      []string     `tfsdk:"manage"`
+	Policy      []string     `tfsdk:"policy"`
+	Cluster     types.String `tfsdk:"cluster"`
+	OIDC        []string     `tfsdk:"oidc"`
+	Keys        []keyModel   `tfsdk:"keys"`
+	WriteRate   types.String `tfsdk:"write_rate"`
+	ReadRate    types.String `tfsdk:"read_rate"`
+	OpenCalls   types.Int64  `tfsdk:"open_calls"`
+	Ranges      types.Int64  `tfsdk:"ranges"`
+	Version     types.Int64  `tfsdk:"version"`
 }
 
 type keyModel struct {
@@ -89,7 +90,7 @@ func (m userModel) toAPI() (*v1.User, error) {
 		Name: m.Name, Oidc: m.OIDC,
 		Grants: &v1.Grants{
 			Write: m.Write, Read: m.Read, Consume: m.Consume, Manage: m.Manage, Policy: m.Policy, Cluster: role,
-			Group: m.Group,
+			Group: m.Group, Transaction: m.Transaction,
 		},
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: write, ReadBytesPerSecond: read, OpenCalls: uint32(m.OpenCalls.ValueInt64()),
@@ -108,19 +109,20 @@ func (m userModel) toAPI() (*v1.User, error) {
 func (m userModel) refreshedFrom(u *v1.User) userModel {
 	g, limits := u.GetGrants(), u.GetLimits()
 	out := userModel{
-		Name:      u.GetName(),
-		Write:     refreshList(m.Write, g.GetWrite()),
-		Read:      refreshList(m.Read, g.GetRead()),
-		Consume:   refreshList(m.Consume, g.GetConsume()),
-		Group:     refreshList(m.Group, g.GetGroup()),
-		Manage:    refreshList(m.Manage, g.GetManage()),
-		Policy:    refreshList(m.Policy, g.GetPolicy()),
-		OIDC:      refreshList(m.OIDC, u.GetOidc()),
-		WriteRate: refreshRate(m.WriteRate, limits.GetWriteBytesPerSecond()),
-		ReadRate:  refreshRate(m.ReadRate, limits.GetReadBytesPerSecond()),
-		OpenCalls: refreshCount(m.OpenCalls, limits.GetOpenCalls()),
-		Ranges:    refreshCount(m.Ranges, limits.GetRanges()),
-		Version:   types.Int64Value(int64(u.GetVersion())),
+		Name:        u.GetName(),
+		Write:       refreshList(m.Write, g.GetWrite()),
+		Read:        refreshList(m.Read, g.GetRead()),
+		Consume:     refreshList(m.Consume, g.GetConsume()),
+		Group:       refreshList(m.Group, g.GetGroup()),
+		Transaction: refreshList(m.Transaction, g.GetTransaction()),
+		Manage:      refreshList(m.Manage, g.GetManage()),
+		Policy:      refreshList(m.Policy, g.GetPolicy()),
+		OIDC:        refreshList(m.OIDC, u.GetOidc()),
+		WriteRate:   refreshRate(m.WriteRate, limits.GetWriteBytesPerSecond()),
+		ReadRate:    refreshRate(m.ReadRate, limits.GetReadBytesPerSecond()),
+		OpenCalls:   refreshCount(m.OpenCalls, limits.GetOpenCalls()),
+		Ranges:      refreshCount(m.Ranges, limits.GetRanges()),
+		Version:     types.Int64Value(int64(u.GetVersion())),
 	}
 	if g.GetCluster() != v1.ClusterRole_CLUSTER_ROLE_UNSPECIFIED {
 		out.Cluster = types.StringValue(strings.ToLower(g.GetCluster().String()))

@@ -105,6 +105,7 @@ func listACLs(user *v1.User) (out []acl) {
 		}
 	}
 	const topic, group, cluster = kmsg.ACLResourceTypeTopic, kmsg.ACLResourceTypeGroup, kmsg.ACLResourceTypeCluster
+	const transactionalID = kmsg.ACLResourceTypeTransactionalId
 	grants, _ := gate.ParseGrants(user.GetGrants()) // they are stored, and so valid
 	for _, g := range grants {
 		switch g.Action {
@@ -117,14 +118,18 @@ func listACLs(user *v1.User) (out []acl) {
 				kmsg.ACLOperationAlterConfigs)
 		case access.Group:
 			allow(group, g.Name, kmsg.ACLOperationRead, kmsg.ACLOperationDelete)
+		case access.Transaction:
+			allow(transactionalID, g.Name, kmsg.ACLOperationWrite, kmsg.ACLOperationDescribe)
 		case access.View, access.Operate:
 			allow(cluster, "kafka-cluster", kmsg.ACLOperationDescribe, kmsg.ACLOperationDescribeConfigs)
 			allow(topic, "*", kmsg.ACLOperationDescribe, kmsg.ACLOperationDescribeConfigs)
 			allow(group, "*", kmsg.ACLOperationDescribe)
+			allow(transactionalID, "*", kmsg.ACLOperationDescribe)
 		case access.Admin:
 			allow(cluster, "kafka-cluster", kmsg.ACLOperationAll)
 			allow(topic, "*", kmsg.ACLOperationAll)
 			allow(group, "*", kmsg.ACLOperationAll)
+			allow(transactionalID, "*", kmsg.ACLOperationAll)
 		case access.Policy:
 		}
 	}

@@ -34,6 +34,8 @@ func addGrantFlags(cmd *cobra.Command) *grantFlags {
 	fl.StringSliceVar(&f.patterns.Read, "read", nil, "read these `TOPICS` without a consumer group")
 	fl.StringSliceVar(&f.patterns.Consume, "consume", nil, "consume as a member of `TOPIC/GROUP`; includes --read")
 	fl.StringSliceVar(&f.patterns.Group, "group", nil, "use these Kafka `GROUPS`; their offsets also need --consume")
+	fl.StringSliceVar(&f.patterns.Transaction, "transaction", nil,
+		"use these transactional `IDS`, as a Kafka producer or a named native one")
 	fl.StringSliceVar(&f.patterns.Manage, "manage", nil,
 		"create, change and delete these `TOPICS` and their groups, without access to records")
 	fl.StringSliceVar(&f.patterns.Policy, "policy", nil, "bind topics to these `POLICIES`, besides default")
@@ -56,7 +58,7 @@ func (f *grantFlags) parse() (access.Grants, error) {
 	f.patterns.Cluster = v1.ClusterRole(v1.ClusterRole_value[strings.ToUpper(f.cluster.Value)])
 	g := &f.patterns
 	for _, list := range [][]string{
-		g.GetWrite(), g.GetRead(), g.GetConsume(), g.GetGroup(), g.GetManage(), g.GetPolicy(),
+		g.GetWrite(), g.GetRead(), g.GetConsume(), g.GetGroup(), g.GetTransaction(), g.GetManage(), g.GetPolicy(),
 	} {
 		for i, pattern := range list {
 			list[i] = strings.TrimSpace(pattern)
@@ -69,7 +71,8 @@ func (f *grantFlags) parse() (access.Grants, error) {
 func (f *grantFlags) parseSome() (access.Grants, error) {
 	grants, err := f.parse()
 	if err == nil && len(grants)+len(f.claims)+len(f.subjects) == 0 {
-		err = exit.Usage("name a grant with --write, --read, --consume, --group, --manage, --policy or --cluster")
+		err = exit.Usage(
+			"name a grant with --write, --read, --consume, --group, --transaction, --manage, --policy or --cluster")
 	}
 	return grants, err
 }
