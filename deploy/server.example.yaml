@@ -214,6 +214,14 @@ disable_console: false
 # retries are still deduplicated for an hour, from the bucket.
 producer_expiry: 1h
 
+# Highest `transaction.timeout.ms` that a Kafka producer may ask for. Flink's default is one hour.
+# An open transaction holds disk space until it ends. Use the same value on all brokers.
+transaction_max_timeout: 1h
+
+# Staged bytes of one Kafka transaction, above which its batches are refused. A commit takes longer
+# the more it has to publish. Use the same value on all brokers.
+transaction_max_bytes: 2GiB
+
 # How long objects stay in the bucket after their segment or topic is deleted.
 delete_grace: 24h
 

@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/journal"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -204,7 +205,8 @@ func metricsPage(t *testing.T) string {
 func limitsPage(*testing.T) string {
 	var out strings.Builder
 	out.WriteString("# Limits\n\n" +
-		"Limits are not configurable. For hardware requirements, see [sizing](../sizing.md).\n\n" +
+		"These limits are not configurable. The timeout and the size of a Kafka transaction are\n" +
+		"[settings](configuration.md). For hardware requirements, see [sizing](../sizing.md).\n\n" +
 		"## Requests\n\n" +
 		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
 		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
@@ -216,6 +218,7 @@ func limitsPage(*testing.T) string {
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
 		storage.LimitFilter, storage.LimitFilterHeaders,
+		storage.LimitTransactionTopics, storage.LimitTransactionalID, transaction.LimitRecord,
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		topicconfig.LimitLabels, topicconfig.LimitLabelKey, topicconfig.LimitLabelValue,
 	} {
@@ -246,6 +249,8 @@ func limitsPage(*testing.T) string {
 		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
 		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
+		{"bytes of metadata of all transactional IDs; a user gets three quarters of what the others leave",
+			transaction.MaxBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"users", access.MaxUsers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes of all users together", access.MaxStateBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"grants of a user or token", access.MaxGrants, v1.Reason_LIMIT_EXCEEDED},

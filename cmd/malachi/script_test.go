@@ -72,8 +72,8 @@ func TestScripts(t *testing.T) {
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"code": cmdCode, "ready": cmdReady, "grab": cmdGrab, "newer": cmdNewer, "busy": cmdBusy, "cert": cmdCert,
-			"eventually": cmdEventually,
-			"ports":      func(ts *testscript.TestScript, _ bool, args []string) { cmdPorts(t, ts, args) },
+			"eventually": cmdEventually, "transact": cmdTransact, "begin": cmdBegin,
+			"ports": func(ts *testscript.TestScript, _ bool, args []string) { cmdPorts(t, ts, args) },
 		},
 	})
 }

@@ -34,7 +34,8 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 		ValidArgsFunction: session.CompleteTopic,
 		Aliases:           []string{"ls"},
 		Short:             "List the segments of a topic or a data directory",
-		Long: `List a topic's segments from the cluster's metadata.
+		Long: `List a topic's segments from the cluster's metadata. The topic .transactions
+holds the staged records of transactions.
 
 With --data, list the segment files of a stopped broker instead; TOPIC is then
 optional. A file without a valid footer is shown as open, without an end.`,

@@ -36,7 +36,7 @@ const listPage = 1000
 func Commands(std terminal.Streams, deps broker.Deps) []*cobra.Command {
 	return []*cobra.Command{
 		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
-		newCluster(std, deps), newBroker(std), newRange(std), newVnode(std),
+		newCluster(std, deps), newBroker(std), newRange(std), newVnode(std), newTransaction(std),
 	}
 }
 

@@ -52,13 +52,13 @@ func newBundle(std terminal.Streams, version string) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use: "bundle", Short: "Write cluster diagnostics to an archive",
-		Long: `Write a .tar.gz file with the cluster's status, policies, topics and ranges, and
-each broker's metrics, readiness and goroutines.
+		Long: `Write a .tar.gz file with the cluster's status, policies, topics, ranges and
+unfinished transactions, and each broker's metrics, readiness and goroutines.
 
 The bundle contains no records, and likely secrets are redacted. It does contain
-the names of topics, brokers and buckets. The file MISSING lists anything that
-could not be collected. With access control, goroutines need the cluster role
-admin, and the rest needs view.`,
+the names of topics, transactions, brokers and buckets. The file MISSING lists
+anything that could not be collected. With access control, goroutines need the
+cluster role admin, and the rest needs view.`,
 		Example: `  malachi debug bundle
   journalctl -u malachi > broker.log
   malachi debug bundle --config /etc/malachi/server.yaml --log broker.log`,
@@ -243,6 +243,11 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 	addResponse(ctx, b, s, "policies.json", malachiv1connect.AdminServiceClient.ListPolicies, &v1.ListPoliciesRequest{})
 	addResponse(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus,
 		&v1.GetTieringStatusRequest{})
+	addResponse(ctx, b, s, "transactions.json", func(
+		_ malachiv1connect.AdminServiceClient, ctx context.Context, req *v1.ListTransactionsRequest,
+	) (*v1.ListTransactionsResponse, error) {
+		return s.Transactions().ListTransactions(ctx, req)
+	}, &v1.ListTransactionsRequest{})
 	b.addTopics(ctx, s)
 	addresses := map[string]string{}
 	for _, broker := range status.GetBrokers() {
