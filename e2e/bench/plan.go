@@ -118,6 +118,8 @@ func parseEntry(workloadName, text string, rounds int) (entry, error) {
 		return e, fmt.Errorf("target %q: only malachi and malachi-tls can run %s", text, w.Name)
 	case w.Partitions && !strings.Contains(e.kind, report.Kafka):
 		return e, fmt.Errorf("target %q: only malachi-kafka, kafka and kafka-fsync can run %s", text, w.Name)
+	case w.Transactions && !e.isMalachi() && !strings.Contains(e.kind, report.Kafka):
+		return e, fmt.Errorf("target %q: only Malachi and Kafka can run %s", text, w.Name)
 	case w.Reads && e.kind == report.Loop:
 		return e, fmt.Errorf("target %q cannot run %s: use it with w1 to w4", text, w.Name)
 	}

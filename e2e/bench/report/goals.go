@@ -46,6 +46,13 @@ func goals() []goal {
 		{"against Kafka without fsync", "keyed", Records, MalachiKafka, Kafka, atLeast, 1},
 		{"seconds until all are writable", "ranges", Seconds, MalachiKafka, "", atMost, 15},
 		{"CPU per failed partition, ms", "ranges", CPUPerRange, MalachiKafka, "", atMost, 2},
+		{"p50 against a plain write", "t1", P50, Malachi, "w1:" + Malachi, atMost, 8},
+		{"against plain writes", "t2", Megabytes, MalachiKafka, "w2:" + MalachiKafka, atLeast, 0.4},
+		{"against Kafka with fsync", "t2", Megabytes, MalachiKafka, KafkaFsync, atLeast, 1},
+		{"commits a second", "t5", Records, MalachiKafka, "", atLeast, 500},
+		{"against Kafka with fsync", "t5", Records, MalachiKafka, KafkaFsync, atLeast, 1},
+		{"seconds until all is published", "commit", Seconds, MalachiKafka, "", atMost, 30},
+		{"seconds until the publication resumes", "commit-kill", PauseSeconds, MalachiKafka, "", atMost, 10},
 		{"resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
 		{"cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
 	}

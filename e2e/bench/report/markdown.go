@@ -123,6 +123,12 @@ func (rs Results) Markdown() string {
 			{"CPU per record, µs", "keyed", CPUPerRecord}, {"until the group has caught up, s", "keyed", BehindSeconds},
 			{"failover, s", "ranges", Seconds}, {"CPU per failed partition, ms", "ranges", CPUPerRange},
 		}),
+		figures("Transactions", []column{
+			{"one record, p50 in ms", "t1", P50}, {"a commit every 100 ms, MB/s", "t2", Megabytes},
+			{"50 producers, commits/s", "t5", Records}, {"their plain writes/s", "w5", Records},
+			{"large commit, s", "commit", Seconds}, {"peak MB of a broker", "commit", PeakMB},
+			{"longest pause after a kill, s", "commit-kill", PauseSeconds},
+		}),
 		figures("Cores used by the kernel's threads and unrelated processes", writeColumns(OtherCores)),
 		figures("Cores used by the JIT compiler", writeColumns(JITCores)),
 		rs.failureTable(),

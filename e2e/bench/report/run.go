@@ -28,6 +28,7 @@ const (
 	JITCores      = "jit_cores"
 	OtherCores    = "other_cores"
 	ResidentMB    = "server_resident_mb"
+	PeakMB        = "server_peak_mb"
 	UploadedShare = "uploaded_share"
 	EvictedShare  = "evicted_share"
 	CreateSeconds = "create_s"

@@ -37,6 +37,9 @@ func (KafkaListener) Connect(options ...kgo.Opt) (*kgo.Client, error) {
 	return newKafkaClient(listenerPort, options...)
 }
 
+// NodeAt returns the broker whose Kafka listener has a port.
+func (l KafkaListener) NodeAt(port int32) *Process { return l.servers[port-listenerPort] }
+
 // NewProducer implements Cluster.
 func (KafkaListener) NewProducer(context.Context, string) (Producer, error) {
 	return newKafkaProducer(listenerPort)

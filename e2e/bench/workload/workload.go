@@ -50,19 +50,29 @@ type Workload struct {
 	Tiers bool
 	// Partitions is true if the cluster must be a target.Partitioned.
 	Partitions bool
+	// Transactions is true if the cluster must be a *target.Malachi or a target.Partitioned.
+	Transactions bool
 	// Restarts is true if servers are restarted, which undoes their warm-up.
 	Restarts bool
 	// Run creates its own topics. It returns no metrics if any write fails.
 	Run func(context.Context, Config, target.Cluster) (report.Metrics, error)
 }
 
-// All returns the workloads. The first four are the plain write loads.
+// All returns the workloads. The first four are the plain write loads. t1, t2 and t5 are w1, w2
+// and w5 in transactions.
 func All() []Workload {
+	many := closedLoop{producers: 50, size: 1024, inFlight: 1}
 	return []Workload{
 		{Name: "w1", Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.measure},
 		{Name: "w2", Run: pipelined().measure},
 		{Name: "w3", Run: closedLoop{producers: 16, size: 1024, inFlight: 1, batch: 100}.measure},
 		{Name: "w4", Run: closedLoop{producers: 1, size: 100, inFlight: 1000}.measure},
+		{Name: "w5", Run: many.measure},
+		{Name: "t1", Transactions: true, Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.inTransactions(0)},
+		{Name: "t2", Partitions: true, Run: pipelined().inTransactions(100 * time.Millisecond)},
+		{Name: "t5", Transactions: true, Run: many.inTransactions(0)},
+		{Name: "commit", Partitions: true, Restarts: true, Run: largeCommit{}.measure},
+		{Name: "commit-kill", Partitions: true, Restarts: true, Run: largeCommit{kills: true}.measure},
 		{Name: "steady", Reads: true, Tiers: true, Run: measureSteadyState},
 		{Name: "idle", Reads: true, Run: measureIdle},
 		{Name: "backlog", Reads: true, Restarts: true, Run: measureBacklog},
