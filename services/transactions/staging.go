@@ -18,17 +18,11 @@ var ErrDiskShort = fmt.Errorf("the free disk space is reserved for committed tra
 // ReadEnd implements transaction.Env. It waits for a failover.
 func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error) {
 	for n := 0; ; n++ {
-		t, err := e.cp.ReadTopic(ctx, transaction.StagingTopic) // the cache can lack a segment
+		r, err := e.readStagingRange(ctx, number)
 		if err != nil {
 			return transaction.Span{}, err
 		}
-		r := t.RangeAt(partition.PositionOf(number))
-		end := r.SealedEnd
-		if r.State != metadata.RangeActive {
-			err = fmt.Errorf("range %s is being sealed after a recovery", r.ID)
-		} else if r.Open != nil {
-			end, err = e.deps.Replicas.Latest(ctx, r.Open)
-		}
+		end, err := e.askForEnd(ctx, r)
 		if err == nil {
 			return transaction.Span{Range: r.ID, Start: end.Next(), End: end.Next()}, nil
 		}
@@ -37,6 +31,35 @@ func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error
 				number, storage.Text(err), storage.ErrUnavailable)
 		}
 	}
+}
+
+func (s *Service) readStagingRange(ctx context.Context, number int32) (*metadata.Range, error) {
+	t, err := s.cp.ReadTopic(ctx, transaction.StagingTopic)
+	if err != nil {
+		return nil, err
+	}
+	return t.RangeAt(partition.PositionOf(number)), nil
+}
+
+// askForEnd covers all batches that were acknowledged before the linearizable read of r. No later
+// segment existed then, so the primary need not contact a quorum.
+func (s *Service) askForEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
+	switch {
+	case r.State != metadata.RangeActive:
+		return 0, fmt.Errorf("range %s is being sealed after a recovery", r.ID)
+	case r.Open == nil:
+		return r.SealedEnd, nil
+	}
+	end, err := s.deps.Replicas.Committed(ctx, r.Open)
+	if err != nil || end != r.SealedEnd {
+		return end, err
+	}
+	// A broker also reports a segment as empty if that was sealed and its replica deleted.
+	again, err := s.readStagingRange(ctx, r.Partition.Number)
+	if err == nil && (again.Open == nil || again.Open.ID != r.Open.ID) {
+		err = storage.ErrStaleRoute
+	}
+	return end, err
 }
 
 // CheckRoom returns nil if an open Kafka transaction may stage more. Errors: ErrDiskShort,

@@ -49,7 +49,7 @@ type Config struct {
 
 // Replicas reads segments. See router.Router for the contracts.
 type Replicas interface {
-	Latest(context.Context, *metadata.Segment) (storage.End, error)
+	Committed(context.Context, *metadata.Segment) (storage.End, error)
 	Read(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
