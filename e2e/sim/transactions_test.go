@@ -36,7 +36,11 @@ func (r *run) transact(s step) string {
 // it was committed. Every other transactional ID has been used before.
 func (r *run) transactWithKafka(s step) string {
 	id := []string{"writer", r.uniqueName("writer")}[r.rng.IntN(2)]
-	options := []kgo.Opt{kgo.TransactionalID(id), kgo.TransactionTimeout(transactionTimeout), kgo.RetryTimeout(kafkaTime)}
+	options := []kgo.Opt{
+		kgo.TransactionalID(id),
+		kgo.TransactionTimeout(transactionTimeout),
+		kgo.RetryTimeout(kafkaTime),
+	}
 	if s[5] == "classic" {
 		options = append(options, kgo.MaxVersions(beforeKIP890()))
 	}

@@ -19,7 +19,9 @@ func ListPoliciesOf(st *root.State) *v1.ListPoliciesResponse {
 func ListTopicsOf(v *metadata.View) *v1.ListTopicsResponse {
 	out := &v1.ListTopicsResponse{}
 	for t := range v.Topics {
-		out.Topics = append(out.Topics, topicToProto(t))
+		if !t.IsStaging() {
+			out.Topics = append(out.Topics, topicToProto(t))
+		}
 	}
 	return out
 }

@@ -196,7 +196,10 @@ func (s *simulation) write(p *producer, events []*event) (offset int64, err erro
 		addition := Addition{Targets: []Target{e.topic.Target}, Begins: true}
 		if s.mode == classic {
 			add := addition
-			if _, err := call(s, func(b *broker) (Record, error) { return b.coordinator().Add(s.ctx, id, who, add) }); err != nil {
+			if _, err := call(
+				s,
+				func(b *broker) (Record, error) { return b.coordinator().Add(s.ctx, id, who, add) },
+			); err != nil {
 				return 0, err
 			}
 			addition.Begins = false
@@ -233,7 +236,10 @@ func (s *simulation) end(p *producer, events []*event, commit, bumps bool) error
 		s.asked[events[0].attempt] = events
 	}
 	id, who := p.id, p.who
-	next, err := call(s, func(b *broker) (Identity, error) { return b.coordinator().End(s.ctx, id, who, commit, bumps) })
+	next, err := call(
+		s,
+		func(b *broker) (Identity, error) { return b.coordinator().End(s.ctx, id, who, commit, bumps) },
+	)
 	if err != nil {
 		return err
 	}
@@ -267,7 +273,10 @@ func (s *simulation) commitWithKafka(p *producer, events []*event, generation, n
 	if err == nil && commit {
 		id, who := p.id, p.who
 		addition := Addition{
-			Positions: []Position{{Topic: inputTopic, Offsets: group.Offsets{{Next: int64(next)}}}}, Begins: s.mode != classic,
+			Positions: []Position{
+				{Topic: inputTopic, Offsets: group.Offsets{{Next: int64(next)}}},
+			},
+			Begins: s.mode != classic,
 		}
 		_, err = call(s, func(b *broker) (any, error) {
 			return nil, b.coordinator().AddPositions(s.ctx, id, who, addition, func(context.Context) (_, _ error) {
@@ -364,7 +373,11 @@ func (s *simulation) process(name string, w *worker) (err error) {
 		for i := at; i < next; i++ {
 			key := s.keys[i]
 			counts[key]++
-			events = append(events, s.newEvent(s.out, key, i, counts[key]), s.newEvent(s.changelog, key, i, counts[key]))
+			events = append(
+				events,
+				s.newEvent(s.out, key, i, counts[key]),
+				s.newEvent(s.changelog, key, i, counts[key]),
+			)
 		}
 		if s.mode == native {
 			req.Sequence, req.Digest, commit = req.Sequence+1, uint64(s.attempts), true

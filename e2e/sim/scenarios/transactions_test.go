@@ -94,12 +94,15 @@ func TestTransactionsTakeEffectOnceThroughFaults(t *testing.T) {
 				defer cancel()
 				m, err := sdk.ConsumeGroup(topic, "g", client.GroupConfig{Session: 4 * time.Second})
 				f.report(err)
-				f.checkTemporary(ctx, m.Process(ctx, func(_ context.Context, in []client.Record, out *client.Output) error {
-					for _, r := range in {
-						out.Add(copied, client.Record{Key: r.Key, Value: r.Value})
-					}
-					return nil
-				}))
+				f.checkTemporary(
+					ctx,
+					m.Process(ctx, func(_ context.Context, in []client.Record, out *client.Output) error {
+						for _, r := range in {
+							out.Add(copied, client.Record{Key: r.Key, Value: r.Value})
+						}
+						return nil
+					}),
+				)
 				return true
 			})
 		}

@@ -23,8 +23,11 @@ func TestNewOwnerStartsAfterThePendingTransaction(t *testing.T) {
 		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
 	})
 	c.apply(&metadata.UpdateTopic{
-		Name: "orders", UID: topic, Nonce: metadata.Nonce{3}, ExpectVersion: c.machine.View().TopicByUID(topic).MetaVersion,
-		Update: topicconfig.Update{Transactions: topicconfig.Input},
+		Name:          "orders",
+		UID:           topic,
+		Nonce:         metadata.Nonce{3},
+		ExpectVersion: c.machine.View().TopicByUID(topic).MetaVersion,
+		Update:        topicconfig.Update{Transactions: topicconfig.Input},
 	})
 	join := func() (*v1.JoinResponse, group.Place) {
 		res, err := s.Join(t.Context(), &v1.JoinRequest{Topic: "orders", Group: "bills"})
@@ -47,15 +50,23 @@ func TestNewOwnerStartsAfterThePendingTransaction(t *testing.T) {
 	if len(place.Positions) > 0 {
 		t.Errorf("while a transaction is pending, the cursor has %+v", place.Positions)
 	}
-	if _, err := s.Leave(t.Context(), &v1.LeaveRequest{Topic: "orders", Group: "bills", Member: waiting.Member}); err != nil {
+	if _, err := s.Leave(
+		t.Context(),
+		&v1.LeaveRequest{Topic: "orders", Group: "bills", Member: waiting.Member},
+	); err != nil {
 		t.Fatal(err)
 	}
 
 	s.deps.Await = func(context.Context, transaction.Barrier) error {
-		c.apply(&metadata.StorePositions{Commit: transaction.Commit{Generation: 1, Number: 1}, Positions: []transaction.Position{{
-			Topic: topic, Name: "orders", Group: "bills", At: []frontier.Position{{Range: first, Offset: 7}},
-			Origin: c.CachedGroup(metadata.GroupID{Topic: topic, Name: "bills"}).Origin,
-		}}})
+		c.apply(
+			&metadata.StorePositions{
+				Commit: transaction.Commit{Generation: 1, Number: 1},
+				Positions: []transaction.Position{{
+					Topic: topic, Name: "orders", Group: "bills", At: []frontier.Position{{Range: first, Offset: 7}},
+					Origin: c.CachedGroup(metadata.GroupID{Topic: topic, Name: "bills"}).Origin,
+				}},
+			},
+		)
 		return nil
 	}
 	if _, place = join(); len(place.Positions) != 1 || place.Positions[0].Offset != 7 {

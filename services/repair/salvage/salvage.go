@@ -25,6 +25,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
+	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -202,6 +204,14 @@ func (k *Keeper) saveReplica(held rangelog.Info, from storage.Offset) error {
 	if held.Written < held.End && held.Damaged == nil {
 		return fmt.Errorf("save replica %s: its journal is not applied yet: %w", held.ID, storage.ErrUnavailable)
 	}
+	start, _, err := k.Store.ReadRaw(held.ID, 0, int(min(copyBytes, held.Bytes)))
+	if err != nil {
+		return fmt.Errorf("save replica %s: %w", held.ID, err)
+	}
+	// A transaction is acknowledged once its topics have its records. Other staged ones may be aborted.
+	if h, _, err := segment.ParseHeader(start); err == nil && h.Topic == transaction.StagingTopic {
+		return nil
+	}
 	fill := func(f vfs.File) error {
 		for pos := int64(0); pos < held.Bytes; pos += copyBytes {
 			data, _, err := k.Store.ReadRaw(held.ID, pos, int(min(copyBytes, held.Bytes-pos)))
@@ -215,6 +225,6 @@ func (k *Keeper) saveReplica(held rangelog.Info, from storage.Offset) error {
 		return nil
 	}
 	name := nameSegmentFile(held.ID, from)
-	_, err, _ := k.copies.Do(name, func() (any, error) { return nil, k.Dir.saveFile(name, fill) })
+	_, err, _ = k.copies.Do(name, func() (any, error) { return nil, k.Dir.saveFile(name, fill) })
 	return err
 }
