@@ -107,7 +107,7 @@ func (p *processing) transformBatch(ctx context.Context, m *membership, batch []
 		return member.Failed, context.Cause(ctx)
 	case errors.Is(err, ErrOutcomeUnknown),
 		hasReason(err, malachiv1.Reason_MEMBER_GONE, malachiv1.Reason_STALE_SEQUENCE):
-		// Only a new member learns the true position: the broker makes it wait for this transaction.
+		// Only a new member learns the true position, because it waits for this transaction.
 		m.updateState(func(s *member.State) {
 			s.MarkLost(&Error{
 				Op: "process", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_MEMBER_GONE, cause: err,
