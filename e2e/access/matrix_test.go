@@ -57,7 +57,8 @@ var allowed = map[string]string{
 	"GiveUpTransaction": "",
 	"ListTopics":        "none write read consume other-group manage other-tenant policy transaction view operate token",
 	"CreateToken":       "none write read consume other-group manage other-tenant policy transaction view operate",
-	"WhoAmI":            "none write read consume other-group manage other-tenant policy transaction view operate token anonymous",
+	"WhoAmI": "none write read consume other-group manage other-tenant policy transaction view " +
+		"operate token anonymous",
 }
 
 var principals = map[string]*v1.Grants{

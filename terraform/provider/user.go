@@ -74,7 +74,8 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"policy":  grantSet(access.Policy, "Patterns of policies that topics may be bound to, besides `default`."),
 			"transaction": grantSet(
 				access.Transaction,
-				"Patterns of transactional IDs to use, as a Kafka producer or a named native one. Needs feature level 19.",
+				"Patterns of transactional IDs to use, as a Kafka producer or a named native one. "+
+					"Needs feature level 19.",
 			),
 			"cluster": schema.StringAttribute{
 				Optional: true, Validators: parsedBy(parseRole),
