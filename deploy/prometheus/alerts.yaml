@@ -151,6 +151,20 @@ groups:
         annotations:
           summary: "An unconfirmed change will delete records in {{ $value }} protected topics within a day"
           runbook: docs/alerts.md#malachideletionheld
+      - alert: MalachiTransactionStuck
+        expr: max by (malachi_cluster) (malachi_transactions_oldest_commit_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A committed transaction is not published after {{ $value | humanizeDuration }}"
+          runbook: docs/alerts.md#malachitransactionstuck
+      - alert: MalachiStagingLarge
+        expr: max by (malachi_cluster) (malachi_transactions_staged_bytes) > 8 * 2^30
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Transactions hold {{ $value | humanize1024 }}B of staged records"
+          runbook: docs/alerts.md#malachistaginglarge
       - alert: MalachiGroupBehind
         expr: max by (malachi_cluster, topic, group) (last_over_time(malachi_group_lag_seconds[5m])) > 3600
         for: 15m

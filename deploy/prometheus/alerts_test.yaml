@@ -29,6 +29,9 @@ tests:
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_retention_held_topics{instance="a"}', values: '1x120'}
+      - {series: 'malachi_transactions_oldest_commit_seconds{instance="a"}', values: '0x100 60+60x19'}
+      - {series: 'malachi_transactions_oldest_commit_seconds{instance="b"}', values: '0x120'}
+      - {series: 'malachi_transactions_staged_bytes{instance="a"}', values: '9000000000x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
@@ -65,7 +68,9 @@ tests:
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}
           - {labels: '{alertname="MalachiRangesBlocked"}', value: 1}
           - {labels: '{alertname="MalachiRedundancyLow"}', value: 1}
+          - {labels: '{alertname="MalachiStagingLarge"}', value: 1}
           - {labels: '{alertname="MalachiStorageFailed"}', value: 1}
+          - {labels: '{alertname="MalachiTransactionStuck"}', value: 1}
           - {labels: '{alertname="MalachiWritesFail"}', value: 1}
   - name: all is well, callers make mistakes, and no alert fires
     interval: 1m
@@ -94,6 +99,8 @@ tests:
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_retention_held_topics{instance="a"}', values: '0x120'}
+      - {series: 'malachi_transactions_oldest_commit_seconds{instance="a"}', values: '30x120'}
+      - {series: 'malachi_transactions_staged_bytes{instance="a"}', values: '2147483648x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}

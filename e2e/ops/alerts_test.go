@@ -199,7 +199,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	}
 }
 
-// The test produces and consumes first, also with a group, so that all series exist.
+// The test first uses a producer, a group and a transaction, so that all series exist.
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
@@ -214,6 +214,14 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	if err := c.Produce(ctx, "orders", client.Record{Value: []byte("coffee")}); err != nil {
 		t.Fatal(err)
 	}
+	testwait.NoError(t, "a transaction commits", func() error {
+		res, err := http.Post(cluster.Brokers[0].URL()+"/malachi.v1.TransactionService/Transact", "application/json",
+			strings.NewReader(`{"writes":[{"topic":"orders","records":[{"value":{"text":"tea"}}]}]}`))
+		if err == nil && (res.Body.Close() != nil || res.StatusCode != http.StatusOK) {
+			err = errors.New(res.Status)
+		}
+		return err
+	})
 	at := &v1.PollRequest{Topic: "orders", Group: "bills", WaitMs: 100}
 	testwait.NoError(t, "the group reads the record", func() error {
 		out, err := c.Groups().Poll(ctx, at)

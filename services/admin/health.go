@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/compact"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 const (
@@ -39,6 +40,7 @@ func (s *Service) GetClusterStatus(
 	policy, _ := s.deps.ControlPlane.CachedState().NamedPolicy(root.DefaultPolicy)
 	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
+	e.Transactions, e.Now = s.deps.Examiner.Transactions(), now()
 	var calls errgroup.Group // in an outage, each call uses up its timeout
 	calls.Go(func() (err error) {
 		e.Status, err = s.describeCluster(ctx, nil)
@@ -84,6 +86,8 @@ type Examiner struct {
 	DiskReserve func() uint64
 	// Lags returns the lag of the consumer groups that this broker coordinates.
 	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
+	// Transactions returns the cached table, or nil if it may be stale.
+	Transactions func() *transaction.Table
 	// AdviseSalvage is salvage.Dir.Advise.
 	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.

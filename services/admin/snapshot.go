@@ -15,7 +15,7 @@ func ListPoliciesOf(st *root.State) *v1.ListPoliciesResponse {
 	return out
 }
 
-// ListTopicsOf lists all topics of a shard's state, which need not be the current one.
+// ListTopicsOf lists the users' topics in a shard's state, which need not be the current one.
 func ListTopicsOf(v *metadata.View) *v1.ListTopicsResponse {
 	out := &v1.ListTopicsResponse{}
 	for t := range v.Topics {

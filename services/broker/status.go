@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 func (b *Broker) newClusterView() *admin.ClusterView {
@@ -56,6 +57,12 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
 		AdviseSalvage: b.salvageDir().Advise,
 		DiskReserve:   b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
+		Transactions: func() *transaction.Table {
+			if b.cp.CheckContact(transaction.StagingTopic) != nil { // its commits would only seem stuck
+				return nil
+			}
+			return b.cp.CachedTransactions()
+		},
 		Lags: func() (out []*intrav1.LaggingGroup, measured bool) {
 			all := b.groups.Lags()
 			for _, l := range all {
@@ -96,11 +103,13 @@ func (b *Broker) consoleURL() string {
 // storage.ErrDiskFull it still serves reads. Ready is safe for concurrent use, also before Run.
 func (b *Broker) Ready() error { return b.ops.Ready() }
 
-// TopicNames returns the sorted names of all topics in the cached metadata.
+// TopicNames returns the sorted names of the users' topics in the cached metadata.
 func (b *Broker) TopicNames() (out []string) {
 	for _, vnode := range b.cp.Vnodes() {
 		for _, t := range b.cp.CachedTopics(vnode) {
-			out = append(out, t.Name)
+			if !t.IsStaging() {
+				out = append(out, t.Name)
+			}
 		}
 	}
 	slices.Sort(out)
@@ -165,6 +174,17 @@ func countCoordinatedTopics(groups []controlplane.VnodeStatus) (n int) {
 	for _, v := range groups {
 		if v.Leader {
 			n += v.Topics
+		}
+	}
+	return n
+}
+
+// countUserTopics is countCoordinatedTopics without the staging topic.
+func (b *Broker) countUserTopics() int {
+	n := countCoordinatedTopics(b.cp.Status().Vnodes)
+	if staging, ok := b.cp.CachedTopic(transaction.StagingTopic); ok && n > 0 {
+		if leader, _ := b.cp.CoordinatorOf(staging.UID); leader == b.self {
+			n--
 		}
 	}
 	return n

@@ -245,7 +245,7 @@ func (b *Broker) registerGauges() error {
 		Disk:          b.readDiskSpace,
 		DiskReserve:   b.store.CheckSpace,
 		Serving:       func() int { return len(b.replicas.Serving()) },
-		Topics:        func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
+		Topics:        b.countUserTopics,
 		Leaderless:    func() int { return b.cp.Status().Leaderless },
 		Offline: func() (n int) {
 			for _, r := range b.cp.CachedState().Brokers {
@@ -272,6 +272,7 @@ func (b *Broker) registerGauges() error {
 			return s.Segments + s.Open + b.countSegmentsBehind(), s.Missing
 		},
 		Compaction:      func() telemetry.Compaction { return telemetry.Compaction(b.tier.Compact.Stats()) },
+		Transactions:    func() telemetry.Transactions { return telemetry.Transactions(b.transactions.Stats()) },
 		Reserved:        b.admission.Reserved,
 		Users:           b.gate.UserUsage,
 		Survey:          b.surveyor().Cached,

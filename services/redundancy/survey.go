@@ -111,6 +111,9 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 		return policy.WithReplication(int(seg.ReplicationFactor), int(seg.Quorum))
 	}
 	for _, r := range t.Owners() {
+		if r.Open == nil && t.IsStaging() { // few of its partitions are ever used
+			continue
+		}
 		p := policyOf(r.Open)
 		next := p.PlacementRules()
 		c := class{goal: placement.Goal{SpreadBy: p.SpreadBy}, minReplicas: next.Min}

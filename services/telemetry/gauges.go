@@ -57,6 +57,8 @@ type Gauges struct {
 	Tier func() Tier
 	// Compaction is the state of compaction and erasure.
 	Compaction func() Compaction
+	// Transactions is the state of transactions. If nil, their metrics are omitted.
+	Transactions func() Transactions
 	// CertificateEnds returns the TLS certificate's expiry. If nil, the gauge is omitted.
 	CertificateEnds func() time.Time
 }
@@ -135,10 +137,15 @@ func (s *instrumentSet) newGauge(name, unit, about string) metric.Int64Observabl
 	return c
 }
 
-// addCounter registers an observable counter without labels.
-func (s *instrumentSet) addCounter(name, unit, about string, read func(*snapshot) uint64) {
+func (s *instrumentSet) newCounter(name, unit, about string) metric.Int64ObservableCounter {
 	c, err := s.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(about))
 	s.add(c, err)
+	return c
+}
+
+// addCounter registers an observable counter without labels.
+func (s *instrumentSet) addCounter(name, unit, about string, read func(*snapshot) uint64) {
+	c := s.newCounter(name, unit, about)
 	s.reads = append(s.reads, func(o metric.Observer, l *snapshot) { o.ObserveInt64(c, int64(read(l))) })
 }
 
@@ -247,6 +254,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 		s.addCounter("malachi.kafka.offset_jumps", "{jump}",
 			"Times that a Kafka consumer skipped lost or expired offsets without an error.",
 			func(*snapshot) uint64 { return g.KafkaJumps() })
+	}
+	if g.Transactions != nil {
+		s.addTransactions(g.Transactions)
 	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)

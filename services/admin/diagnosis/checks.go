@@ -17,6 +17,7 @@ const (
 	maxUploadSeconds   = 14400
 	maxLagSeconds      = 3600
 	maxErasureSeconds  = 86400
+	maxCommitSeconds   = 60
 	minCertificateDays = 7
 	maxBadShare        = 0.01 // of failed batches, and of slow commits
 )
@@ -77,7 +78,7 @@ func (a *assessment) checkWrites() {
 	case len(blocked) > 0:
 		c := a.add("MalachiRangesBlocked", "Writes are blocked in %s, starting with topic %s.",
 			count(len(blocked), "range"), blocked[0].GetTopic())
-		c.Topic = blocked[0].GetTopic()
+		linkTopic(c, blocked[0].GetTopic())
 		c.Detail = blocked[0].GetBy()
 	case a.areBatchesFailing():
 		a.add("MalachiWritesFail", "More than 1%% of produced batches are failing.")
@@ -103,7 +104,7 @@ func (a *assessment) checkIncomplete() {
 	if topic := a.IncompleteTopic; topic != "" {
 		c := a.add("MalachiCopiesMissing", "A segment of topic %s has no complete replica left, so consumers "+
 			"cannot read past it.", topic)
-		c.Topic = topic
+		linkTopic(c, topic)
 		c.Detail = fmt.Sprintf("Run `malachi segment resolve %s %s` to see what is missing, and how to accept "+
 			"the loss.", topic, a.IncompleteSegment)
 	}

@@ -14,6 +14,8 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Evidence is what one broker knows about the cluster.
@@ -30,6 +32,9 @@ type Evidence struct {
 	Holds *v1.Reductions
 	// IncompleteTopic and IncompleteSegment name a sealed segment without a complete replica.
 	IncompleteTopic, IncompleteSegment string
+	// Transactions is the table of transactional IDs at the time Now. It may be nil.
+	Transactions *transaction.Table
+	Now          storage.Time
 }
 
 // assessment holds the facts that several checks share, and the causes found so far.
@@ -55,6 +60,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 		a.checkReplication()
 	}
 	a.checkIncomplete()
+	a.checkCommits()
 	a.checkHosts()
 	a.checkTiering()
 	a.checkCompaction()

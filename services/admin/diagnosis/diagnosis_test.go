@@ -11,6 +11,8 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 type (
@@ -73,6 +75,21 @@ func oldBroker(e *Evidence)  { delete(e.Reports, "b") }
 
 func held(e *Evidence) { e.Holds = &v1.Reductions{Count: 2, Topics: []*v1.Reduction{{Topic: "t"}}} }
 
+// committed adds a commit of this age, a later one, and an old open transaction.
+func committed(id string, seconds storage.Time) fault {
+	record := func(id string, state transaction.State, u transaction.Unfinished) transaction.Record {
+		return transaction.Record{ID: id, Stamp: 1, State: state, Unfinished: u}
+	}
+	return func(e *Evidence) {
+		e.Now = 1000e9
+		e.Transactions = transaction.NewTable(transaction.Commit{}, []transaction.Record{
+			record("!open", transaction.Open, transaction.Unfinished{}),
+			record("!later", transaction.Committing, transaction.Unfinished{Decided: e.Now - seconds*1e9/2}),
+			record(id, transaction.Committing, transaction.Unfinished{Decided: e.Now - seconds*1e9, Cause: "blocked"}),
+		})
+	}
+}
+
 func improvable(e *Evidence) {
 	e.Status.Redundancy = &v1.Redundancy{Improvable: &v1.RedundancyCounts{Ranges: 1}}
 }
@@ -118,6 +135,9 @@ var cases = []struct {
 	{"DEGRADED DiskFillsSoon BucketBehind GroupBehind", "2h behind", []fault{nearlyFull, backlog, lags(7200, 0)}},
 
 	{"DEGRADED DeletionHeld", "2 protected topics, starting with t", []fault{held}},
+	{"HEALTHY", "", []fault{committed("sink", 60)}},
+	{"DEGRADED TransactionStuck", "1 committed transaction,", []fault{committed("sink", 61)}},
+	{"DEGRADED TransactionStuck", `2 committed transactions, starting with "sink"`, []fault{committed("sink", 180)}},
 	{"DEGRADED StorageFailed", "Writes work.", []fault{inState("storage_failed", 0)}},
 	{"DEGRADED BrokerNotReady", "", []fault{notReady}},
 	{"DEGRADED NoLeader", "Writes work. Brokers, policies", []fault{noRoot}},
@@ -162,6 +182,26 @@ func TestHealthNamesOnlyRootCauses(t *testing.T) {
 	}
 }
 
+func TestStuckCommitHasItsCauseAndASafeCommand(t *testing.T) {
+	for id, argument := range map[string]string{
+		"sink": "'sink'", "it's $HOME": `'it'\''s $HOME'`, "-x": "-- '-x'", "a\x1b[2J": "ID",
+	} {
+		want := "Cause: blocked. Run `malachi transaction describe " + argument + "`."
+		if got := assess(committed(id, 61)).GetCauses()[0].GetDetail(); got != want {
+			t.Errorf("got %s\nwant %s", got, want)
+		}
+	}
+}
+
+func TestBlockedStagingIsReportedWithoutALink(t *testing.T) {
+	c := assess(func(e *Evidence) {
+		e.Blocked.Ranges = []*v1.BlockedRange{{Topic: transaction.StagingTopic}}
+	}).GetCauses()[0]
+	if c.GetAlert() != "MalachiRangesBlocked" || c.GetTopic() != "" {
+		t.Error(c)
+	}
+}
+
 func TestOnlyTheWorstGroupsAreNamed(t *testing.T) {
 	r := &report{}
 	for i := range int64(20) {
@@ -178,10 +218,12 @@ func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 		"MalachiCompactionBehind":  "only Prometheus can tell it from the first pass over an old topic",
 		"MalachiClusterDown":       "it is the state DOWN, which has other causes",
 		"MalachiBrokerMissing":     "only Prometheus can tell it from MalachiBrokerDown",
+		"MalachiStagingLarge":      "it is harmless unless a disk fills, which has its own checks",
 		"MalachiAccessNotEnforced": "an open cluster works as configured, and the status shows the mode",
 	}
 	thresholds := map[string]string{
 		"MalachiErasureIncomplete": fmt.Sprintf("> %d\n", maxErasureSeconds),
+		"MalachiTransactionStuck":  fmt.Sprintf("> %d\n", maxCommitSeconds),
 		"MalachiDiskFillsSoon":     fmt.Sprintf("< %d\n", minDiskSeconds),
 		"MalachiBucketBehind":      fmt.Sprintf("> %d\n", maxUploadSeconds),
 		"MalachiGroupBehind":       fmt.Sprintf("> %d\n", maxLagSeconds),
