@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Tier controls tiered storage. See package tier.
@@ -261,6 +262,9 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		out.Cluster = from.cluster.String()
 		for _, p := range plans {
 			out.Topics = append(out.Topics, restorableToProto(p))
+			if p.Plan != nil && p.Plan.State.Transactions != 0 && !p.AlreadyRestored {
+				out.TransactionAdvice = restore.TornAdvice
+			}
 		}
 		out.Policies, out.Notices = summary.Policies, summary.Notices
 		for _, t := range summary.Omitted {
@@ -276,6 +280,9 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 	})
 }
 
+// maxPlannedGroups limits the groups that a plan names for one topic.
+const maxPlannedGroups = 100
+
 func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
 	out := &v1.RestorableTopic{
 		Uid: r.UID.String(), Name: r.Name, NotRestorable: r.Why, Deleted: r.Deleted, Note: r.Note, Kept: r.Kept,
@@ -287,6 +294,13 @@ func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
 		out.Records = p.Offsets
 		out.Bytes = p.Bytes
 		out.Groups = uint64(len(p.Groups))
+		if used := p.Transacted(); used.Roles != 0 {
+			out.Transactions = &v1.TopicTransactions{
+				Output: used.Roles.Has(topicconfig.Output), Input: used.Roles.Has(topicconfig.Input),
+				Groups:           used.Groups[:min(len(used.Groups), maxPlannedGroups)],
+				OldestUploadTime: rpc.Timestamp(p.FindOldestUpload()),
+			}
+		}
 		for _, h := range p.Holes {
 			out.Holes = append(out.Holes, &v1.RestoreHole{
 				Range: h.Range.String(), From: uint64(h.From), To: uint64(h.To), Why: h.Why,

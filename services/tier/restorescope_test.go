@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -103,6 +104,25 @@ func describeCluster(n *World) (out []string) {
 	}
 	slices.Sort(out)
 	return out
+}
+
+func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		backUpTwoBuckets(w)
+		setPolicy(w, root.DefaultPolicy, root.Settings{SegmentMaxAge: new(time.Minute)}) // applies to staging too
+		w.StartAll()
+		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context()))
+		w.KillAll()
+		n := newTarget(w)
+		defer n.KillAll()
+		n.MustApply(&metadata.AdoptLevel{Level: transaction.Level})
+		n.CreateTopic(transaction.StagingTopic, 1)
+		n.StartAll()
+		did, err := n.Brokers[BrokerA].Service.Restore.Policies(t.Context(), "mem:/old", ClusterID)
+		if must(t, err); !slices.Contains(did.Created, root.DefaultPolicy) {
+			t.Errorf("%+v", did)
+		}
+	})
 }
 
 func TestInterruptedRestoreCanBeRepeated(t *testing.T) {

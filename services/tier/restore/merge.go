@@ -62,6 +62,8 @@ type Merged struct {
 	// Policies are the names of policies that the buckets add or change.
 	Policies []string
 	Notes    []string
+	// Transactions says which transactions end or resume, and where they can be torn.
+	Transactions RecoveredTransactions
 	// Skipped explains each bucket or topic that could not be merged. A restore
 	// might bring back more, so the operator must accept them.
 	Skipped []error
@@ -188,7 +190,11 @@ func (m *merger) mergeVnode(v *metadata.View) (*metadata.View, error) {
 		t.MetaVersion = m.nextVersion(t.MetaVersion)
 		b.Put(&t)
 	}
-	return b.Finish()
+	recovered, err := b.Finish()
+	if err == nil {
+		m.out.Transactions.add(v, recovered)
+	}
+	return recovered, err
 }
 
 // listMissedTopics returns the vnode's live topics that only the buckets know,

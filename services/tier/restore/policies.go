@@ -196,7 +196,10 @@ func (s *Service) readTarget(ctx context.Context) (target, error) {
 	if err != nil {
 		return target{}, err
 	}
-	return target{st, slices.Collect(all.Topics()), s.topics.Now()}, nil
+	// Any transactional client creates the staging topic, so it does not mean that the cluster is
+	// in use.
+	existing := slices.DeleteFunc(slices.Collect(all.Topics()), (*metadata.Topic).IsStaging)
+	return target{st, existing, s.topics.Now()}, nil
 }
 
 // withPolicies simulates createPolicies.

@@ -43,6 +43,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -255,9 +256,11 @@ func (s *Service) planTopic(
 	return out, nil
 }
 
-// levelOfTopic returns the feature level that a topic's segment entries and declared settings need.
+// levelOfTopic returns the feature level that a topic's segment entries and settings need.
 func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Transactions != 0:
+		return transaction.Level
 	case m.Overrides.Declared != "":
 		return override.LevelDeclared
 	case m.Partitions.UsesPartitioner():

@@ -107,6 +107,9 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	for _, notice := range plan.GetNotices() {
 		terminal.Say(std.Err, "%s", notice)
 	}
+	if warning := warnOfTornTransactions(plan); warning != "" {
+		terminal.Say(std.Err, "%s", terminal.Lines(warning))
+	}
 	question := fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())
 	if plan.GetOpensProtectedData() {
 		terminal.Say(std.Err, opensProtectedData)
@@ -170,6 +173,9 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 		if n := t.GetGroups(); n > 0 {
 			row("", "", "", "", "", "", "with "+terminal.Count(n, "consumer group"))
 		}
+		for _, note := range describeTransactionRoles(t) {
+			row("", "", "", "", "", "", note)
+		}
 		for _, h := range t.GetHoles() {
 			row("", "", "", "", "", "", fmt.Sprintf("lost: %d to %d of range %s: %s",
 				h.GetFrom(), h.GetTo(), h.GetRange(), h.GetWhy()))
@@ -178,6 +184,39 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	for _, t := range plan.GetOmitted() {
 		row(cmp.Or(t.GetName(), t.GetUid()), "", "", "", "", "", explainOmission(t))
 	}
+}
+
+func describeTransactionRoles(t *v1.RestorableTopic) (notes []string) {
+	used := t.GetTransactions()
+	if used == nil {
+		return nil
+	}
+	if used.GetOutput() {
+		notes = append(notes, "transactions write to it")
+	}
+	for _, name := range used.GetGroups() {
+		notes = append(notes, "transactions may commit its group "+name)
+	}
+	if more := int(t.GetGroups()) - len(used.GetGroups()); used.GetInput() && more > 0 {
+		notes = append(notes, fmt.Sprintf("and %d more", more))
+	}
+	return append(notes, "oldest last upload: "+used.GetOldestUploadTime().AsTime().Format(time.RFC3339))
+}
+
+// warnOfTornTransactions returns "" unless the plan restores a topic that transactions have used.
+func warnOfTornTransactions(plan *v1.PlanRestoreResponse) string {
+	var uploads []time.Time
+	for _, t := range plan.GetTopics() {
+		if t.GetTransactions() != nil && t.GetNotRestorable() == "" {
+			uploads = append(uploads, t.GetTransactions().GetOldestUploadTime().AsTime())
+		}
+	}
+	if len(uploads) == 0 || plan.GetTransactionAdvice() == "" {
+		return ""
+	}
+	return fmt.Sprintf("WARNING: transactions have used %s of this plan, whose oldest last upload is %s.\n%s",
+		terminal.Count(len(uploads), "topic"), slices.MinFunc(uploads, time.Time.Compare).Format(time.RFC3339),
+		plan.GetTransactionAdvice())
 }
 
 func explainOmission(t *v1.OmittedTopic) string {

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,6 +36,7 @@ func planRestore(
 		WithoutUnreachable: f.withoutUnreachable, Page: &v1.PageRequest{PageSize: planPage},
 	}
 	var planned []*v1.RestorableTopic
+	var advice string
 	for began := time.Now(); ; {
 		stop := terminal.ShowProgress(std.Err, func() string {
 			return fmt.Sprintf("planning, %v", time.Since(began).Round(time.Second))
@@ -45,8 +47,9 @@ func planRestore(
 			return nil, err
 		}
 		planned = append(planned, page.GetTopics()...)
+		advice = cmp.Or(advice, page.GetTransactionAdvice())
 		if page.GetNextPageToken() == "" {
-			page.Topics = planned
+			page.Topics, page.TransactionAdvice = planned, advice
 			return page, nil
 		}
 		terminal.Say(std.Err, "planned %s so far", terminal.Count(len(planned), "topic"))

@@ -82,3 +82,30 @@ func TestNewestTopicGetsAReusedName(t *testing.T) {
 		}
 	}
 }
+
+func TestRestorePlanWarnsOfTornTransactions(t *testing.T) {
+	at := func(hour int) *timestamppb.Timestamp {
+		return timestamppb.New(time.Date(2026, 1, 31, hour, 0, 0, 0, time.UTC))
+	}
+	plan := &v1.PlanRestoreResponse{TransactionAdvice: "Reset the groups.", Topics: []*v1.RestorableTopic{
+		{Name: "plain"},
+		{Name: "orders", Groups: 3, Transactions: &v1.TopicTransactions{
+			Input: true, Groups: []string{"billing"}, OldestUploadTime: at(12),
+		}},
+		{Name: "invoices", Transactions: &v1.TopicTransactions{Output: true, OldestUploadTime: at(11)}},
+		{Name: "old", NotRestorable: "no", Transactions: &v1.TopicTransactions{OldestUploadTime: at(1)}},
+	}}
+	got := warnOfTornTransactions(plan)
+	restoreTable(plan, func(cells ...any) { got += "\n" + cells[len(cells)-1].(string) })
+	for _, want := range []string{
+		"used 2 topics", "upload is 2026-01-31T11:00:00Z.\nReset the groups.", "its group billing\nand 2 more",
+		"transactions write to it\noldest last upload: 2026-01-31T11:00:00Z",
+	} {
+		if !strings.Contains(got, want) {
+			t.Errorf("%q is missing from:\n%s", want, got)
+		}
+	}
+	if plan.Topics = plan.Topics[:1]; warnOfTornTransactions(plan) != "" {
+		t.Error("a plan without such topics has the warning")
+	}
+}

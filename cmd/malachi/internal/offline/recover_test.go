@@ -1,6 +1,7 @@
 package offline
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -8,6 +9,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 func TestUncomparedRecoveryNeedsItsOwnFlag(t *testing.T) {
@@ -56,6 +59,38 @@ func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 		}
 		if err := (&recoverFlags{partial: true}).checkLosses(plan); err != nil {
 			t.Errorf("%s, with the flag: %v", name, err)
+		}
+	}
+}
+
+func TestRecoveryPlanWarnsOfTornTransactions(t *testing.T) {
+	describe := func(found restore.RecoveredTransactions) string {
+		var out strings.Builder
+		printChanges(&out, broker.Recovery{Merged: &restore.Merged{Transactions: found}})
+		return out.String()
+	}
+	if got := describe(restore.RecoveredTransactions{}); strings.Contains(got, "transaction") {
+		t.Error(got)
+	}
+	got := describe(restore.RecoveredTransactions{
+		HasStaging: true,
+		Aborted:    []*transaction.Record{{ID: "a"}},
+		Resumed: []*transaction.Record{{ID: "b", Unfinished: transaction.Unfinished{
+			Targets:   []transaction.Target{{Name: "invoices"}},
+			Positions: []transaction.Position{{Name: "orders", Group: "billing"}},
+		}}},
+		Topics: []restore.Transacted{
+			{Topic: "invoices", Roles: topicconfig.Output},
+			{Topic: "orders", Roles: topicconfig.Input, Groups: []string{"billing"}},
+		},
+	})
+	for _, want := range []string{
+		"will be aborted:\n  \"a\"\n", "publishing:\n  \"b\", topic invoices, group \"orders/billing\"\n",
+		"topic invoices, written by transactions\n", `topic orders, with groups ["billing"]`, "are fenced",
+		"may be torn or repeated",
+	} {
+		if !strings.Contains(got, want) {
+			t.Errorf("%q is missing from:\n%s", want, got)
 		}
 	}
 }

@@ -12,10 +12,26 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
-// maxListedSegments limits each list of segments in the plan.
-const maxListedSegments = 20
+// maxListed limits each list in the plan.
+const maxListed = 20
+
+// printList prints nothing for an empty list.
+func printList[T any](out io.Writer, list []T, noun, what string, describe func(T) string) {
+	if len(list) == 0 {
+		return
+	}
+	terminal.Say(out, "%s %s:", terminal.Count(len(list), noun), what)
+	for _, item := range list[:min(len(list), maxListed)] {
+		terminal.Say(out, "  %s", describe(item))
+	}
+	if more := len(list) - maxListed; more > 0 {
+		terminal.Say(out, "  and %d more", more)
+	}
+}
 
 // printRecoveryPlan prints as much of a plan as is known: the position, then the comparison of the
 // survivors, then the changes on this broker. Unless the operator has chosen not to compare the
@@ -88,22 +104,16 @@ func printChanges(out io.Writer, r broker.Recovery) {
 			"UNAVAILABLE: restore a new cluster from the bucket instead", vnode)
 	}
 	hurt := func(list []recovery.Affected, what string) {
-		if len(list) == 0 {
-			return
-		}
-		terminal.Say(out, "%s %s:", terminal.Count(len(list), "segment"), what)
-		for _, a := range list[:min(len(list), maxListedSegments)] {
-			terminal.Say(out, "  topic %s, segment %s", a.Topic, a.Segment)
-		}
-		if more := len(list) - maxListedSegments; more > 0 {
-			terminal.Say(out, "  and %d more", more)
-		}
+		printList(out, list, "segment", what, func(a recovery.Affected) string {
+			return fmt.Sprintf("topic %s, segment %s", a.Topic, a.Segment)
+		})
 	}
 	hurt(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
 	hurt(r.Lost, "with no surviving replica")
 	hurt(r.Unresolved, "with no surviving replica in shards that kept their quorum; "+
 		"consumers stop there until you run malachi segment resolve")
 	printMerged(out, r.Merged)
+	printTransactions(out, r.Merged.Transactions)
 	terminal.Say(out, "the latest changes to users and the access mode may be lost, so revoked keys, grants and\n"+
 		"tokens may work again. Afterwards, check malachi user list and repeat recent revocations")
 }
@@ -156,4 +166,43 @@ func printMerged(out io.Writer, m *restore.Merged) {
 	}
 	terminal.Say(out,
 		"recovered topics continue in new ranges; consumers get one LOST gap at the end of each old range")
+}
+
+func printTransactions(out io.Writer, t restore.RecoveredTransactions) {
+	if !t.HasStaging && len(t.Topics) == 0 {
+		return
+	}
+	printList(out, t.Aborted, "open transaction", "will be aborted", describeTransaction)
+	printList(out, t.Resumed, "committed transaction", "will resume publishing", describeTransaction)
+	printList(out, t.Topics, "recovered topic", "that transactions have used", func(used restore.Transacted) string {
+		text := "topic " + used.Topic
+		if used.Roles.Has(topicconfig.Output) {
+			text += ", written by transactions"
+		}
+		if n := len(used.Groups); n > maxListed {
+			text += fmt.Sprintf(", with groups %.100q and %d more", used.Groups[:maxListed], n-maxListed)
+		} else if n > 0 {
+			text += fmt.Sprintf(", with groups %.100q", used.Groups)
+		}
+		return text
+	})
+	if t.HasStaging {
+		terminal.Say(out, "the state of all transactional IDs is recovered, which can affect topics in other shards "+
+			"too.\nKafka producers with a transactional.id are fenced, and native sequences can go back: restart "+
+			"both.\nAfterwards, run malachi transaction list, and give up the commits whose staged records are lost")
+	}
+	terminal.Say(out, "WARNING: recent transactions may be torn or repeated. Stop their applications. To replace "+
+		"missing output,\nreset their groups to where they stood before the failure, which repeats other output.\n"+
+		"Kafka Streams needs an application reset instead")
+}
+
+func describeTransaction(r *transaction.Record) string {
+	text := fmt.Sprintf("%q", r.ID)
+	for _, t := range r.Targets {
+		text += ", topic " + t.Name
+	}
+	for _, p := range r.Positions {
+		text += fmt.Sprintf(", group %q", p.Name+"/"+p.Group)
+	}
+	return text
 }

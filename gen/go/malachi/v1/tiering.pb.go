@@ -1337,9 +1337,12 @@ type PlanRestoreResponse struct {
 	Omitted []*OmittedTopic `protobuf:"bytes,6,rep,name=omitted,proto3" json:"omitted,omitempty"`
 	// Human-readable remarks, such as that a policy is skipped, or that one of the source's other
 	// buckets is unreadable. Set on the last page.
-	Notices       []string `protobuf:"bytes,7,rep,name=notices,proto3" json:"notices,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Notices []string `protobuf:"bytes,7,rep,name=notices,proto3" json:"notices,omitempty"`
+	// Human-readable warning that transactions may be torn, with what to do. Set if a topic of this
+	// page has `transactions` and is not restored yet.
+	TransactionAdvice string `protobuf:"bytes,8,opt,name=transaction_advice,json=transactionAdvice,proto3" json:"transaction_advice,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PlanRestoreResponse) Reset() {
@@ -1419,6 +1422,13 @@ func (x *PlanRestoreResponse) GetNotices() []string {
 		return x.Notices
 	}
 	return nil
+}
+
+func (x *PlanRestoreResponse) GetTransactionAdvice() string {
+	if x != nil {
+		return x.TransactionAdvice
+	}
+	return ""
 }
 
 // A topic that has to be restored from another bucket.
@@ -1531,7 +1541,9 @@ type RestorableTopic struct {
 	// TOPIC_EXISTS. If that restore had `as`, finish it with AdoptTopic.
 	AlreadyRestored bool `protobuf:"varint,13,opt,name=already_restored,json=alreadyRestored,proto3" json:"already_restored,omitempty"`
 	// Human-readable remark about the topic's settings, such as the overrides that it gets.
-	Notice        string `protobuf:"bytes,14,opt,name=notice,proto3" json:"notice,omitempty"`
+	Notice string `protobuf:"bytes,14,opt,name=notice,proto3" json:"notice,omitempty"`
+	// Set if transactions have used the topic.
+	Transactions  *TopicTransactions `protobuf:"bytes,15,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1664,6 +1676,87 @@ func (x *RestorableTopic) GetNotice() string {
 	return ""
 }
 
+func (x *RestorableTopic) GetTransactions() *TopicTransactions {
+	if x != nil {
+		return x.Transactions
+	}
+	return nil
+}
+
+// How transactions have used a restorable topic. A restore can tear them.
+type TopicTransactions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Transactions have written to the topic.
+	Output bool `protobuf:"varint,1,opt,name=output,proto3" json:"output,omitempty"`
+	// Transactions have committed positions of its consumer groups.
+	Input bool `protobuf:"varint,2,opt,name=input,proto3" json:"input,omitempty"`
+	// With `input`, the names of its first 100 consumer groups. Not all may have used transactions.
+	Groups []string `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
+	// The oldest last upload among its ranges, as the time at which that segment was sealed. Later
+	// records may be missing.
+	OldestUploadTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=oldest_upload_time,json=oldestUploadTime,proto3" json:"oldest_upload_time,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *TopicTransactions) Reset() {
+	*x = TopicTransactions{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicTransactions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicTransactions) ProtoMessage() {}
+
+func (x *TopicTransactions) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicTransactions.ProtoReflect.Descriptor instead.
+func (*TopicTransactions) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *TopicTransactions) GetOutput() bool {
+	if x != nil {
+		return x.Output
+	}
+	return false
+}
+
+func (x *TopicTransactions) GetInput() bool {
+	if x != nil {
+		return x.Input
+	}
+	return false
+}
+
+func (x *TopicTransactions) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *TopicTransactions) GetOldestUploadTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.OldestUploadTime
+	}
+	return nil
+}
+
 type RestoreHole struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Range ID.
@@ -1680,7 +1773,7 @@ type RestoreHole struct {
 
 func (x *RestoreHole) Reset() {
 	*x = RestoreHole{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1785,7 @@ func (x *RestoreHole) String() string {
 func (*RestoreHole) ProtoMessage() {}
 
 func (x *RestoreHole) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1798,7 @@ func (x *RestoreHole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreHole.ProtoReflect.Descriptor instead.
 func (*RestoreHole) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RestoreHole) GetRange() string {
@@ -1748,7 +1841,7 @@ type RestorePoliciesRequest struct {
 
 func (x *RestorePoliciesRequest) Reset() {
 	*x = RestorePoliciesRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1760,7 +1853,7 @@ func (x *RestorePoliciesRequest) String() string {
 func (*RestorePoliciesRequest) ProtoMessage() {}
 
 func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1773,7 +1866,7 @@ func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RestorePoliciesRequest) GetFrom() string {
@@ -1806,7 +1899,7 @@ type RestorePoliciesResponse struct {
 
 func (x *RestorePoliciesResponse) Reset() {
 	*x = RestorePoliciesResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1818,7 +1911,7 @@ func (x *RestorePoliciesResponse) String() string {
 func (*RestorePoliciesResponse) ProtoMessage() {}
 
 func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,7 +1924,7 @@ func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RestorePoliciesResponse) GetCreated() []string {
@@ -1873,7 +1966,7 @@ type PolicyFault struct {
 
 func (x *PolicyFault) Reset() {
 	*x = PolicyFault{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1885,7 +1978,7 @@ func (x *PolicyFault) String() string {
 func (*PolicyFault) ProtoMessage() {}
 
 func (x *PolicyFault) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1898,7 +1991,7 @@ func (x *PolicyFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyFault.ProtoReflect.Descriptor instead.
 func (*PolicyFault) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PolicyFault) GetName() string {
@@ -1933,7 +2026,7 @@ type RestoreTopicRequest struct {
 
 func (x *RestoreTopicRequest) Reset() {
 	*x = RestoreTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1945,7 +2038,7 @@ func (x *RestoreTopicRequest) String() string {
 func (*RestoreTopicRequest) ProtoMessage() {}
 
 func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1958,7 +2051,7 @@ func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicRequest.ProtoReflect.Descriptor instead.
 func (*RestoreTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RestoreTopicRequest) GetFrom() string {
@@ -2005,7 +2098,7 @@ type RestoreTopicResponse struct {
 
 func (x *RestoreTopicResponse) Reset() {
 	*x = RestoreTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2017,7 +2110,7 @@ func (x *RestoreTopicResponse) String() string {
 func (*RestoreTopicResponse) ProtoMessage() {}
 
 func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[29]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,7 +2123,7 @@ func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicResponse.ProtoReflect.Descriptor instead.
 func (*RestoreTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RestoreTopicResponse) GetTopic() *RestorableTopic {
@@ -2050,7 +2143,7 @@ type AdoptTopicRequest struct {
 
 func (x *AdoptTopicRequest) Reset() {
 	*x = AdoptTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2155,7 @@ func (x *AdoptTopicRequest) String() string {
 func (*AdoptTopicRequest) ProtoMessage() {}
 
 func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[30]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2168,7 @@ func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicRequest.ProtoReflect.Descriptor instead.
 func (*AdoptTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AdoptTopicRequest) GetTopic() string {
@@ -2097,7 +2190,7 @@ type AdoptTopicResponse struct {
 
 func (x *AdoptTopicResponse) Reset() {
 	*x = AdoptTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2109,7 +2202,7 @@ func (x *AdoptTopicResponse) String() string {
 func (*AdoptTopicResponse) ProtoMessage() {}
 
 func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[31]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2122,7 +2215,7 @@ func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicResponse.ProtoReflect.Descriptor instead.
 func (*AdoptTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AdoptTopicResponse) GetSegments() uint64 {
@@ -2229,7 +2322,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n" +
 	"\x13without_unreachable\x18\x05 \x01(\bR\x12withoutUnreachable\x12+\n" +
 	"\x04page\x18\x06 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n" +
-	"\x02as\x18\a \x01(\tR\x02as\"\xa8\x02\n" +
+	"\x02as\x18\a \x01(\tR\x02as\"\xd7\x02\n" +
 	"\x13PlanRestoreResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x123\n" +
 	"\x06topics\x18\x02 \x03(\v2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n" +
@@ -2237,14 +2330,15 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n" +
 	"\x14opens_protected_data\x18\x05 \x01(\bR\x12opensProtectedData\x122\n" +
 	"\aomitted\x18\x06 \x03(\v2\x18.malachi.v1.OmittedTopicR\aomitted\x12\x18\n" +
-	"\anotices\x18\a \x03(\tR\anotices\"\xa3\x01\n" +
+	"\anotices\x18\a \x03(\tR\anotices\x12-\n" +
+	"\x12transaction_advice\x18\b \x01(\tR\x11transactionAdvice\"\xa3\x01\n" +
 	"\fOmittedTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12;\n" +
 	"\vcreate_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"createTime\x12\x16\n" +
 	"\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n" +
-	"\acommand\x18\x05 \x01(\tR\acommand\"\xb3\x03\n" +
+	"\acommand\x18\x05 \x01(\tR\acommand\"\xf6\x03\n" +
 	"\x0fRestorableTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -2261,7 +2355,13 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\vcreate_time\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"createTime\x12)\n" +
 	"\x10already_restored\x18\r \x01(\bR\x0falreadyRestored\x12\x16\n" +
-	"\x06notice\x18\x0e \x01(\tR\x06notice\"Y\n" +
+	"\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n" +
+	"\ftransactions\x18\x0f \x01(\v2\x1d.malachi.v1.TopicTransactionsR\ftransactions\"\xa3\x01\n" +
+	"\x11TopicTransactions\x12\x16\n" +
+	"\x06output\x18\x01 \x01(\bR\x06output\x12\x14\n" +
+	"\x05input\x18\x02 \x01(\bR\x05input\x12\x16\n" +
+	"\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n" +
+	"\x12oldest_upload_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"Y\n" +
 	"\vRestoreHole\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
@@ -2304,7 +2404,7 @@ func file_malachi_v1_tiering_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_tiering_proto_rawDescData
 }
 
-var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_malachi_v1_tiering_proto_goTypes = []any{
 	(*StoredObject)(nil),             // 0: malachi.v1.StoredObject
 	(*GetTieringStatusRequest)(nil),  // 1: malachi.v1.GetTieringStatusRequest
@@ -2330,23 +2430,24 @@ var file_malachi_v1_tiering_proto_goTypes = []any{
 	(*PlanRestoreResponse)(nil),      // 21: malachi.v1.PlanRestoreResponse
 	(*OmittedTopic)(nil),             // 22: malachi.v1.OmittedTopic
 	(*RestorableTopic)(nil),          // 23: malachi.v1.RestorableTopic
-	(*RestoreHole)(nil),              // 24: malachi.v1.RestoreHole
-	(*RestorePoliciesRequest)(nil),   // 25: malachi.v1.RestorePoliciesRequest
-	(*RestorePoliciesResponse)(nil),  // 26: malachi.v1.RestorePoliciesResponse
-	(*PolicyFault)(nil),              // 27: malachi.v1.PolicyFault
-	(*RestoreTopicRequest)(nil),      // 28: malachi.v1.RestoreTopicRequest
-	(*RestoreTopicResponse)(nil),     // 29: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicRequest)(nil),        // 30: malachi.v1.AdoptTopicRequest
-	(*AdoptTopicResponse)(nil),       // 31: malachi.v1.AdoptTopicResponse
-	(*durationpb.Duration)(nil),      // 32: google.protobuf.Duration
-	(*PageRequest)(nil),              // 33: malachi.v1.PageRequest
-	(*timestamppb.Timestamp)(nil),    // 34: google.protobuf.Timestamp
+	(*TopicTransactions)(nil),        // 24: malachi.v1.TopicTransactions
+	(*RestoreHole)(nil),              // 25: malachi.v1.RestoreHole
+	(*RestorePoliciesRequest)(nil),   // 26: malachi.v1.RestorePoliciesRequest
+	(*RestorePoliciesResponse)(nil),  // 27: malachi.v1.RestorePoliciesResponse
+	(*PolicyFault)(nil),              // 28: malachi.v1.PolicyFault
+	(*RestoreTopicRequest)(nil),      // 29: malachi.v1.RestoreTopicRequest
+	(*RestoreTopicResponse)(nil),     // 30: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicRequest)(nil),        // 31: malachi.v1.AdoptTopicRequest
+	(*AdoptTopicResponse)(nil),       // 32: malachi.v1.AdoptTopicResponse
+	(*durationpb.Duration)(nil),      // 33: google.protobuf.Duration
+	(*PageRequest)(nil),              // 34: malachi.v1.PageRequest
+	(*timestamppb.Timestamp)(nil),    // 35: google.protobuf.Timestamp
 }
 var file_malachi_v1_tiering_proto_depIdxs = []int32{
-	32, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
+	33, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
 	4,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
 	3,  // 2: malachi.v1.GetTieringStatusResponse.bad_pages:type_name -> malachi.v1.BadPage
-	32, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
+	33, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
 	18, // 4: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
 	17, // 5: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
 	18, // 6: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
@@ -2356,19 +2457,21 @@ var file_malachi_v1_tiering_proto_depIdxs = []int32{
 	18, // 10: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
 	18, // 11: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
 	19, // 12: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
-	33, // 13: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
+	34, // 13: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
 	23, // 14: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
 	22, // 15: malachi.v1.PlanRestoreResponse.omitted:type_name -> malachi.v1.OmittedTopic
-	34, // 16: malachi.v1.OmittedTopic.create_time:type_name -> google.protobuf.Timestamp
-	24, // 17: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
-	34, // 18: malachi.v1.RestorableTopic.create_time:type_name -> google.protobuf.Timestamp
-	27, // 19: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
-	23, // 20: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	35, // 16: malachi.v1.OmittedTopic.create_time:type_name -> google.protobuf.Timestamp
+	25, // 17: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
+	35, // 18: malachi.v1.RestorableTopic.create_time:type_name -> google.protobuf.Timestamp
+	24, // 19: malachi.v1.RestorableTopic.transactions:type_name -> malachi.v1.TopicTransactions
+	35, // 20: malachi.v1.TopicTransactions.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	28, // 21: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
+	23, // 22: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_tiering_proto_init() }
@@ -2383,7 +2486,7 @@ func file_malachi_v1_tiering_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_tiering_proto_rawDesc), len(file_malachi_v1_tiering_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

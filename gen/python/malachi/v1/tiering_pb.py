@@ -938,7 +938,7 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
         page: PageRequest | None
         as_: str
 
-_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices"]
+_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice"]
 
 class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
     """
@@ -990,9 +990,16 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             ```proto
             repeated string notices = 7;
             ```
+        transaction_advice:
+            Human-readable warning that transactions may be torn, with what to do. Set if a topic of this
+            page has `transactions` and is not restored yet.
+
+            ```proto
+            string transaction_advice = 8;
+            ```
     """
 
-    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices")
+    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice")
 
     if TYPE_CHECKING:
 
@@ -1006,6 +1013,7 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             opens_protected_data: bool = False,
             omitted: list[OmittedTopic] | None = None,
             notices: list[str] | None = None,
+            transaction_advice: str = "",
         ) -> None:
             pass
 
@@ -1016,6 +1024,7 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
         opens_protected_data: bool
         omitted: list[OmittedTopic]
         notices: list[str]
+        transaction_advice: str
 
 _OmittedTopicFields: TypeAlias = Literal["uid", "name", "create_time", "bucket", "command"]
 
@@ -1081,7 +1090,7 @@ class OmittedTopic(Message[_OmittedTopicFields]):
         bucket: str
         command: str
 
-_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice"]
+_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions"]
 
 class RestorableTopic(Message[_RestorableTopicFields]):
     """
@@ -1171,9 +1180,15 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             ```proto
             string notice = 14;
             ```
+        transactions:
+            Set if transactions have used the topic.
+
+            ```proto
+            optional malachi.v1.TopicTransactions transactions = 15;
+            ```
     """
 
-    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice")
+    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions")
 
     if TYPE_CHECKING:
 
@@ -1194,6 +1209,7 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             create_time: Timestamp | None = None,
             already_restored: bool = False,
             notice: str = "",
+            transactions: TopicTransactions | None = None,
         ) -> None:
             pass
 
@@ -1211,6 +1227,64 @@ class RestorableTopic(Message[_RestorableTopicFields]):
         create_time: Timestamp | None
         already_restored: bool
         notice: str
+        transactions: TopicTransactions | None
+
+_TopicTransactionsFields: TypeAlias = Literal["output", "input", "groups", "oldest_upload_time"]
+
+class TopicTransactions(Message[_TopicTransactionsFields]):
+    """
+    How transactions have used a restorable topic. A restore can tear them.
+
+    ```proto
+    message malachi.v1.TopicTransactions
+    ```
+
+    Attributes:
+        output:
+            Transactions have written to the topic.
+
+            ```proto
+            bool output = 1;
+            ```
+        input:
+            Transactions have committed positions of its consumer groups.
+
+            ```proto
+            bool input = 2;
+            ```
+        groups:
+            With `input`, the names of its first 100 consumer groups. Not all may have used transactions.
+
+            ```proto
+            repeated string groups = 3;
+            ```
+        oldest_upload_time:
+            The oldest last upload among its ranges, as the time at which that segment was sealed. Later
+            records may be missing.
+
+            ```proto
+            optional google.protobuf.Timestamp oldest_upload_time = 4;
+            ```
+    """
+
+    __slots__ = ("output", "input", "groups", "oldest_upload_time")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            output: bool = False,
+            input: bool = False,
+            groups: list[str] | None = None,
+            oldest_upload_time: Timestamp | None = None,
+        ) -> None:
+            pass
+
+        output: bool
+        input: bool
+        groups: list[str]
+        oldest_upload_time: Timestamp | None
 
 _RestoreHoleFields: TypeAlias = Literal["range", "from", "to", "why"]
 
@@ -1554,7 +1628,7 @@ class AdoptTopicResponse(Message[_AdoptTopicResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\xce\x04\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\x8e\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xf1\x01\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as"\xa8\x02\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xb3\x03\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\x96\x01\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\xce\x04\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\x8e\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xf1\x01\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as"\xd7\x02\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices\x12-\n\x12transaction_advice\x18\x08 \x01(\tR\x11transactionAdvice"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xf6\x03\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n\x0ctransactions\x18\x0f \x01(\x0b2\x1d.malachi.v1.TopicTransactionsR\x0ctransactions"\xa3\x01\n\x11TopicTransactions\x12\x16\n\x06output\x18\x01 \x01(\x08R\x06output\x12\x14\n\x05input\x18\x02 \x01(\x08R\x05input\x12\x16\n\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n\x12oldest_upload_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\x96\x01\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -1585,6 +1659,7 @@ _DESC = file_desc(
         "PlanRestoreResponse": PlanRestoreResponse,
         "OmittedTopic": OmittedTopic,
         "RestorableTopic": RestorableTopic,
+        "TopicTransactions": TopicTransactions,
         "RestoreHole": RestoreHole,
         "RestorePoliciesRequest": RestorePoliciesRequest,
         "RestorePoliciesResponse": RestorePoliciesResponse,

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/tiering.proto.
  */
 export const file_malachi_v1_tiering: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKgAwoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBmb3JlaWduX3NlZ21lbnRzGA0gASgEIjcKB0JhZFBhZ2USDgoGYnVja2V0GAEgASgJEgsKA2tleRgCIAEoCRIPCgdwcm9ibGVtGAMgASgJImMKDEJ1Y2tldFN0YXR1cxILCgN1cmwYASABKAkSDwoHZmFpbGluZxgCIAEoCRISCgpieXRlc19yZWFkGAMgASgEEg0KBWZhdWx0GAQgASgJEhIKCnJlYWRfZmF1bHQYBSABKAkiKQoXU2V0VGllcmluZ1BhdXNlZFJlcXVlc3QSDgoGcGF1c2VkGAEgASgIIhoKGFNldFRpZXJpbmdQYXVzZWRSZXNwb25zZSIjChRSZWNsYWltQnVja2V0UmVxdWVzdBILCgN1cmwYASABKAkiFwoVUmVjbGFpbUJ1Y2tldFJlc3BvbnNlIlcKEU1vdmVCdWNrZXRSZXF1ZXN0EgwKBGZyb20YASABKAkSCgoCdG8YAiABKAkSDwoHZHJ5X3J1bhgDIAEoCBIXCg93aXRob3V0X21pc3NpbmcYBCABKAgibAoSTW92ZUJ1Y2tldFJlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEEiYKB21pc3NpbmcYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVtb3ZlZBgEIAEoCCIyChFGbHVzaFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkiFAoSRmx1c2hUb3BpY1Jlc3BvbnNlIhYKFEZsdXNoTWV0YWRhdGFSZXF1ZXN0IhcKFUZsdXNoTWV0YWRhdGFSZXNwb25zZSImChNTd2VlcEJ1Y2tldHNSZXF1ZXN0Eg8KB2RyeV9ydW4YASABKAgiQAoUU3dlZXBCdWNrZXRzUmVzcG9uc2USKAoHYnVja2V0cxgBIAMoCzIXLm1hbGFjaGkudjEuQnVja2V0U3dlZXAimAIKC0J1Y2tldFN3ZWVwEg4KBmJ1Y2tldBgBIAEoCRIjCgRsaXZlGAIgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHcmVtb3ZlZBgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3dhaXRpbmcYBCABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd1bmtub3duGAUgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHc3RyYW5nZRgGIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiUKBmZhaWxlZBgHIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBWZhdWx0GAggASgJIlIKCU9iamVjdFN1bRINCgVjb3VudBgBIAEoBBINCgVieXRlcxgCIAEoBBInCgdvYmplY3RzGAMgAygLMhYubWFsYWNoaS52MS5PYmplY3ROb3RlIjUKCk9iamVjdE5vdGUSCwoDa2V5GAEgASgJEg0KBWJ5dGVzGAIgASgEEgsKA3doeRgDIAEoCSKsAQoSUGxhblJlc3RvcmVSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRIYChB3aXRob3V0X3BvbGljaWVzGAMgASgIEg0KBXRvcGljGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSJQoEcGFnZRgGIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSCgoCYXMYByABKAki2AEKE1BsYW5SZXN0b3JlUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoCRIrCgZ0b3BpY3MYAiADKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYxIQCghwb2xpY2llcxgDIAMoCRIXCg9uZXh0X3BhZ2VfdG9rZW4YBCABKAkSHAoUb3BlbnNfcHJvdGVjdGVkX2RhdGEYBSABKAgSKQoHb21pdHRlZBgGIAMoCzIYLm1hbGFjaGkudjEuT21pdHRlZFRvcGljEg8KB25vdGljZXMYByADKAkiewoMT21pdHRlZFRvcGljEgsKA3VpZBgBIAEoCRIMCgRuYW1lGAIgASgJEi8KC2NyZWF0ZV90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZidWNrZXQYBCABKAkSDwoHY29tbWFuZBgFIAEoCSK2AgoPUmVzdG9yYWJsZVRvcGljEgsKA3VpZBgBIAEoCRIMCgRuYW1lGAIgASgJEhYKDm5vdF9yZXN0b3JhYmxlGAMgASgJEhAKCHNlZ21lbnRzGAQgASgEEg8KB3JlY29yZHMYBSABKAQSDQoFYnl0ZXMYBiABKAQSJgoFaG9sZXMYByADKAsyFy5tYWxhY2hpLnYxLlJlc3RvcmVIb2xlEg8KB2RlbGV0ZWQYCCABKAgSDAoEbm90ZRgJIAEoCRIMCgRrZXB0GAogASgJEg4KBmdyb3VwcxgLIAEoBBIvCgtjcmVhdGVfdGltZRgMIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGAoQYWxyZWFkeV9yZXN0b3JlZBgNIAEoCBIOCgZub3RpY2UYDiABKAkiQwoLUmVzdG9yZUhvbGUSDQoFcmFuZ2UYASABKAkSDAoEZnJvbRgCIAEoBBIKCgJ0bxgDIAEoBBILCgN3aHkYBCABKAkiNwoWUmVzdG9yZVBvbGljaWVzUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkicgoXUmVzdG9yZVBvbGljaWVzUmVzcG9uc2USDwoHY3JlYXRlZBgBIAMoCRIMCgRrZXB0GAIgAygJEicKBmZhaWxlZBgDIAMoCzIXLm1hbGFjaGkudjEuUG9saWN5RmF1bHQSDwoHbm90aWNlcxgEIAMoCSIoCgtQb2xpY3lGYXVsdBIMCgRuYW1lGAEgASgJEgsKA3doeRgCIAEoCSJqChNSZXN0b3JlVG9waWNSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRILCgN1aWQYAyABKAkSCgoCYXMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCCJCChRSZXN0b3JlVG9waWNSZXNwb25zZRIqCgV0b3BpYxgBIAEoCzIbLm1hbGFjaGkudjEuUmVzdG9yYWJsZVRvcGljIiIKEUFkb3B0VG9waWNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJIjUKEkFkb3B0VG9waWNSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBEI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKgAwoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBmb3JlaWduX3NlZ21lbnRzGA0gASgEIjcKB0JhZFBhZ2USDgoGYnVja2V0GAEgASgJEgsKA2tleRgCIAEoCRIPCgdwcm9ibGVtGAMgASgJImMKDEJ1Y2tldFN0YXR1cxILCgN1cmwYASABKAkSDwoHZmFpbGluZxgCIAEoCRISCgpieXRlc19yZWFkGAMgASgEEg0KBWZhdWx0GAQgASgJEhIKCnJlYWRfZmF1bHQYBSABKAkiKQoXU2V0VGllcmluZ1BhdXNlZFJlcXVlc3QSDgoGcGF1c2VkGAEgASgIIhoKGFNldFRpZXJpbmdQYXVzZWRSZXNwb25zZSIjChRSZWNsYWltQnVja2V0UmVxdWVzdBILCgN1cmwYASABKAkiFwoVUmVjbGFpbUJ1Y2tldFJlc3BvbnNlIlcKEU1vdmVCdWNrZXRSZXF1ZXN0EgwKBGZyb20YASABKAkSCgoCdG8YAiABKAkSDwoHZHJ5X3J1bhgDIAEoCBIXCg93aXRob3V0X21pc3NpbmcYBCABKAgibAoSTW92ZUJ1Y2tldFJlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEEiYKB21pc3NpbmcYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVtb3ZlZBgEIAEoCCIyChFGbHVzaFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkiFAoSRmx1c2hUb3BpY1Jlc3BvbnNlIhYKFEZsdXNoTWV0YWRhdGFSZXF1ZXN0IhcKFUZsdXNoTWV0YWRhdGFSZXNwb25zZSImChNTd2VlcEJ1Y2tldHNSZXF1ZXN0Eg8KB2RyeV9ydW4YASABKAgiQAoUU3dlZXBCdWNrZXRzUmVzcG9uc2USKAoHYnVja2V0cxgBIAMoCzIXLm1hbGFjaGkudjEuQnVja2V0U3dlZXAimAIKC0J1Y2tldFN3ZWVwEg4KBmJ1Y2tldBgBIAEoCRIjCgRsaXZlGAIgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHcmVtb3ZlZBgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3dhaXRpbmcYBCABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd1bmtub3duGAUgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHc3RyYW5nZRgGIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiUKBmZhaWxlZBgHIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBWZhdWx0GAggASgJIlIKCU9iamVjdFN1bRINCgVjb3VudBgBIAEoBBINCgVieXRlcxgCIAEoBBInCgdvYmplY3RzGAMgAygLMhYubWFsYWNoaS52MS5PYmplY3ROb3RlIjUKCk9iamVjdE5vdGUSCwoDa2V5GAEgASgJEg0KBWJ5dGVzGAIgASgEEgsKA3doeRgDIAEoCSKsAQoSUGxhblJlc3RvcmVSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRIYChB3aXRob3V0X3BvbGljaWVzGAMgASgIEg0KBXRvcGljGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSJQoEcGFnZRgGIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSCgoCYXMYByABKAki9AEKE1BsYW5SZXN0b3JlUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoCRIrCgZ0b3BpY3MYAiADKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYxIQCghwb2xpY2llcxgDIAMoCRIXCg9uZXh0X3BhZ2VfdG9rZW4YBCABKAkSHAoUb3BlbnNfcHJvdGVjdGVkX2RhdGEYBSABKAgSKQoHb21pdHRlZBgGIAMoCzIYLm1hbGFjaGkudjEuT21pdHRlZFRvcGljEg8KB25vdGljZXMYByADKAkSGgoSdHJhbnNhY3Rpb25fYWR2aWNlGAggASgJInsKDE9taXR0ZWRUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIvCgtjcmVhdGVfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDgoGYnVja2V0GAQgASgJEg8KB2NvbW1hbmQYBSABKAki6wIKD1Jlc3RvcmFibGVUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIWCg5ub3RfcmVzdG9yYWJsZRgDIAEoCRIQCghzZWdtZW50cxgEIAEoBBIPCgdyZWNvcmRzGAUgASgEEg0KBWJ5dGVzGAYgASgEEiYKBWhvbGVzGAcgAygLMhcubWFsYWNoaS52MS5SZXN0b3JlSG9sZRIPCgdkZWxldGVkGAggASgIEgwKBG5vdGUYCSABKAkSDAoEa2VwdBgKIAEoCRIOCgZncm91cHMYCyABKAQSLwoLY3JlYXRlX3RpbWUYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhgKEGFscmVhZHlfcmVzdG9yZWQYDSABKAgSDgoGbm90aWNlGA4gASgJEjMKDHRyYW5zYWN0aW9ucxgPIAEoCzIdLm1hbGFjaGkudjEuVG9waWNUcmFuc2FjdGlvbnMiegoRVG9waWNUcmFuc2FjdGlvbnMSDgoGb3V0cHV0GAEgASgIEg0KBWlucHV0GAIgASgIEg4KBmdyb3VwcxgDIAMoCRI2ChJvbGRlc3RfdXBsb2FkX3RpbWUYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkMKC1Jlc3RvcmVIb2xlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSCgoCdG8YAyABKAQSCwoDd2h5GAQgASgJIjcKFlJlc3RvcmVQb2xpY2llc1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJInIKF1Jlc3RvcmVQb2xpY2llc1Jlc3BvbnNlEg8KB2NyZWF0ZWQYASADKAkSDAoEa2VwdBgCIAMoCRInCgZmYWlsZWQYAyADKAsyFy5tYWxhY2hpLnYxLlBvbGljeUZhdWx0Eg8KB25vdGljZXMYBCADKAkiKAoLUG9saWN5RmF1bHQSDAoEbmFtZRgBIAEoCRILCgN3aHkYAiABKAkiagoTUmVzdG9yZVRvcGljUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkSCwoDdWlkGAMgASgJEgoKAmFzGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgiQgoUUmVzdG9yZVRvcGljUmVzcG9uc2USKgoFdG9waWMYASABKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYyIiChFBZG9wdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSI1ChJBZG9wdFRvcGljUmVzcG9uc2USEAoIc2VnbWVudHMYASABKAQSDQoFYnl0ZXMYAiABKARCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * The location of an uploaded segment.
@@ -742,6 +742,14 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
    * @generated from field: repeated string notices = 7;
    */
   notices: string[];
+
+  /**
+   * Human-readable warning that transactions may be torn, with what to do. Set if a topic of this
+   * page has `transactions` and is not restored yet.
+   *
+   * @generated from field: string transaction_advice = 8;
+   */
+  transactionAdvice: string;
 };
 
 /**
@@ -898,6 +906,13 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
    * @generated from field: string notice = 14;
    */
   notice: string;
+
+  /**
+   * Set if transactions have used the topic.
+   *
+   * @generated from field: malachi.v1.TopicTransactions transactions = 15;
+   */
+  transactions?: TopicTransactions | undefined;
 };
 
 /**
@@ -906,6 +921,49 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
  */
 export const RestorableTopicSchema: GenMessage<RestorableTopic> = /*@__PURE__*/
   messageDesc(file_malachi_v1_tiering, 23);
+
+/**
+ * How transactions have used a restorable topic. A restore can tear them.
+ *
+ * @generated from message malachi.v1.TopicTransactions
+ */
+export type TopicTransactions = Message<"malachi.v1.TopicTransactions"> & {
+  /**
+   * Transactions have written to the topic.
+   *
+   * @generated from field: bool output = 1;
+   */
+  output: boolean;
+
+  /**
+   * Transactions have committed positions of its consumer groups.
+   *
+   * @generated from field: bool input = 2;
+   */
+  input: boolean;
+
+  /**
+   * With `input`, the names of its first 100 consumer groups. Not all may have used transactions.
+   *
+   * @generated from field: repeated string groups = 3;
+   */
+  groups: string[];
+
+  /**
+   * The oldest last upload among its ranges, as the time at which that segment was sealed. Later
+   * records may be missing.
+   *
+   * @generated from field: google.protobuf.Timestamp oldest_upload_time = 4;
+   */
+  oldestUploadTime?: Timestamp | undefined;
+};
+
+/**
+ * Describes the message malachi.v1.TopicTransactions.
+ * Use `create(TopicTransactionsSchema)` to create a new message.
+ */
+export const TopicTransactionsSchema: GenMessage<TopicTransactions> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 24);
 
 /**
  * @generated from message malachi.v1.RestoreHole
@@ -945,7 +1003,7 @@ export type RestoreHole = Message<"malachi.v1.RestoreHole"> & {
  * Use `create(RestoreHoleSchema)` to create a new message.
  */
 export const RestoreHoleSchema: GenMessage<RestoreHole> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 24);
+  messageDesc(file_malachi_v1_tiering, 25);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesRequest
@@ -971,7 +1029,7 @@ export type RestorePoliciesRequest = Message<"malachi.v1.RestorePoliciesRequest"
  * Use `create(RestorePoliciesRequestSchema)` to create a new message.
  */
 export const RestorePoliciesRequestSchema: GenMessage<RestorePoliciesRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 25);
+  messageDesc(file_malachi_v1_tiering, 26);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesResponse
@@ -1011,7 +1069,7 @@ export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesRespons
  * Use `create(RestorePoliciesResponseSchema)` to create a new message.
  */
 export const RestorePoliciesResponseSchema: GenMessage<RestorePoliciesResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 26);
+  messageDesc(file_malachi_v1_tiering, 27);
 
 /**
  * @generated from message malachi.v1.PolicyFault
@@ -1035,7 +1093,7 @@ export type PolicyFault = Message<"malachi.v1.PolicyFault"> & {
  * Use `create(PolicyFaultSchema)` to create a new message.
  */
 export const PolicyFaultSchema: GenMessage<PolicyFault> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 27);
+  messageDesc(file_malachi_v1_tiering, 28);
 
 /**
  * @generated from message malachi.v1.RestoreTopicRequest
@@ -1082,7 +1140,7 @@ export type RestoreTopicRequest = Message<"malachi.v1.RestoreTopicRequest"> & {
  * Use `create(RestoreTopicRequestSchema)` to create a new message.
  */
 export const RestoreTopicRequestSchema: GenMessage<RestoreTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 28);
+  messageDesc(file_malachi_v1_tiering, 29);
 
 /**
  * @generated from message malachi.v1.RestoreTopicResponse
@@ -1099,7 +1157,7 @@ export type RestoreTopicResponse = Message<"malachi.v1.RestoreTopicResponse"> & 
  * Use `create(RestoreTopicResponseSchema)` to create a new message.
  */
 export const RestoreTopicResponseSchema: GenMessage<RestoreTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 29);
+  messageDesc(file_malachi_v1_tiering, 30);
 
 /**
  * @generated from message malachi.v1.AdoptTopicRequest
@@ -1118,7 +1176,7 @@ export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
  * Use `create(AdoptTopicRequestSchema)` to create a new message.
  */
 export const AdoptTopicRequestSchema: GenMessage<AdoptTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 30);
+  messageDesc(file_malachi_v1_tiering, 31);
 
 /**
  * @generated from message malachi.v1.AdoptTopicResponse
@@ -1144,5 +1202,5 @@ export type AdoptTopicResponse = Message<"malachi.v1.AdoptTopicResponse"> & {
  * Use `create(AdoptTopicResponseSchema)` to create a new message.
  */
 export const AdoptTopicResponseSchema: GenMessage<AdoptTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 31);
+  messageDesc(file_malachi_v1_tiering, 32);
 
