@@ -148,6 +148,7 @@ func metricsPage(t *testing.T) string {
 	if err := m.Observe(telemetry.Gauges{
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
+		Transactions:     func() telemetry.Transactions { return telemetry.Transactions{Used: true} },
 
 		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
 		AccessMode: func() access.Mode { return access.Open },

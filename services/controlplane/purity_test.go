@@ -17,6 +17,7 @@ import (
 var pureImports = map[string]bool{
 	"bufio":                            true,
 	"bytes":                            true,
+	"context":                          true, // it is only passed on
 	"cmp":                              true,
 	"encoding/asn1":                    true,
 	"encoding/json":                    true,
@@ -64,6 +65,9 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/keyindex":               true,
 	"github.com/malachilog/malachi/storage/compaction":             true,
 	"github.com/malachilog/malachi/storage/partition":              true,
+	"github.com/malachilog/malachi/storage/batch":                  true,
+	"github.com/malachilog/malachi/storage/producers":              true,
+	"github.com/malachilog/malachi/storage/transaction":            true,
 	"github.com/malachilog/malachi/tiering":                        true,
 	"github.com/malachilog/malachi/tiering/keep":                   true,
 	"github.com/malachilog/malachi/tiering/override":               true,
@@ -73,7 +77,7 @@ var pureImports = map[string]bool{
 
 // pureTime lists the names in package time that do not read the clock.
 var pureTime = map[string]bool{
-	"Duration": true, "Millisecond": true, "Second": true, "Hour": true, "ParseDuration": true,
+	"Duration": true, "Millisecond": true, "Second": true, "Minute": true, "Hour": true, "ParseDuration": true,
 }
 
 // impurities reports the nondeterministic constructs in a file.
@@ -119,7 +123,7 @@ func TestStateMachinesArePure(t *testing.T) {
 	inv.Covers(t, "INV-M2")
 	pure := []string{
 		"metadata", "root", "../access", "../placement", "../../storage/frontier", "../../storage/group",
-		"../../tiering/page", "../../storage/group/classic",
+		"../../tiering/page", "../../storage/group/classic", "../../storage/transaction",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))

@@ -65,7 +65,8 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",
-				"give_arc", "take_arc", "drop_arc", "set_key_runs", "compact", "put_kafka_group"}},
+				"give_arc", "take_arc", "drop_arc", "set_key_runs", "compact", "put_kafka_group",
+				"put_transaction", "expire_transactions", "store_positions"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			applied := replayReleased(t, "testdata/"+name+".gz", c.fresh, c.command)

@@ -120,7 +120,12 @@ func (s *Splitter) List(ctx context.Context) ([]SplitStatus, error) {
 }
 
 func (s *Splitter) describe(v *root.Vnode) SplitStatus {
-	status := SplitStatus{Vnode: *v, Topics: len(TopicCache{s.core}.CachedTopics(v.ID))}
+	status := SplitStatus{Vnode: *v}
+	for _, t := range (TopicCache{s.core}).CachedTopics(v.ID) {
+		if !t.IsStaging() {
+			status.Topics++
+		}
+	}
 	if leader, ok := s.core.brokerOf(s.core.replicaOf(v.ID).leader.Load()); ok { // even if it owns no arc yet
 		status.Leader = leader
 	}

@@ -24,7 +24,9 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // script is a connection that delivers fixed bytes, and then fails as a stalled one does.
@@ -63,14 +65,23 @@ func (noQuorum) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return nil, storage.ErrUnavailable
 }
 
+// noTransactions is noQuorum for the records of transactions.
+type noTransactions struct{ transaction.Env }
+
+func (noTransactions) CachedTable() *transaction.Table { return nil }
+func (noTransactions) ReadTable(context.Context) (*transaction.Table, error) {
+	return nil, storage.ErrUnavailable
+}
+
 func newServer() *Server {
 	return New(Config{Self: 1, Advertise: "localhost:1"}, Deps{
 		Gate: gate.New(gate.Config{}, gate.Deps{
 			State: func() *access.State { return &access.State{} }, Logger: slog.New(slog.DiscardHandler),
 		}),
 		Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: noQuorum{},
-		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
-		Observe: func(string, string, time.Duration) {}, Logger: slog.New(slog.DiscardHandler),
+		Transactions: &transactions.Service{Coordinator: transaction.Coordinator{Env: noTransactions{}}},
+		Brokers:      func() []placement.Broker { return []placement.Broker{{ID: 1}} },
+		Observe:      func(string, string, time.Duration) {}, Logger: slog.New(slog.DiscardHandler),
 	})
 }
 

@@ -149,6 +149,14 @@ func (e env) Put(ctx context.Context, expect uint64, next transaction.Record) er
 	return err
 }
 
+func (e env) Detach(step func(context.Context)) {
+	e.work.Start(func(ctx context.Context) {
+		ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+		defer cancel()
+		step(ctx)
+	})
+}
+
 func (env) Pause(ctx context.Context, n int) error {
 	const most = 128 * time.Millisecond
 	wait := min(time.Millisecond<<min(n, 10), most)

@@ -22,6 +22,8 @@ type Env interface {
 	// Publish calls Coordinator.Publish, unless this broker is doing so already, and waits for it.
 	// The publication continues if ctx ends. completed is false if the transaction ended otherwise.
 	Publish(context.Context, Record) (completed bool, err error)
+	// Detach runs a short step that must not end with its request. It need not wait for it.
+	Detach(func(context.Context))
 	// Pause waits before the n-th repetition of a step, from 0 on.
 	Pause(ctx context.Context, n int) error
 	Random() uint64

@@ -113,11 +113,11 @@ func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error 
 	if len(plan.Positions) == 0 {
 		return c.commitAttempt(ctx, req, plan, who, begin)
 	}
-	begun, err := c.changeWhenPublished(ctx, req.ID, begin)
-	if err != nil {
-		return err
+	_, err := c.changeWhenPublished(ctx, req.ID, begin)
+	if err == nil {
+		err = plan.Check(ctx) // after the positions are recorded: see AddPositions
 	}
-	if err = plan.Check(ctx); err == nil { // after the positions are recorded: see AddPositions
+	if err == nil {
 		err = c.commitAttempt(ctx, req, plan, who, func(r Record) (Record, error) {
 			if err := r.checkSequence(req); err != nil {
 				return r, err
@@ -128,10 +128,21 @@ func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error 
 			return r, nil
 		})
 	}
-	if r := c.CachedTable().Find(req.ID); err != nil && r.State == Open && r.Identity == who {
-		_, _ = c.Abort(ctx, req.ID, begun.Serial, Aborted) // otherwise its timeout does
+	if err != nil {
+		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, who) })
 	}
 	return err
+}
+
+// abandon aborts an attempt if it is open, so that its positions do not delay their next owner. If
+// that fails, the attempt times out.
+func (c Coordinator) abandon(ctx context.Context, id string, attempt Identity) {
+	_, _ = c.change(ctx, id, func(r Record) (Record, error) {
+		if r.State != Open || r.Identity != attempt {
+			return r, errUnchanged
+		}
+		return r.finish(Aborted, true), nil
+	})
 }
 
 // commitAttempt stages and commits. open returns the record with the attempt as its transaction.

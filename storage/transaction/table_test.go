@@ -37,7 +37,12 @@ func (*shard) Pause(context.Context, int) error                 { return context
 func (*shard) FindStart(storage.RangeID) (storage.Offset, bool) { return 0, true }
 func (*shard) ReadEnd(context.Context, int32) (Span, error)     { return Span{Range: stagingRange}, nil }
 
-func (s *shard) Put(_ context.Context, expect uint64, next Record) error {
+func (*shard) Detach(step func(context.Context)) { step(context.Background()) }
+
+func (s *shard) Put(ctx context.Context, expect uint64, next Record) error {
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
 	table, err := s.table.Put(expect, next, s)
 	if err == nil {
 		s.table = table
@@ -126,6 +131,20 @@ func TestCommitFailsAfterATimeoutOrALoss(t *testing.T) {
 	begin(t, c, "a", who)
 	_, err = c.End(t.Context(), "a", who, true, false)
 	if expect(t, "commit after a loss", err, ErrStagingLost); s.table.Find("a").Last != Aborted {
+		t.Errorf("the record is %+v", s.table.Find("a"))
+	}
+}
+
+func TestCancelledAttemptReleasesItsPositions(t *testing.T) {
+	inv.Covers(t, "INV-X8")
+	s, c := newShard()
+	ctx, cancel := context.WithCancel(t.Context())
+	plan := Plan{Positions: []Position{{Topic: inputTopic}}, Check: func(ctx context.Context) error {
+		cancel()
+		return ctx.Err()
+	}}
+	_, err := c.Transact(ctx, Request{ID: "a", Sequence: 1}, func(context.Context) (Plan, error) { return plan, nil })
+	if expect(t, "transact", err, context.Canceled); s.table.Find("a").Last != Aborted {
 		t.Errorf("the record is %+v", s.table.Find("a"))
 	}
 }

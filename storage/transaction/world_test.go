@@ -293,6 +293,10 @@ func (b *broker) ReadEnd(context.Context, int32) (Span, error) {
 	return Span{stagingRange, end, end}, nil
 }
 
+func (b *broker) Detach(step func(context.Context)) {
+	b.spawn(true, func() { step(context.Background()) })
+}
+
 func (b *broker) Pause(context.Context, int) error {
 	b.yield()
 	return nil

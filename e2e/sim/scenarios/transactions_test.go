@@ -211,7 +211,7 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 	}
 }
 
-// A blocked transaction delays no other. It ends if its topic is deleted, or an operator gives it up.
+// A blocked transaction delays no other. A deletion of its topic, or an operator, can end it.
 func TestBlockedCommitCanBeEnded(t *testing.T) {
 	inv.Covers(t, "INV-X1", "INV-X8")
 	skipIfShort(t)

@@ -110,6 +110,9 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 	if err != nil {
 		return err
 	}
+	if old, ok := b.st.groups.Get(groupEntry{GroupID: id}); ok {
+		g.Origin = old.group.Origin // a committed transaction can still store its position
+	}
 	b.st.storeGroup(groupEntry{GroupID: id, group: g})
 	b.st.level = max(b.st.level, LevelGroups)
 	if g.IsKafka() {

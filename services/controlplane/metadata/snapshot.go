@@ -21,9 +21,11 @@ import (
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
-// tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors; transactions;
-// the state of a split; and an end frame with the CRC32C of all preceding bytes. The encoding is
-// deterministic. The header carries the feature level, so an older version stops before it can
+// tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors;
+// transactions; the state of a split; and an end frame with the CRC32C of all preceding bytes. The
+// encoding is deterministic.
+//
+// The header carries the feature level, so an older version stops before it can
 // misread anything.
 const (
 	frameHeader      = 1

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
@@ -83,6 +84,31 @@ func TestStagingIsNotTrimmedUnderATransaction(t *testing.T) {
 	must(t, m, trimStaging())
 	if r := apply(t, m, putRecord("native", 1, transaction.Committing)); r.Outcome != OutcomeStagingLost {
 		t.Errorf("a commit of trimmed records has the outcome %d", r.Outcome)
+	}
+}
+
+func TestRecoveredGroupTakesACommittedPosition(t *testing.T) {
+	inv.Covers(t, "INV-X4")
+	m, id := newStagingMachine(t), GroupID{uid(1), "native"}
+	at := []frontier.Position{{Range: rangeID(1, 0)}}
+	reset := group.Change{Kind: group.Reset, Time: 450, Start: at}
+	must(
+		t,
+		m,
+		&ChangeGroups{Changes: []GroupChange{{TopicName: "bills", Topic: id.Topic, Group: id.Name, Change: reset}}},
+	)
+	b := m.View().Rebuild(storage.CurrentLevel)
+	if err := b.PutGroup(id, &reset); err != nil {
+		t.Fatal(err)
+	}
+	recovered, err := b.Finish()
+	if err != nil {
+		t.Fatal(err)
+	}
+	store := storeOffset(1, 0)
+	store.Positions = []transaction.Position{{Topic: id.Topic, Name: "bills", Group: id.Name, At: at, Origin: 450}}
+	if got := must(t, reload(t, recovered), store).Groups[0].Outcome; got != OutcomeOK {
+		t.Errorf("the position has the outcome %d", got)
 	}
 }
 

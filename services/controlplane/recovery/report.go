@@ -96,7 +96,9 @@ func (s *survivor) buildReport(ctx context.Context) error {
 		shard := raft.VnodeShard + uint64(v.ID)
 		quorum := slices.ContainsFunc(s.out.Groups, func(a Assignment) bool { return a.Shard == shard && a.Quorum })
 		for t := range views[v.ID].Topics {
-			s.out.Topics++
+			if !t.IsStaging() {
+				s.out.Topics++
+			}
 			if quorum {
 				s.collectAffected(t, &s.out.Unresolved)
 			} else if s.out.recovers(shard) { // otherwise another survivor reports it, from newer metadata

@@ -32,7 +32,7 @@ func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
 		State: metadata.SegmentSealed, End: 1, DataBytes: 1, CreateTime: sealed, SealTime: sealed,
 	}
 	for age, want := range map[time.Duration]error{time.Second: storage.ErrUnavailable, 2 * time.Minute: nil} {
-		_, err := withoutBucket().loadLastTable(t.Context(), []*metadata.Segment{evicted}, 1, sealed+storage.Time(age))
+		_, err := withoutBucket().loadLastTable(t.Context(), &metadata.Topic{}, []*metadata.Segment{evicted}, 1, sealed+storage.Time(age))
 		if !errors.Is(err, want) {
 			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
 		}
@@ -50,7 +50,16 @@ func TestProducerTableIsReadFromAFoldedSegment(t *testing.T) {
 		return content, nil
 	}
 	entries := []*metadata.Segment{metadata.NewFolded(storage.RangeID{}, page.Ref{}, 0, &metadata.Place{}, p.Entries)}
-	if _, err := h.loadLastTable(t.Context(), entries, 1, sealed); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := h.loadLastTable(
+		t.Context(),
+		&metadata.Topic{},
+		entries,
+		1,
+		sealed,
+	); !errors.Is(
+		err,
+		storage.ErrUnavailable,
+	) {
 		t.Errorf("the table was not read from the segment's object: %v", err)
 	}
 }
