@@ -87,8 +87,6 @@ func TestBadInputStoresNothing(t *testing.T) {
 		wantError(t, w.produce(req, next), want)
 		wantError(t, w.produce(next), io.EOF) // a later batch does not pass the failed one
 	}
-	_, _, err := c.connect(kgo.TransactionalID("x")).ProducerID(t.Context())
-	wantError(t, err, kerr.TransactionalIDAuthorizationFailed)
 	wantError(t, c.connect(kgo.ConsumeTopics("t")).PollFetches(t.Context()).Err(), kerr.TopicAuthorizationFailed)
 	c.awaitLog("cannot read an elastic topic")
 	c.wantCount("t", 0)

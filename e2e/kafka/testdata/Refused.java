@@ -7,11 +7,11 @@ import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Prints the errors of the new group protocol and of transactions. Neither call can time out. */
+/** Prints the errors of the new group protocol and of a long transaction timeout. Neither call can time out. */
 public class Refused {
   public static void main(String[] args) {
     Map<String, Object> config = Map.of("bootstrap.servers", args[0], "group.id", "g", "group.protocol", "consumer",
-        "transactional.id", "x", "max.block.ms", Integer.MAX_VALUE);
+        "transactional.id", "x", "transaction.timeout.ms", 7_200_000, "max.block.ms", Integer.MAX_VALUE);
     try (var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
       consumer.subscribe(List.of("t"));
       consumer.poll(Duration.ofDays(1));

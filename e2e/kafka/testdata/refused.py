@@ -1,4 +1,4 @@
-"""Prints the errors of the new group protocol and of transactions. Usage: refused.py BROKER"""
+"""Prints the errors of the new group protocol and of a long transaction timeout. Usage: refused.py BROKER"""
 
 import sys
 
@@ -10,6 +10,6 @@ consumer.subscribe(["t"])
 while (error := consumer.poll().error()).code() != KafkaError._FATAL:
     print(error)
 try:
-    Producer({**servers, "transactional.id": "x"}).init_transactions()
+    Producer({**servers, "transactional.id": "x", "transaction.timeout.ms": 7_200_000}).init_transactions()
 except KafkaException as error:
     print(error)
