@@ -126,6 +126,50 @@ func TestTransactionsTakeEffectOnceThroughFaults(t *testing.T) {
 	})
 }
 
+// The power fails a little later in each transaction, until one is acknowledged. Nothing retries.
+func TestTransferIsWholeAfterACrashAtEachStep(t *testing.T) {
+	inv.Covers(t, "INV-X1", "INV-X2", "INV-X8")
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		const step = 250 * time.Microsecond
+		f.createTopic(topic, 1, "")
+		f.createTopic(other, 1, "")
+		send := func(value string) error {
+			records := []*v1.Record{{Value: text(value)}}
+			_, err := malachiv1connect.NewTransactionServiceClient(f.connectTo(f.Brokers()[0])).Transact(
+				f.within(callTimeout), &v1.TransactRequest{
+					Writes: []*v1.TopicWrite{{Topic: topic, Records: records}, {Topic: other, Records: records}},
+				})
+			return err
+		}
+		count := func(name, value string) int {
+			records, _ := f.readAll(name)
+			return len(slices.DeleteFunc(records, func(r client.Record) bool { return string(r.Value) != value }))
+		}
+		unacknowledged := map[int]int{} // by the number of stored records
+		for delay, acknowledged := step, false; !acknowledged; delay += step {
+			f.await("the segments are open", func() error { return send("-") })
+			result := make(chan error)
+			go func() { result <- send(delay.String()) }()
+			f.Sleep(delay)
+			f.PowerLoss(f.Running()...)
+			acknowledged = <-result == nil
+			f.start(f.Brokers()...)
+			f.awaitNoTransaction()
+			n := count(topic, delay.String())
+			if m := count(other, delay.String()); n != m || n > 1 || acknowledged && n == 0 {
+				f.t.Fatalf("after %v, the topics have %d and %d records; acknowledged: %v", delay, n, m, acknowledged)
+			}
+			if !acknowledged {
+				unacknowledged[n]++
+			}
+		}
+		if f.t.Log(unacknowledged); len(unacknowledged) < 2 {
+			f.t.Error("the crashes were not on both sides of the commit")
+		}
+	})
+}
+
 // blockCommit commits a transaction that reaches the topic, but not the other one, whose only
 // replica is on the broker that it returns stopped.
 func (f *fixture) blockCommit() (stuck *v1.Transaction, holder *world.Broker) {

@@ -208,7 +208,7 @@ func (k *Keeper) saveReplica(held rangelog.Info, from storage.Offset) error {
 	if err != nil {
 		return fmt.Errorf("save replica %s: %w", held.ID, err)
 	}
-	// A transaction is acknowledged once its topics have its records. Other staged ones may be aborted.
+	// The topics have the records of acknowledged transactions. Other staged ones may be aborted.
 	if h, _, err := segment.ParseHeader(start); err == nil && h.Topic == transaction.StagingTopic {
 		return nil
 	}
