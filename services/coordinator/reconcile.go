@@ -300,11 +300,11 @@ func (c *Coordinator) rollDueSegments() time.Duration {
 	return max(wait, c.cfg.RollInterval)
 }
 
-// findLowestLimits returns the lowest maximum size and age of a segment over all policies.
+// findLowestLimits returns the lowest maximum size and age of a segment over all topics.
 func findLowestLimits(st *root.State) (bytes uint64, age time.Duration) {
 	bytes, age = st.Policy.SegmentMaxBytes, st.Policy.SegmentMaxAge
 	for i := range st.Policies {
 		bytes, age = min(bytes, st.Policies[i].SegmentMaxBytes), min(age, st.Policies[i].SegmentMaxAge)
 	}
-	return bytes, age
+	return min(bytes, root.StagingSegmentBytes), min(age, root.StagingSegmentAge)
 }

@@ -54,13 +54,25 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	return p, false
 }
 
-// forStaging keeps the replication of p, and nothing that uploads, indexes or deletes. Staging is
-// trimmed by whole segments, so they are small.
+// The staging topic is trimmed by whole segments, so they are small.
+const StagingSegmentBytes, StagingSegmentAge = 64 << 20, 10 * time.Minute
+
+// forStaging keeps the replication of p, and nothing that uploads, indexes or deletes.
 func (p Policy) forStaging() Policy {
 	return Policy{
-		Version: p.Version, ReplicationFactor: p.ReplicationFactor, MinReplicas: p.MinReplicas, Acks: p.Acks,
-		SpreadBy: p.SpreadBy, MinDomains: p.MinDomains, Placement: p.Placement, MaxRanges: p.MaxRanges,
-		SegmentMaxBytes: min(p.SegmentMaxBytes, 64<<20), SegmentMaxAge: min(p.SegmentMaxAge, 10*time.Minute),
+		Version:           p.Version,
+		ReplicationFactor: p.ReplicationFactor,
+		MinReplicas:       p.MinReplicas,
+		Acks:              p.Acks,
+		SpreadBy:          p.SpreadBy,
+		MinDomains:        p.MinDomains,
+		Placement:         p.Placement,
+		MaxRanges:         p.MaxRanges,
+		SegmentMaxBytes: min(
+			p.SegmentMaxBytes,
+			StagingSegmentBytes,
+		),
+		SegmentMaxAge: min(p.SegmentMaxAge, StagingSegmentAge),
 	}
 }
 
