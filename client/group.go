@@ -117,6 +117,7 @@ type Member struct {
 	current      atomic.Pointer[membership]
 	assigned     Assigned // as last reported to OnAssign
 	lossReported bool     // of the current membership
+	processing   bool     // Process is running
 	dropped      bool     // the last delivered records can no longer be committed
 
 	clears uint64 // of the client's failures, when the member last held no unflushed record
@@ -265,6 +266,10 @@ func (m *Member) Stop() { m.stop() }
 // never after a panic. An error of reason MEMBER_GONE means that the member has
 // lost its ranges and the records are redelivered.
 func (m *Member) Commit(ctx context.Context) error {
+	if m.processing {
+		return fmt.Errorf("group %s: Process commits each batch with its output, so do not call Commit: %w",
+			m.group, ErrInvalid)
+	}
 	current := m.current.Load()
 	if err := queryState(current, (*member.State).Lost); err != nil {
 		return err

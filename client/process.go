@@ -68,13 +68,13 @@ func (m *Member) Process(
 		return fmt.Errorf("group %s: Process commits each batch, so use CommitAuto without BeforeCommit: %w",
 			m.group, ErrInvalid)
 	}
-	m.reader.cfg.IDs = true
+	m.reader.cfg.IDs, m.processing = true, true
 	p := &processing{handler: handler, groupLoop: groupLoop{
 		Member: m, limits: member.BatchLimits{Items: m.reader.cfg.MaxRecords, Wait: math.MaxInt64, OnePage: true},
 		reportDamage: func(damage error) error { return damage },
 	}}
 	p.processBatch = p.transformBatch
-	defer func() { err = errors.Join(err, m.Leave(context.WithoutCancel(ctx))) }()
+	defer func() { m.processing, err = false, errors.Join(err, m.Leave(context.WithoutCancel(ctx))) }()
 	return p.run(ctx)
 }
 

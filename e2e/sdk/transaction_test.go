@@ -180,6 +180,9 @@ func TestProcessCommitsNothingOfAFailedBatch(t *testing.T) {
 			if out.Add("invoices", batch...); string(batch[0].Value) != "2" {
 				return nil
 			}
+			if err := m.Commit(t.Context()); !errors.Is(err, client.ErrInvalid) {
+				t.Errorf("Commit returned %v", err)
+			}
 			if out.AddDeadLetter(topic, batch[0], broken); topic == "dead" {
 				return broken
 			}
