@@ -13,10 +13,11 @@ func IsPrivateName(name string) bool {
 	return strings.HasPrefix(name, PrivatePrefix) && !strings.Contains(name, "/")
 }
 
-// ScopeName returns the transactional ID for the name that a user has sent.
-func ScopeName(name string, owner uint64) string {
+// ScopeName returns the transactional ID for the name that a caller has sent. scope identifies
+// the caller.
+func ScopeName(name string, scope uint64) string {
 	if !IsPrivateName(name) {
 		return name
 	}
-	return fmt.Sprintf("%s/%x", name, owner)
+	return fmt.Sprintf("%s/%x", name, scope)
 }

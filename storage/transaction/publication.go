@@ -17,9 +17,10 @@ import (
 //
 // All brokers must cut the same rounds, so the constants are frozen with the feature level.
 const (
-	roundBytes = 4 << 20
-	roundBits  = 24
-	maxNumber  = 1<<(64-roundBits) - 1
+	roundBytes   = 4 << 20
+	roundRecords = 1 << 16
+	roundBits    = 24
+	maxNumber    = 1<<(64-roundBits) - 1
 )
 
 // Staged is a batch in the staging topic.
@@ -135,7 +136,7 @@ func (p *Publication) cutRound(ctx context.Context, log Log) (_ []Output, next s
 		}
 		if to, ours := r.findDestination(h); ours && !p.isRepeat(to, h) {
 			if c.records > 0 &&
-				(c.bytes+int(h.PlainBytes) > p.maxBytes || c.records+int(h.Records) > storage.MaxBatchRecords) {
+				(c.bytes+int(h.PlainBytes) > p.maxBytes || c.records+int(h.Records) > roundRecords) {
 				break
 			}
 			if err := log.Reserve(3 * int(h.PlainBytes)); err != nil { // decoded, collected and encoded

@@ -65,11 +65,12 @@ func (r *Record) findDestination(h *batch.Header) (_ Destination, ok bool) {
 
 // ChoosePartition returns the staging partition for the next epoch of a Kafka producer. Sharing one
 // slows publications and counts toward the size of transactions, so it avoids the partitions that
-// other users have used within an hour, and then those that are in use. A user takes no more
-// partitions than stay unused.
+// other users have used within an hour, then those that are in use, and then those of idle IDs. A
+// user takes no more partitions than stay unused.
 func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64) int32 {
-	const inUse, foreign, spread = storage.Time(10e9), 1 << 20, 16
-	var costs [KafkaPartitions]int
+	const inUse, spread = storage.Time(10e9), 16
+	const idle, busy, foreign = 1, 1 << 20, 1 << 40
+	var costs [KafkaPartitions]int64
 	var own [KafkaPartitions]bool
 	for other := range t.All("") {
 		if other.Native || other.ID == r.ID || other.State == Idle && now-other.Time > hour {
@@ -78,7 +79,9 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64) int3
 		if n := other.Partition; other.Owner != r.Owner {
 			costs[n] += foreign
 		} else if own[n] = true; other.State != Idle || now-other.Time < inUse {
-			costs[n]++
+			costs[n] += busy
+		} else {
+			costs[n] += idle
 		}
 	}
 	var unused []int32

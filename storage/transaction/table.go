@@ -22,6 +22,8 @@ const (
 	MaxBytes = 16 << 20
 	// shareFactor is how many times more bytes a user may hold than stay free.
 	shareFactor = 3
+	// headroom is left by new IDs, so that the transactions of existing ones can still begin.
+	headroom = MaxBytes / 8
 )
 
 // Errors of Table.Put.
@@ -195,7 +197,11 @@ func (t *Table) checkRoom(old, next *Record) error {
 	} else {
 		more = max(more, 1)
 	}
-	switch free := MaxBytes - t.total.bytes - more; {
+	free := MaxBytes - t.total.bytes - more
+	if old.Stamp == 0 {
+		free -= headroom
+	}
+	switch {
 	case more <= 0:
 	case next.Size() > LimitRecord.Max:
 		return LimitRecord.Exceeded(next.Size())
@@ -269,7 +275,8 @@ const (
 	minIdle, maxIdle = hour, 7 * 24 * hour
 )
 
-// ListExpired returns up to limit records that are due for Expire.
+// ListExpired returns up to limit records that are due for Expire. While room is short, those are
+// also the oldest of the user who has most.
 func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
 	if t == nil || t.all.Len() == 0 {
 		return nil
@@ -277,16 +284,23 @@ func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
 	largest := slices.MaxFunc(slices.Sorted(maps.Keys(t.owners)), func(a, b uint64) int {
 		return cmp.Compare(t.owners[a].bytes, t.owners[b].bytes)
 	})
+	var due, early []*Record
+	excess := t.total.bytes - MaxBytes/2
 	for r := range t.All("") {
-		keep := maxIdle
-		if strings.HasPrefix(r.ID, PrivatePrefix) || t.total.bytes > MaxBytes/2 && r.Owner == largest {
-			keep = minIdle
+		switch idle := now - r.Time; {
+		case r.State != Idle || idle <= minIdle:
+		case idle > maxIdle || strings.HasPrefix(r.ID, PrivatePrefix):
+			due, excess = append(due, r), excess-r.Size()
+		case excess > 0 && r.Owner == largest:
+			early = append(early, r)
 		}
-		if r.State == Idle && now-r.Time > keep {
-			if expired = append(expired, Stamped{r.ID, r.Stamp}); len(expired) == limit {
-				break
-			}
-		}
+	}
+	slices.SortStableFunc(early, func(a, b *Record) int { return cmp.Compare(a.Time, b.Time) })
+	for ; len(early) > 0 && excess > 0; early = early[1:] {
+		due, excess = append(due, early[0]), excess-early[0].Size()
+	}
+	for _, r := range due[:min(len(due), limit)] {
+		expired = append(expired, Stamped{r.ID, r.Stamp})
 	}
 	return expired
 }

@@ -182,7 +182,7 @@ func TestOneUserCannotTakeAllLanesOrAllRoom(t *testing.T) {
 		"lanes": {Record{State: Committing}, ErrNoLane, producers.Lanes / 2},
 		"room": {
 			Record{Unfinished: Unfinished{Targets: []Target{{Partitions: make([]int32, 32<<10)}}}},
-			storage.ErrTooLarge, MaxBytes / (64 << 10) * 3 / 4,
+			storage.ErrTooLarge, (MaxBytes - headroom) / (64 << 10) * 3 / 4,
 		},
 	} {
 		s, _ := newShard()
@@ -230,6 +230,34 @@ func TestOnlyIdleAndUnchangedRecordsExpire(t *testing.T) {
 	}
 	if fmt.Sprint(left) != "[open reused]" {
 		t.Errorf("left after a week: %v", left)
+	}
+}
+
+func TestFullTableKeepsItsRunningProducers(t *testing.T) {
+	s, c := newShard()
+	who := initID(t, c, "billing", Identity{})
+	s.now = hour
+	expect(t, "renew", s.store(Record{ID: "billing", Identity: who, Time: s.now}), nil)
+	for n := 0; s.store(Record{ID: fmt.Sprintf("sink%0490d", n)}) == nil; n++ {
+	}
+	table := s.table.Expire(s.table.ListExpired(3*hour, MaxBytes))
+	if _, bytes := table.Count(); table.Find("billing").Stamp == 0 || bytes > MaxBytes/2 || bytes < MaxBytes/2-1000 {
+		t.Errorf("after the expiry, %d bytes are left, and the newest ID is %+v", bytes, table.Find("billing"))
+	}
+	_, err := c.Add(t.Context(), "billing", who,
+		Addition{Targets: []Target{{Name: strings.Repeat("n", 1000)}}, Begins: true})
+	expect(t, "begin in a full table", err, nil)
+}
+
+func TestIdleProducersKeepTheirStagingPartitions(t *testing.T) {
+	s, c := newShard()
+	used := map[int32]bool{}
+	for i := range KafkaPartitions {
+		initID(t, c, fmt.Sprint(i), Identity{})
+		used[s.table.Find(fmt.Sprint(i)).Partition], s.now = true, s.now+hour/KafkaPartitions
+	}
+	if len(used) != KafkaPartitions {
+		t.Errorf("%d producers use %d partitions", KafkaPartitions, len(used))
 	}
 }
 
