@@ -128,6 +128,30 @@ func TestPrivateProducersOfTwoUsersDoNotMeet(t *testing.T) {
 	}
 }
 
+func TestEachCallerFindsOnlyItsPrivateProducer(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	c.addTopics("a")
+	grants := &v1.Grants{Write: []string{"a"}}
+	credentials := []string{c.addUser(&v1.User{Name: "web", Grants: grants})}
+	for _, subject := range []string{"ann", "bob"} {
+		token, err := c.as(credentials[0], 0).
+			CreateToken(t.Context(), &v1.CreateTokenRequest{Grants: grants, Subject: subject})
+		check(t, err)
+		credentials = append(credentials, token.GetToken())
+	}
+	for i, credential := range credentials {
+		for sequence := range uint64(2) {
+			p, err := c.sdk(credential).OpenProducer(t.Context(), "~app")
+			if check(t, err); p.Sequence() != sequence {
+				t.Fatalf("caller %d has sequence %d, want %d", i, p.Sequence(), sequence)
+			}
+			check(t, p.Transact(t.Context(), client.Write{Topic: "a", Records: []client.Record{{Value: []byte("v")}}}))
+		}
+	}
+	c.wantRecords("a", 6)
+}
+
 func TestOperatorCallsOnTransactionsAreAudited(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)

@@ -53,7 +53,11 @@ func (r *run) setPartitions(s step) string {
 			return "the topic is transactional"
 		}
 	default:
-		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
+		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
+		if t.Transactional && isElastic(t) && r.isRefused(err) {
+			return "a transaction was abandoned in the topic"
+		}
+		r.must(err)
 	}
 	if t.SetLayout(n, t.Murmur2); t.Name == "busy" {
 		for _, record := range r.inFlight {

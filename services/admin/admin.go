@@ -36,6 +36,7 @@ type ControlPlane interface {
 	ListTopics(
 		ctx context.Context, prefix, after string, limit int, visible func(string) bool,
 	) ([]*metadata.Topic, bool, error)
+	ReadTransactions(context.Context) (*transaction.Table, error)
 	ReadBrokers(context.Context) ([]root.Broker, error)
 	ReadState(context.Context) (*root.State, error)
 	// CachedState returns the cached root state. The caller must not modify it.

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // SplitRange replaces a range by its halves.
@@ -92,12 +93,30 @@ func validateResize(req *v1.UpdateTopicRequest) error {
 	return metadata.ValidPartitions(int64(req.GetKafkaPartitions()))
 }
 
+// checkNoOpenTransaction refuses to partition an elastic topic while Kafka producers have staged
+// records for it. Those are routed by key, so they could end up apart from their key's later ones.
+func (s *Service) checkNoOpenTransaction(ctx context.Context, t *metadata.Topic) error {
+	table, err := s.deps.ControlPlane.ReadTransactions(ctx)
+	for r := range table.Unfinished("") {
+		if !r.Native && r.FindTarget(t.UID) != nil {
+			return fmt.Errorf("a Kafka transaction is writing to topic %s: stop its producers, and convert the topic "+
+				"when `malachi transaction list` no longer shows it: %w", t.Name, storage.ErrConflict)
+		}
+	}
+	return err
+}
+
 // resizeTopic gives a topic the partitions and then the ranges that a request asks for.
 func (s *Service) resizeTopic(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (*v1.UpdateTopicResponse, error) {
 	if n := int(req.GetKafkaPartitions()); n > t.Partitions.Count { // before any range is merged
 		if err := s.deps.ControlPlane.CheckPartitions(ctx, t.Name, n); err != nil {
+			return nil, err
+		}
+	}
+	if req.GetKafkaPartitions() > 0 && t.Partitions.Count == 0 && t.Transactions.Has(topicconfig.Output) {
+		if err := s.checkNoOpenTransaction(ctx, t); err != nil {
 			return nil, err
 		}
 	}

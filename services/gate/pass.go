@@ -107,7 +107,7 @@ func (p *pass) Terms() admission.Terms {
 		terms.Account = admission.Account{Owner: p.caller.Name(), Tokens: p.caller.Kind == access.ByToken}
 	}
 	// In every mode, so that an attempt and its retry agree.
-	if p.caller.Proof != nil && p.caller.Kind == access.ByToken && p.rule.flow == writes {
+	if p.caller.Proof != nil && p.caller.Kind == access.ByToken {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
 	}
 	if c := p.caller; c.Proof != nil {

@@ -113,7 +113,9 @@ var rules = map[string]*rule{
 	api.TransactionServiceTransactProcedure: {
 		actions: anyOf(access.Write, access.Consume), needs: onTransaction, flow: writes,
 	},
-	api.TransactionServiceGetTransactionProcedure:    {actions: seeKafkaTransaction.actions, needs: onTransactionalID},
+	api.TransactionServiceGetTransactionProcedure: {
+		actions: anyOf(access.Transaction, access.View, access.Write, access.Consume), needs: onTransactionalID,
+	},
 	api.TransactionServiceListTransactionsProcedure:  view,
 	api.TransactionServiceAbortTransactionProcedure:  operate,
 	api.TransactionServiceGiveUpTransactionProcedure: admin,
@@ -343,8 +345,8 @@ func onTransaction(_ []access.Action, request any, call admission.Call) (needs [
 	return append(needs, needTransactionalID(anyOf(access.Transaction), r.GetProducer())...)
 }
 
-func onTransactionalID(actions []access.Action, request any, _ admission.Call) []access.Need {
-	return needTransactionalID(actions, request.(*v1.GetTransactionRequest).GetId())
+func onTransactionalID(_ []access.Action, request any, _ admission.Call) []access.Need {
+	return needTransactionalID(seeKafkaTransaction.actions, request.(*v1.GetTransactionRequest).GetId())
 }
 
 func needTransactionalID(actions []access.Action, name string) []access.Need {
@@ -360,12 +362,8 @@ func (r *rule) checkTopicNames(needs ...access.Need) error {
 	for _, n := range needs {
 		if n.Name == transaction.StagingTopic && !r.seesStaging &&
 			!slices.ContainsFunc(n.Actions, access.Action.HasFreeNames) {
-			return rpc.Fail(
-				v1.Reason_INVALID_TOPIC_NAME,
-				nil,
-				"topic %s is internal: see `malachi transaction list`",
-				n.Name,
-			)
+			return rpc.Fail(v1.Reason_INVALID_TOPIC_NAME, nil,
+				"topic %s is internal: see `malachi transaction list`", n.Name)
 		}
 	}
 	return nil

@@ -33,6 +33,19 @@ func (r *Router) Latest(ctx context.Context, seg *metadata.Segment) (storage.End
 	return r.readCommittedEnd(ctx, seg, true)
 }
 
+// Served is like Committed, but returns storage.ErrUnknownSegment if the primary has no replica,
+// which it may have lost.
+func (r *Router) Served(ctx context.Context, seg *metadata.Segment) (end storage.End, err error) {
+	if seg.Primary() == r.cfg.Self {
+		end, err = r.deps.Local.Committed(seg.ID)
+	} else {
+		remote := r.askForEnd(ctx, seg, false)
+		end, err = remote.Committed, remote.Err
+	}
+	r.reportPrimaryFailure(seg.ID, err)
+	return end, err
+}
+
 func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, contact bool) (storage.End, error) {
 	if seg.Primary() == r.cfg.Self {
 		if contact {
@@ -43,14 +56,18 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 		}
 		return r.readLocalEnd(seg)
 	}
+	end := r.interpretEnd(seg, r.askForEnd(ctx, seg, contact))
+	return end.Committed, end.Err
+}
+
+func (r *Router) askForEnd(ctx context.Context, seg *metadata.Segment, contact bool) wire.End {
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
-		return 0, err
+		return wire.End{Err: err}
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(seg.Primary()))
 	defer cancel()
-	end := r.interpretEnd(seg, there.ReadEnd(ctx, seg.ID, contact))
-	return end.Committed, end.Err
+	return there.ReadEnd(ctx, seg.ID, contact)
 }
 
 // ReadEnds is Committed for any number of open segments, with one concurrent call to each primary.

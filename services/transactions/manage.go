@@ -11,7 +11,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/transaction"
@@ -29,7 +28,7 @@ func (s *Service) GetTransaction(
 	if err != nil {
 		return nil, err
 	}
-	id := transaction.ScopeName(req.GetId(), uint64(metadata.OwnerOf(admission.From(ctx).User())))
+	id := scopeName(admission.From(ctx), req.GetId())
 	r := table.Find(id)
 	r.ID = id
 	return &v1.GetTransactionResponse{Transaction: s.describe(&r)}, nil

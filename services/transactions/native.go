@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -36,6 +38,10 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 	if err != nil {
 		return nil, err
 	}
+	anonymous := request.ID == ""
+	if anonymous {
+		s.spares.take(&request)
+	}
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
 	n := &native{s: s, ticket: ticket, req: req}
@@ -45,7 +51,12 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 	duplicate, err := s.Coordinator.Transact(ctx, request, n.prepare)
 	switch {
 	case err == nil:
+		if anonymous {
+			s.spares.put(request)
+		}
 		return &v1.TransactResponse{Duplicate: duplicate, Warning: n.warning}, nil
+	case anonymous && errors.Is(err, storage.ErrStaleSequence) && !errors.Is(err, storage.ErrOutcomeUnknown):
+		return nil, fmt.Errorf("a cluster recovery has reset the transactional IDs: %w", storage.ErrUnavailable)
 	case rpc.Retryable(err): // this attempt, or an earlier one, can still be published
 		failure := rpc.Annotate(err, "", "producer", req.GetProducer())
 		failure.OutcomeUnknown = true
@@ -54,7 +65,38 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 	return nil, err
 }
 
-// identify validates a request as far as that needs no metadata.
+// scopeName returns the transactional ID for a name. Each token subject has its own private ones.
+func scopeName(ticket *admission.Ticket, name string) string {
+	return transaction.ScopeName(name, uint64(metadata.OwnerOf(cmp.Or(ticket.ProducerScope(), ticket.User()))))
+}
+
+// spares has, by owner, the last requests of the IDs that calls without a producer can reuse. A new
+// ID for each would fill the table.
+type spares struct {
+	mu      sync.Mutex
+	byOwner map[uint64][]transaction.Request
+}
+
+// take gives a request an ID and a sequence.
+func (s *spares) take(r *transaction.Request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if free := s.byOwner[r.Owner]; len(free) > 0 {
+		*r, s.byOwner[r.Owner] = free[len(free)-1], free[:len(free)-1]
+	} else {
+		r.ID = transaction.ScopeName(transaction.PrivatePrefix+rand.Text(), r.Owner)
+	}
+	r.Sequence++
+}
+
+func (s *spares) put(committed transaction.Request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.byOwner[committed.Owner] = append(s.byOwner[committed.Owner], committed)
+}
+
+// identify validates a request as far as that needs no metadata. The result has no ID if the
+// request has neither a producer nor a position.
 func identify(ticket *admission.Ticket, req *v1.TransactRequest) (r transaction.Request, err error) {
 	invalid := func(format string, args ...any) error {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, format, args...)
@@ -77,7 +119,7 @@ func identify(ticket *admission.Ticket, req *v1.TransactRequest) (r transaction.
 	case name == "" && req.GetPosition() == nil && r.Sequence != 0:
 		return r, invalid("sequence needs a producer: name one, or send neither")
 	case name == "" && req.GetPosition() == nil:
-		name, r.Sequence = transaction.PrivatePrefix+rand.Text(), 1
+		return r, nil
 	case r.Sequence == 0:
 		return r, invalid("sequence is missing: number the transactions of a producer or member from 1")
 	}
@@ -88,7 +130,7 @@ func identify(ticket *admission.Ticket, req *v1.TransactRequest) (r transaction.
 	case strings.HasPrefix(name, transaction.PrivatePrefix) && !transaction.IsPrivateName(name):
 		return r, invalid("producer %.250q: a name that starts with ~ cannot contain /", name)
 	}
-	r.ID = transaction.ScopeName(name, r.Owner)
+	r.ID = scopeName(ticket, name)
 	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 	r.Digest = xxhash.Sum64(encoded)
 	return r, err

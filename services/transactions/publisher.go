@@ -30,7 +30,8 @@ var errEnded = errors.New("the transaction has ended")
 type publisher struct {
 	s      *Service
 	record transaction.Record
-	ticket *admission.Ticket
+	// ticket holds a round's memory. page holds that of the last read, which can be all of others.
+	ticket, page *admission.Ticket
 	// skipped has the deleted topics that were logged.
 	skipped map[storage.TopicUID]bool
 
@@ -60,8 +61,9 @@ func (s *Service) startPublisher(r *transaction.Record) *publisher {
 	if p := s.publishers[r.Commit]; p != nil {
 		return p
 	}
+	account := fmt.Sprintf("transactions of %x", r.Owner)
 	p := &publisher{
-		s: s, record: *r, ticket: s.deps.Admission.Background(fmt.Sprintf("transactions of %x", r.Owner)),
+		s: s, record: *r, ticket: s.deps.Admission.Background(account), page: s.deps.Admission.Background(account),
 		done: make(chan struct{}),
 	}
 	if !s.work.Start(func(ctx context.Context) {
@@ -84,6 +86,7 @@ func (p *publisher) run(ctx context.Context) bool {
 	explainAt, explained := time.Now().Add(explainAfter), ""
 	for p.isCurrent() {
 		err := p.s.Coordinator.Publish(ctx, publication, p)
+		p.page.ReleaseResponse()
 		if p.ticket.ReleaseResponse(); err == nil {
 			return true
 		}
@@ -109,8 +112,10 @@ func (p *publisher) isCurrent() bool {
 }
 
 // Reserve implements transaction.Log.
-func (p *publisher) Reserve(bytes int) error {
-	if !p.ticket.ReserveResponse(bytes) {
+func (p *publisher) Reserve(bytes int) error { return reserve(p.ticket, bytes) }
+
+func reserve(ticket *admission.Ticket, bytes int) error {
+	if !ticket.ReserveResponse(bytes) {
 		return fmt.Errorf("no memory is free to publish it: %w", storage.ErrOverloaded)
 	}
 	return nil
@@ -121,6 +126,7 @@ func (p *publisher) Reserve(bytes int) error {
 func (p *publisher) ReadStaged(
 	ctx context.Context, id storage.RangeID, from storage.Offset,
 ) ([]transaction.Staged, error) {
+	p.page.ReleaseResponse()
 	t, err := p.s.cp.CachedActiveTopic(id.Topic)
 	if err != nil {
 		return nil, err
@@ -143,7 +149,7 @@ func (p *publisher) ReadStaged(
 	for i, b := range batches {
 		page[i], size = transaction.Staged{Header: b.Header, Data: b.Data}, size+len(b.Data)
 	}
-	return page, p.Reserve(size)
+	return page, reserve(p.page, size)
 }
 
 // Append implements transaction.Log.

@@ -60,6 +60,7 @@ func (s *Service) leads(staging *metadata.Topic) bool {
 func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, elapsed time.Duration) {
 	table, leads, before := s.cp.CachedTransactions(), s.leads(staging), w.ages
 	w.ages = map[phase]time.Duration{}
+	s.stuckNative.Store(findStuckNative(staging, table))
 	var overdue []*transaction.Record
 	for r := range table.Unfinished("") {
 		key, age := phase{r.ID, r.Serial, r.State}, time.Duration(0)

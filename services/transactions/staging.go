@@ -2,7 +2,9 @@ package transactions
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math/bits"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
@@ -15,51 +17,33 @@ import (
 var ErrDiskShort = fmt.Errorf("the free disk space is reserved for committed transactions: "+
 	"add space, shorten retention, or end open transactions: %w", storage.ErrDiskFull)
 
-// ReadEnd implements transaction.Env. It waits for a failover.
+// ReadEnd implements transaction.Env. It waits for a failover. No later segment exists at the time
+// of its linearizable read, so the primary need not contact a quorum.
 func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error) {
+	const openingPauses = 5 // about a quarter of a second
 	for n := 0; ; n++ {
-		r, err := e.readStagingRange(ctx, number)
+		t, err := e.cp.ReadTopic(ctx, transaction.StagingTopic)
 		if err != nil {
 			return transaction.Span{}, err
 		}
-		end, err := e.askForEnd(ctx, r)
+		r := t.RangeAt(partition.PositionOf(number))
+		end := r.SealedEnd
+		if r.State != metadata.RangeActive {
+			err = fmt.Errorf("range %s is being sealed after a recovery", r.ID)
+		} else if r.Open != nil {
+			end, err = e.deps.Replicas.Served(ctx, r.Open)
+		}
 		if err == nil {
 			return transaction.Span{Range: r.ID, Start: end.Next(), End: end.Next()}, nil
+		}
+		if errors.Is(err, storage.ErrUnknownSegment) && n >= openingPauses { // the primary may have lost it
+			e.deps.RequestSeal(r.Open.ID)
 		}
 		if e.Pause(ctx, n+3) != nil {
 			return transaction.Span{}, fmt.Errorf("find the end of staging partition %d: %s: %w",
 				number, storage.Text(err), storage.ErrUnavailable)
 		}
 	}
-}
-
-func (s *Service) readStagingRange(ctx context.Context, number int32) (*metadata.Range, error) {
-	t, err := s.cp.ReadTopic(ctx, transaction.StagingTopic)
-	if err != nil {
-		return nil, err
-	}
-	return t.RangeAt(partition.PositionOf(number)), nil
-}
-
-// askForEnd covers all batches that were acknowledged before the linearizable read of r. No later
-// segment existed then, so the primary need not contact a quorum.
-func (s *Service) askForEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
-	switch {
-	case r.State != metadata.RangeActive:
-		return 0, fmt.Errorf("range %s is being sealed after a recovery", r.ID)
-	case r.Open == nil:
-		return r.SealedEnd, nil
-	}
-	end, err := s.deps.Replicas.Committed(ctx, r.Open)
-	if err != nil || end != r.SealedEnd {
-		return end, err
-	}
-	// A broker also reports a segment as empty if that was sealed and its replica deleted.
-	again, err := s.readStagingRange(ctx, r.Partition.Number)
-	if err == nil && (again.Open == nil || again.Open.ID != r.Open.ID) {
-		err = storage.ErrStaleRoute
-	}
-	return end, err
 }
 
 // CheckRoom returns nil if an open Kafka transaction may stage more. Errors: ErrDiskShort,
@@ -109,12 +93,14 @@ func (s *Service) Stage(ctx context.Context, batches [][]byte) ([]produce.Result
 // chooseNativePartition prefers one whose primary is this broker, and then one that can get it.
 func (s *Service) chooseNativePartition(staging *metadata.Topic) int32 {
 	first, chosen := s.firstNative.Load()+uint32(s.cfg.Self), int32(-1)
+	stuck := s.stuckNative.Load()
 	for i := range uint32(transaction.NativePartitions) {
 		number := transaction.KafkaPartitions + int32((first+i)%transaction.NativePartitions)
 		switch open := staging.RangeAt(partition.PositionOf(number)).Open; {
+		case stuck&(1<<(number-transaction.KafkaPartitions)) != 0: // all that follows would be kept too
 		case open != nil && open.Primary() == s.cfg.Self:
 			return number
-		case open == nil && chosen < 0 && i < transaction.NativePartitions/8:
+		case open == nil && chosen < 0 && int(i) < transaction.NativePartitions/8+bits.OnesCount64(stuck):
 			chosen = number
 		}
 	}
@@ -122,6 +108,16 @@ func (s *Service) chooseNativePartition(staging *metadata.Topic) int32 {
 		return transaction.KafkaPartitions + int32(first%transaction.NativePartitions)
 	}
 	return chosen
+}
+
+// findStuckNative returns a bit for each native partition that a delayed publication holds.
+func findStuckNative(staging *metadata.Topic, table *transaction.Table) (stuck uint64) {
+	for r := range table.Unfinished("") {
+		if held := staging.Range(r.Span.Range); r.Native && r.Cause != "" && held != nil {
+			stuck |= 1 << (held.Partition.Number - transaction.KafkaPartitions)
+		}
+	}
+	return stuck
 }
 
 // avoidNativePartition makes chooseNativePartition try a failed partition last.

@@ -49,7 +49,7 @@ type Config struct {
 
 // Replicas reads segments. See router.Router for the contracts.
 type Replicas interface {
-	Committed(context.Context, *metadata.Segment) (storage.End, error)
+	Served(context.Context, *metadata.Segment) (storage.End, error)
 	Read(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
@@ -89,10 +89,12 @@ type Service struct {
 	work     *tasks.Group
 	warnings pause.Limiter
 	counters counters
+	spares   spares
 
 	diskShort, trimming atomic.Bool
 	// firstNative is the native staging partition that this broker tries first.
 	firstNative atomic.Uint32
+	stuckNative atomic.Uint64 // see findStuckNative
 
 	mu         sync.Mutex
 	publishers map[transaction.Commit]*publisher
@@ -103,7 +105,7 @@ func New(cfg Config, deps Deps) *Service {
 	cfg.MaxTimeout, cfg.MaxBytes = cmp.Or(cfg.MaxTimeout, DefaultMaxTimeout), cmp.Or(cfg.MaxBytes, DefaultMaxBytes)
 	s := &Service{
 		cfg: cfg, deps: deps, cp: deps.ControlPlane, work: tasks.NewGroup(),
-		publishers: map[transaction.Commit]*publisher{},
+		publishers: map[transaction.Commit]*publisher{}, spares: spares{byOwner: map[uint64][]transaction.Request{}},
 	}
 	s.Coordinator = transaction.Coordinator{Env: env{s}, Self: cfg.Self}
 	return s

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/controlplane/root"
 )
 
 // other is the second topic of a transaction.
@@ -216,7 +217,10 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 	}{
 		"trim": {func(f *fixture) {
 			day(f)
-			call(f, f.admin().TrimTopic, &v1.TrimTopicRequest{Topic: topic, All: true})
+			all := &v1.TrimTopicRequest{Topic: topic, All: true}
+			if call(f, f.admin().TrimTopic, all); call(f, f.admin().TrimTopic, all).GetOffsets() > 0 {
+				f.t.Error("a second trim has deleted something")
+			}
 		}, ""},
 		"retention": {func(f *fixture) {
 			f.setDefaults(&v1.PolicySettings{RetentionMaxAge: maxAge(time.Hour)})
@@ -324,6 +328,48 @@ func TestErasureWaitsForStagedValues(t *testing.T) {
 			f.t.Errorf("the erased values are in %v; the wait was explained: %v", found, explained)
 		}
 		f.requireValues(topic, "x")
+	})
+}
+
+func TestConversionWaitsForKafkaTransactions(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.abandon("k", "staged by key", 10*time.Second)
+		_, err := f.admin().UpdateTopic(f.ctx, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(2))})
+		if err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
+			f.t.Fatalf("the conversion returned %v", err)
+		}
+		f.awaitNoTransaction()
+		f.setPartitions(2)
+	})
+}
+
+// The segments of the default policy are four times as large as those of the staging topic.
+func TestLargeTransactionFillsSeveralStagingSegments(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		k := f.newKafkaProducer(1, "", kgo.TransactionalID("large"), kgo.ProducerBatchCompression(kgo.NoCompression()))
+		f.must(k.BeginTransaction())
+		value := make([]byte, 900<<10)
+		for range 2*root.StagingSegmentBytes/len(value) + 10 {
+			f.must(k.ProduceSync(f.within(time.Minute), &kgo.Record{Value: value}).FirstErr())
+		}
+		f.must(k.EndTransaction(f.ctx, kgo.TryAbort))
+	})
+}
+
+func TestCallsWithoutAProducerShareAnID(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		write := &v1.TopicWrite{Topic: topic, Records: []*v1.Record{{Value: text("x")}}}
+		for range 3 {
+			call(f, f.Client.Transactions().Transact, &v1.TransactRequest{Writes: []*v1.TopicWrite{write}})
+		}
+		f.requireValues(topic, "xxx")
+		all := call(f, f.Client.Transactions().ListTransactions, &v1.ListTransactionsRequest{All: true})
+		if len(all.GetTransactions()) != 1 {
+			f.t.Errorf("the IDs are %v", all)
+		}
 	})
 }
 

@@ -210,7 +210,8 @@ func (h *History) loadLastTable(
 				return table, err
 			}
 		default:
-			expired := expires && len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
+			// An evicted segment has no lanes, so a write need not wait for the bucket.
+			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
 			return h.readTable(ctx, seg, expired)
 		}
 	}

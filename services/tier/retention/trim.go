@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -33,6 +34,8 @@ func (b Bound) covers(r *metadata.Range, sealed storage.Time, next storage.Offse
 
 // rangeTrim is the plan for one range.
 type rangeTrim struct {
+	keepsTable bool // the producer table must outlive the trim
+
 	Expired
 	id    storage.RangeID
 	start storage.Offset
@@ -46,7 +49,7 @@ func (s *Service) ExpireBefore(
 	for {
 		var plans []rangeTrim
 		for _, r := range t.Ranges() {
-			plan, err := s.planTrim(ctx, r, before)
+			plan, err := s.planTrim(ctx, t, r, before)
 			if err != nil {
 				return total, err
 			}
@@ -88,8 +91,8 @@ func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTr
 	return s.AdvanceStart(ctx, t, plan.id, plan.start)
 }
 
-func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before Bound) (rangeTrim, error) {
-	plan := rangeTrim{id: r.ID, start: r.Start}
+func (s *Service) planTrim(ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound) (rangeTrim, error) {
+	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.KafkaOffsets != nil || topics.FindLanes(t, r) != nil}
 	for _, seg := range r.Closed {
 		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
@@ -119,9 +122,8 @@ func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound)
 	if !before.covers(r, seg.SealTime, seg.End.Next()) {
 		return false
 	}
-	if before.KafkaOffsets != nil && r.State != metadata.RangeSealed && seg.End == r.SealedEnd &&
-		seg.HasOnlyControls() {
-		return false // it holds only the producer table, which Prepare would write to yet another segment
+	if p.keepsTable && r.State != metadata.RangeSealed && seg.End == r.SealedEnd && seg.HasOnlyControls() {
+		return false // it holds only the producer table, which would be written to yet another segment
 	}
 	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data
 	p.Bytes += seg.DataBytes
