@@ -16,8 +16,10 @@ import (
 // can be repeated at any time, so a table does not forget lanes (INV-X2).
 
 const (
-	// Lanes is the number of lanes in a generation, and MaxGeneration the highest generation.
-	Lanes, MaxGeneration = 1024, 1<<48 - 1
+	// Lanes is the number of lanes in a generation.
+	Lanes = 1024
+	// MaxGeneration is the highest generation.
+	MaxGeneration = 1<<48 - 1
 	// maxLaneMarks is the part of Max that lanes can take.
 	maxLaneMarks = Max / 2
 	// lanePrefix is long enough that no random producer ID has it.

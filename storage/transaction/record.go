@@ -50,7 +50,7 @@ var (
 	// ErrDoomed means that the transaction can only be aborted.
 	ErrDoomed = fmt.Errorf("the transaction has positions of a former group member: abort it: %w", storage.ErrConflict)
 	// ErrOtherKind means that Kafka and native producers have used one ID.
-	ErrOtherKind = fmt.Errorf("Kafka and native producers cannot share a transactional ID: use another name: %w",
+	ErrOtherKind = fmt.Errorf("native and Kafka producers cannot share a transactional ID: use another name: %w",
 		storage.ErrConflict)
 	// ErrBusy means that an earlier transaction has yet to end.
 	ErrBusy = fmt.Errorf("another transaction is in progress: %w", storage.ErrUnavailable)

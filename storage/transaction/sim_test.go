@@ -32,7 +32,7 @@ const (
 type mode int
 
 const (
-	bumping mode = iota // KIP-890
+	_ mode = iota // KIP-890
 	// classic keeps its epoch, so the network must not delay its requests, and staging must not
 	// forget its producers. Kafka has the same limit (KAFKA-17754).
 	classic

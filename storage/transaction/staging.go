@@ -15,7 +15,10 @@ const StagingTopic = ".transactions"
 
 // The staging topic has KafkaPartitions for Kafka producers, followed by NativePartitions. An open
 // Kafka transaction holds all that others stage in its partition, so native ones stay apart.
-const KafkaPartitions, NativePartitions = 256, 64
+const (
+	KafkaPartitions  = 256
+	NativePartitions = 64
+)
 
 // ByKey stands for the partition of a batch whose topic is elastic.
 const ByKey int32 = -1

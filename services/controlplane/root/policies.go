@@ -55,7 +55,10 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 }
 
 // The staging topic is trimmed by whole segments, so they are small.
-const StagingSegmentBytes, StagingSegmentAge = 64 << 20, 10 * time.Minute
+const (
+	StagingSegmentBytes = 64 << 20
+	StagingSegmentAge   = 10 * time.Minute
+)
 
 // forStaging keeps the replication of p, and nothing that uploads, indexes or deletes.
 func (p Policy) forStaging() Policy {
