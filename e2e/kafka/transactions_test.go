@@ -3,6 +3,8 @@ package kafka
 import (
 	"cmp"
 	"fmt"
+	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -192,6 +194,36 @@ func TestAdminCallsDescribeTransactions(t *testing.T) {
 		len(writers[1].ActiveProducers) != 0 {
 		t.Errorf("got %+v", writers)
 	}
+}
+
+func TestKafkaTransactionsTool(t *testing.T) {
+	java := findJava(t, "kafka-java")
+	c := start(t, testcluster.New(t, 3))
+	c.createPartitioned("out", 1)
+	p := c.connectTransactor("x")
+	p.begin(numbered("out", 0))
+	producer, _ := p.identify()
+	steps := [][2]string{
+		{"list", `\nx\s+\d+\s+ID\s+Ongoing`},
+		{"describe --transactional-id x", `x\s+ID\s+0\s+Ongoing\s+3600000\s.*out-0`},
+		{"describe-producers --topic out --partition 0", `\nID\s+0\s`},
+		{"find-hanging --topic out --partition 0", `^Topic.*\s*$`},
+		{"forceTerminateTransaction --transactionalId x", `^$`},
+		{"list", `\nx\s+\d+\s+ID\s+CompleteAbort`},
+	}
+	args := []string{"testdata/Tools.java"}
+	for _, step := range steps {
+		line := "org.apache.kafka.tools.TransactionsCommand --bootstrap-server " + c.seeds[0] + " " + step[0]
+		args = append(args, strings.ReplaceAll(line, " ", "\t"))
+	}
+	printed := strings.ReplaceAll(launch(t, java, args...).finish(t), fmt.Sprint(producer), "ID")
+	for _, step := range steps {
+		var out string
+		if out, printed, _ = strings.Cut(printed, "\f\n"); !regexp.MustCompile(step[1]).MatchString(out) {
+			t.Errorf("%s printed %s, want %q", step[0], out, step[1])
+		}
+	}
+	wantError(t, p.end(kgo.TryCommit), kerr.ProducerFenced)
 }
 
 func TestTransactionsBeyondTheLimitsAreRefused(t *testing.T) {
