@@ -55,7 +55,10 @@ func (l largeCommit) measure(ctx context.Context, cfg Config, c target.Cluster) 
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		defer func() { m[report.Seconds] = time.Since(began).Seconds() }()
-		return p.Commit(ctx)
+		if err := p.Commit(ctx); !l.kills { // otherwise the client can fail to connect, and follow decides
+			return err
+		}
+		return nil
 	})
 	var longest time.Duration
 	g.Go(func() (err error) {
