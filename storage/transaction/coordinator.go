@@ -212,7 +212,7 @@ func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, b
 	}
 	r, err := c.change(ctx, id, func(r Record) (Record, error) {
 		switch ended := r.State == Idle && r.LastBy == who && !r.Native; {
-		case ended && r.Last == wanted:
+		case ended && r.Last == wanted, ended && r.Last == TimedOut && !commit && bumps: // that gives it its new epoch
 			return r, errUnchanged
 		case ended && r.Last == Committed:
 			return r, ErrState

@@ -42,7 +42,7 @@ var LimitRecord = storage.Limit{
 var (
 	// ErrFenced means that the ID has a newer epoch: another producer has started, or the
 	// transaction was aborted by its timeout or an operator.
-	ErrFenced = fmt.Errorf("the transactional ID has a newer epoch: %w", storage.ErrFencedProducer)
+	ErrFenced = fmt.Errorf("the transactional ID was taken over or aborted: %w", storage.ErrFencedProducer)
 	// ErrUnknownProducer means that the ID has expired, or has another producer ID.
 	ErrUnknownProducer = fmt.Errorf("the transactional ID does not have this producer ID: %w", storage.ErrConflict)
 	// ErrState means that the call does not fit the state of the transaction.

@@ -127,6 +127,9 @@ func TestCommitFailsAfterATimeoutOrALoss(t *testing.T) {
 	if expect(t, "commit after the timeout", err, ErrFenced); !strings.Contains(err.Error(), "timeout of 1000 ms") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
+	if next, err := c.End(t.Context(), "a", who, false, true); err != nil || next != initID(t, c, "a", who) {
+		t.Errorf("an abort by the rules of KIP-890 returned %+v, %v", next, err)
+	}
 	who, s.lost = initID(t, c, "a", who), true
 	begin(t, c, "a", who)
 	_, err = c.End(t.Context(), "a", who, true, false)
