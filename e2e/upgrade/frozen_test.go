@@ -134,6 +134,7 @@ func TestFreeze(t *testing.T) {
 		writeFoldedTopic(t, b, *freeze)
 		writeKeyedTopics(t, b, *freeze)
 		accounts := writeAccounts(t, b, *freeze)
+		writeTransactions(t, b)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -180,12 +181,12 @@ func TestFreeze(t *testing.T) {
 	}
 }
 
-// listFrozen returns the versions that have archives: the releases, and a commit between two.
+// listFrozen returns the versions that have archives: the releases, and commits between two.
 func listFrozen() (versions []string) {
 	for _, r := range releases {
 		versions = append(versions, r.version)
 	}
-	return append(versions, "0.5.0-dev-dc2f906d")
+	return append(versions, "0.5.0-dev-dc2f906d", "0.5.0-dev-e810fa38")
 }
 
 // frozen extracts an archived data directory and loads its expected state.
@@ -322,6 +323,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			if before.Level >= declaredLevel {
 				checkAccounts(t, b, c, before.Accounts)
 			}
+			if before.Level >= transactionsLevel {
+				checkTransactions(t, b, c, false)
+			}
 			b.Stop()
 		})
 	}
@@ -365,6 +369,9 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	if before.Level >= declaredLevel {
 		checkAccounts(t, b, c, before.Accounts)
 		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
+	}
+	if before.Level >= transactionsLevel {
+		checkTransactions(t, b, c, true)
 	}
 }
 
