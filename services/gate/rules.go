@@ -114,7 +114,7 @@ var rules = map[string]*rule{
 		actions: anyOf(access.Write, access.Consume), needs: onTransaction, flow: writes,
 	},
 	api.TransactionServiceGetTransactionProcedure: {
-		actions: anyOf(access.Transaction, access.View, access.Write, access.Consume), needs: onTransactionalID,
+		actions: anyOf(access.View, access.Transaction, access.Write, access.Consume), needs: onTransactionalID,
 	},
 	api.TransactionServiceListTransactionsProcedure:  view,
 	api.TransactionServiceAbortTransactionProcedure:  operate,
