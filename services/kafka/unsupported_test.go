@@ -46,11 +46,11 @@ func TestEveryOtherCallIsRefusedOnAnOpenConnection(t *testing.T) {
 	if all := acls.(*kmsg.CreateACLsResponse).Results; len(all) != 2 || all[1].ErrorCode != 35 {
 		t.Errorf("CreateACLs: %+v", all)
 	}
-	producers := exchange(t, s, &kmsg.DescribeProducersRequest{
-		Topics: []kmsg.DescribeProducersRequestTopic{{Topic: "t", Partitions: []int32{7}}},
-	}, 0).(*kmsg.DescribeProducersResponse).Topics[0]
-	if p := producers.Partitions[0]; producers.Topic != "t" || p.Partition != 7 || p.ErrorCode != 35 {
-		t.Errorf("DescribeProducers: %+v", producers)
+	elected := exchange(t, s, &kmsg.ElectLeadersRequest{
+		Topics: []kmsg.ElectLeadersRequestTopic{{Topic: "t", Partitions: []int32{7}}},
+	}, 0).(*kmsg.ElectLeadersResponse).Topics[0]
+	if p := elected.Partitions[0]; elected.Topic != "t" || p.Partition != 7 || p.ErrorCode != 35 {
+		t.Errorf("ElectLeaders: %+v", elected)
 	}
 	beat := exchange(t, s, &kmsg.ConsumerGroupHeartbeatRequest{}, 1).(*kmsg.ConsumerGroupHeartbeatResponse)
 	if !strings.Contains(*beat.ErrorMessage, "group.protocol=classic") {
