@@ -1,22 +1,22 @@
 package tier_test
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/process"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// listen has brokers look at their bucket, and returns their log, to be read after kill.
-func listen(w *World) *bytes.Buffer {
-	var log bytes.Buffer
+// listen has brokers look at their bucket, and returns their log.
+func listen(w *World) *process.Log {
+	var log process.Log
 	w.Log = slog.New(slog.NewTextHandler(&log, nil))
 	w.Examine = func(ctx context.Context, b objectstore.Bucket) string {
 		for _, f := range doctor.Brief(ctx, b) {
