@@ -251,7 +251,12 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 				c.meanwhile(f)
 				restart(f, 0)
 				f.start(holder)
-				f.awaitNoTransaction()
+				f.until("the transaction is published", func() bool {
+					if f.hasLogged(nil, "already used this sequence") {
+						f.t.Fatal("the repeated batch is refused")
+					}
+					return len(f.listUnfinished()) == 0
+				})
 				f.requireValues(topic, c.want)
 				f.requireValues(other, "-x")
 			})
