@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -86,7 +87,8 @@ func TestCostlyInputIsRefusedCheaply(t *testing.T) {
 		}
 		runtime.ReadMemStats(&after)
 		allocated := (after.TotalAlloc - before.TotalAlloc) >> 20
-		if limit, ok := errors.AsType[*storage.LimitError](err); !ok || limit.Name != c.limit || allocated > 100 {
+		costly := allocated > 100 && !testrace.Enabled // the race detector adds allocations
+		if limit, ok := errors.AsType[*storage.LimitError](err); !ok || limit.Name != c.limit || costly {
 			t.Errorf("%s: %.200v, after allocating %d MiB", name, err, allocated)
 		}
 	}

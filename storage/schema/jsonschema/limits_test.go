@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -37,7 +38,8 @@ func expectLimit(t *testing.T, name, want string, run func() error) {
 	if limit, ok := errors.AsType[*storage.LimitError](err); ok {
 		got = limit.Name
 	}
-	if got != want || want == "" && err != nil || allocated > 100 {
+	// The race detector makes sync.Pool drop items, so regexp allocates its matchers again.
+	if got != want || want == "" && err != nil || allocated > 100 && !testrace.Enabled {
 		t.Errorf("%s: %.200v, after allocating %d MiB", name, err, allocated)
 	}
 }
