@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -85,17 +86,29 @@ func (r *run) pipe(s step) string {
 	r.must(err)
 	r.must(member.Process(r.t.Context(), func(_ context.Context, batch []client.Record, out *client.Output) error {
 		for _, in := range batch {
-			out.Add(output, client.Record{Key: in.Key, Value: in.Value, Tombstone: in.Tombstone, Headers: in.Headers})
+			value := reverse(in.Value)
+			out.Add(output, client.Record{Key: in.Key, Value: value, Tombstone: in.Tombstone, Headers: in.Headers})
 		}
 		return nil
 	}))
 	read, err := r.readAll(output)
 	r.must(err)
 	read.Reader = model.Group
+	for i, seen := range read.Records {
+		read.Records[i].Value = string(reverse([]byte(seen.Value)))
+	}
 	r.compare(t, read)
 	t.Commit(read, true)
 	r.must(r.delete(output))
 	return ""
+}
+
+// reverse keeps checkErasures from taking a copy for its original. An erasure does not cover the
+// records of other topics, whether they are staged or published.
+func reverse(value []byte) []byte {
+	reversed := slices.Clone(value)
+	slices.Reverse(reversed)
+	return reversed
 }
 
 // commitInTransactions is consumeInKafkaGroup with transactions. It first aborts a position that
