@@ -2,6 +2,7 @@
 
 import itertools
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer
 
@@ -18,6 +19,13 @@ def retry(call, *args):
                 raise
 
 
+def send_offsets():
+    """Raises TimeoutError if librdkafka waits for a failed coordinator, which it can do forever (its issue 5511)."""
+    positions = consumer.position(consumer.assignment())
+    sending = pool.submit(retry, producer.send_offsets_to_transaction, positions, consumer.consumer_group_metadata())
+    sending.result(timeout=6)
+
+
 def start_producer():
     started = Producer({**servers, "transactional.id": sys.argv[2], "transaction.timeout.ms": 6000})
     retry(started.init_transactions)
@@ -30,8 +38,7 @@ def copy(records, commit):
         producer.begin_transaction()
         for record in records:
             producer.produce("out", record.value(), record.key(), partition=record.partition())
-        positions = consumer.position(consumer.assignment())
-        retry(producer.send_offsets_to_transaction, positions, consumer.consumer_group_metadata())
+        send_offsets()
         if commit:
             retry(producer.commit_transaction)
             return True
@@ -50,7 +57,7 @@ def rewind():
         consumer.seek(partition)
 
 
-batch = []
+batch, pool = [], ThreadPoolExecutor(100)
 producer = start_producer()
 group = {"group.id": "g", "session.timeout.ms": 6000, "heartbeat.interval.ms": 500}
 consumer = Consumer({**servers, **group, "auto.offset.reset": "earliest", "enable.auto.commit": False})
@@ -66,6 +73,9 @@ for number in itertools.count(1):
     try:
         if copy(batch, number % 5 != 0):
             continue
+    except TimeoutError:
+        print("replacing the producer", file=sys.stderr)
+        producer = start_producer()
     except KafkaException as error:
         if error.args[0].code() != KafkaError._FENCED:  # the transaction has timed out
             raise
