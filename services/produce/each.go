@@ -51,8 +51,8 @@ func (s *Service) AppendEach(ctx context.Context, ticket *admission.Ticket, item
 	began, queued := time.Now(), 0
 	for i := range items {
 		e.members[i].job = job{s: s, ticket: ticket, req: &items[i].Request, began: began}
-		e.start(ctx, i)
-		if queued += items[i].countBytes(); queued >= maxQueuedBytes || i == len(items)-1 {
+		queued += items[i].countBytes() // before another goroutine can change the item
+		if e.start(ctx, i); queued >= maxQueuedBytes || i == len(items)-1 {
 			s.deps.Flush()
 			queued = 0
 		}
