@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -30,6 +31,7 @@ const (
 	Admin       // includes everything
 	Group       // the use of a Kafka group, whose name is cluster-wide
 	Transaction // the use of a transactional ID, which is cluster-wide too
+	Subject     // changes of a subject in the schema registry
 )
 
 // LevelGroup is the feature level that introduced the Group action.
@@ -37,16 +39,16 @@ const LevelGroup storage.Level = 15
 
 // String returns the name of the action as users type it.
 func (a Action) String() string {
-	if a < Write || a > Transaction {
+	if a < Write || a > Subject {
 		return "unknown"
 	}
 	return [...]string{
-		"write", "read", "consume", "manage", "policy", "view", "operate", "admin", "group", "transaction",
+		"write", "read", "consume", "manage", "policy", "view", "operate", "admin", "group", "transaction", "subject",
 	}[a-Write]
 }
 
 // HasFreeNames reports whether the names of the action can have any character: see EscapeGroup.
-func (a Action) HasFreeNames() bool { return a == Group || a == Transaction }
+func (a Action) HasFreeNames() bool { return a == Group || a == Transaction || a == Subject }
 
 // OnCluster reports whether the action applies to the cluster instead of a name.
 func (a Action) OnCluster() bool { return a >= View && a <= Admin }
@@ -59,7 +61,7 @@ func (a Action) includes(b Action) bool {
 // pattern of groups can have the escapes of EscapeGroup.
 type Grant struct {
 	Action Action
-	Name   string // of topics, policies, Kafka groups or transactions; empty for the cluster
+	Name   string // of topics, policies, Kafka groups, transactions or subjects; empty for the cluster
 	Group  string // only for Consume
 }
 
@@ -79,7 +81,7 @@ func ParseGrant(action Action, pattern string) (Grant, error) {
 // Validate checks the action and the patterns. Errors: storage.ErrInvalid.
 func (g Grant) Validate() error {
 	switch {
-	case g.Action < Write || g.Action > Transaction:
+	case g.Action < Write || g.Action > Subject:
 		return invalid("unknown action %d", g.Action)
 	case g.Action.OnCluster() && g.Name+g.Group != "", g.Action != Consume && g.Group != "":
 		return invalid("%s takes no such pattern", g.Action)
@@ -223,9 +225,11 @@ func (gs Grants) Meet(n Need) bool {
 	return false
 }
 
-// GroupsLevel returns the feature level that grants for Kafka groups and transactions need, or 0.
+// GroupsLevel returns the feature level that the grants with free names need, or 0.
 func (gs Grants) GroupsLevel() storage.Level {
 	switch {
+	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Subject }):
+		return schema.Level
 	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Transaction }):
 		return transaction.Level
 	case slices.ContainsFunc(gs, Grant.hasFreeGroup):

@@ -112,6 +112,8 @@ type Pass interface {
 	// Received authorizes a decoded request. Authorize adds one more need to the call.
 	Received(ctx context.Context, request any) error
 	Authorize(context.Context, access.Need) error
+	// Permits reports whether the caller meets a need, by the cached grants. It audits nothing.
+	Permits(access.Need) bool
 	// Sending authorizes the call again before a response.
 	Sending(context.Context) error
 	// Allowance returns the bytes per second of the call's flow, and how long the caller is in
@@ -132,6 +134,7 @@ func (p fixedTerms) Terms() Terms                               { return Terms(p
 func (fixedTerms) Reconsider(context.Context) error             { return nil }
 func (fixedTerms) Received(context.Context, any) error          { return nil }
 func (fixedTerms) Authorize(context.Context, access.Need) error { return nil }
+func (fixedTerms) Permits(access.Need) bool                     { return true }
 func (fixedTerms) Sending(context.Context) error                { return nil }
 func (fixedTerms) Allowance() (int, time.Duration)              { return math.MaxInt, 0 }
 func (fixedTerms) Charge(int)                                   {}

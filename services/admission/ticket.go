@@ -217,6 +217,10 @@ func (t *Ticket) Require(ctx context.Context, need access.Need) error {
 	return t.pass.Authorize(ctx, need)
 }
 
+// Permits reports whether the caller may see something that it has not named, such as the schema of
+// a record. Its grants can be stale, and a refusal is not audited.
+func (t *Ticket) Permits(need access.Need) bool { return t.pass.Permits(need) }
+
 // Expires returns when the caller's credential expires, or 0.
 func (t *Ticket) Expires() storage.Time { return t.terms.Expires }
 
@@ -275,6 +279,10 @@ func (t *Ticket) Charge(total int) {
 		t.charged = total
 	}
 }
+
+// ChargeWork counts computation that the call has caused, in addition to its bytes. Any goroutine may
+// call it.
+func (t *Ticket) ChargeWork(bytes int) { t.pass.Charge(bytes) }
 
 // ChargeStored counts metadata that the call is about to add against the caller's write rate. It
 // fails as overloaded while the caller is in debt. Any goroutine may call it.

@@ -48,6 +48,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
@@ -91,6 +92,7 @@ type Broker struct {
 	ops          *ops.Server
 	tier         *tier.Service
 	keyIndex     *keys.Service
+	schemas      *schemas.Service
 	pacer        *yield.Pacer
 	conditional  *conditional.Service
 	node         *bootstrap.Node

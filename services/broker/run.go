@@ -48,6 +48,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { b.tier.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.former.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.transactions.Run(loopsCtx); return nil })
+	loops.Go(func() error { b.schemas.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.keyIndex.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.expireGroups(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })

@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/conditional"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/zones"
@@ -143,6 +144,7 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 // wireAPI creates the services behind the public API.
 func (b *Broker) wireAPI() {
 	traceWrite, traceRead := b.telemetry.Traces()
+	b.schemas = schemas.New(schemas.Deps{Store: b.cp})
 	pages := fetch.New(fetch.Deps{
 		Self:       b.self,
 		Topics:     b.cp,
@@ -229,6 +231,7 @@ func (b *Broker) wireAPI() {
 		Access:      b.users,
 		Compaction:  adminAPI,
 		Transaction: b.transactions,
+		Schema:      b.schemas,
 		Admin:       adminAPI,
 	}
 	b.connectCompaction(appender)

@@ -36,6 +36,7 @@ type ControlPlane struct {
 	Brokers
 	ConsumerGroups
 	Transactions
+	Schemas
 	Tiering
 }
 
@@ -139,6 +140,7 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	cp.Brokers = Brokers{c}
 	cp.ConsumerGroups = ConsumerGroups{c}
 	cp.Transactions = Transactions{c}
+	cp.Schemas = Schemas{c}
 	cp.Tiering = Tiering{c}
 	c.Reconciler = &Reconciler{core: c, opened: time.Now()}
 	c.Splitter = &Splitter{core: c}

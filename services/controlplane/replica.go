@@ -124,7 +124,7 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 		return sm.Result{}, err
 	}
 	switch {
-	case res.Outcome != metadata.OutcomeOK || res.Already || res.Transaction:
+	case res.Outcome != metadata.OutcomeOK || res.Already || res.Unwatched:
 	case res.UID.IsZero(): // the result of PutKafkaGroup names nothing, like that of a few rare commands
 		m.memberships = m.memberships || len(res.Groups) == 0
 	case res.Segment == nil:

@@ -13,6 +13,7 @@ func patternLists(m *v1.Grants) []*[]string {
 	return []*[]string{
 		access.Write: &m.Write, access.Read: &m.Read, access.Consume: &m.Consume, access.Manage: &m.Manage,
 		access.Policy: &m.Policy, access.Group: &m.Group, access.Transaction: &m.Transaction,
+		access.Subject: &m.Subject,
 	}
 }
 

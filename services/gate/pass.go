@@ -188,6 +188,13 @@ func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
 	return err
 }
 
+// Permits implements admission.Pass.
+func (p *pass) Permits(need access.Need) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.mode != access.Enforce || p.caller.May(need)
+}
+
 // Sending implements admission.Pass.
 func (p *pass) Sending(ctx context.Context) error {
 	if p.rule.flow != reads {

@@ -91,6 +91,9 @@ var (
 	kafkaTransaction    = &rule{actions: anyOf(access.Transaction), needs: perItem, itemized: true, flow: unlimited}
 	seeKafkaTransaction = &rule{actions: anyOf(access.View, access.Transaction), needs: perItem, itemized: true}
 
+	// The handlers show only the subjects that the caller may see.
+	useSchema = &rule{actions: append(slices.Clone(onAnyTopicGrant), access.Subject), needs: onAnyName, flow: reads}
+
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
 	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
 )
@@ -119,6 +122,9 @@ var rules = map[string]*rule{
 	api.TransactionServiceListTransactionsProcedure:  view,
 	api.TransactionServiceAbortTransactionProcedure:  operate,
 	api.TransactionServiceGiveUpTransactionProcedure: admin,
+
+	api.SchemaServiceGetSchemaProcedure:  useSchema,
+	api.SchemaServiceEncodeJsonProcedure: useSchema,
 
 	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
 	"POST /v1/logs":                   exportLogs,

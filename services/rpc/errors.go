@@ -45,6 +45,7 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_POLICY_NOT_FOUND:    connect.CodeNotFound,
 	v1.Reason_POLICY_UNRESOLVED:   connect.CodeFailedPrecondition,
 	v1.Reason_RECORD_NOT_FOUND:    connect.CodeNotFound,
+	v1.Reason_SCHEMA_NOT_FOUND:    connect.CodeNotFound,
 	v1.Reason_GROUP_NOT_FOUND:     connect.CodeNotFound,
 	v1.Reason_MEMBER_GONE:         connect.CodeFailedPrecondition,
 	v1.Reason_NOT_OWNER:           connect.CodeFailedPrecondition,

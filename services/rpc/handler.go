@@ -48,6 +48,7 @@ type Services struct {
 	Conditional malachiv1connect.ConditionalServiceHandler
 	Compaction  malachiv1connect.CompactionServiceHandler
 	Transaction malachiv1connect.TransactionServiceHandler
+	Schema      malachiv1connect.SchemaServiceHandler
 	Routes      []Route
 	Methods     []Method
 }
@@ -130,6 +131,8 @@ func newRouter(s Services, d Deps) *router {
 		s.Compaction, malachiv1connect.UnimplementedCompactionServiceHandler{}))
 	malachiv1connect.RegisterTransactionServiceHandler(server, cmp.Or[malachiv1connect.TransactionServiceHandler](
 		s.Transaction, malachiv1connect.UnimplementedTransactionServiceHandler{}))
+	malachiv1connect.RegisterSchemaServiceHandler(server, cmp.Or[malachiv1connect.SchemaServiceHandler](
+		s.Schema, malachiv1connect.UnimplementedSchemaServiceHandler{}))
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
 	malachiv1connect.RegisterAdminServiceHandler(server, s.Admin)
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
@@ -30,7 +31,8 @@ const (
 	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
 	declaredVersion    = 6 // of a topic with declared settings
 	transactedVersion  = 7 // of a topic that transactions have used
-	newestTopicVersion = transactedVersion
+	validatedVersion   = 8 // of a topic that overrides validation
+	newestTopicVersion = validatedVersion
 	heldVersion        = 2 // of a cluster with held changes
 	kindTopic          = 1
 	kindCluster        = 2
@@ -119,6 +121,8 @@ func settingsVersion(level storage.Level) uint16 {
 		return declaredVersion
 	case transaction.Level:
 		return transactedVersion
+	case schema.Level:
+		return validatedVersion
 	}
 	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
 }

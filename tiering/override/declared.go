@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -28,6 +29,10 @@ const (
 	NameReplicas   = "replication.factor"
 	NameInSync     = "min.insync.replicas"
 	NameTombstones = "delete.retention.ms"
+
+	// These two replace the policy's validate_keys and validate_values, from schema.Level.
+	NameValidateKeys   = "confluent.key.schema.validation"
+	NameValidateValues = "confluent.value.schema.validation"
 
 	// NameCleanupText is a tool's own spelling of NameCleanup, such as "delete,compact".
 	NameCleanupText = "cleanup.policy.text"
@@ -51,6 +56,7 @@ var settings = func() map[string]setting {
 	all := map[string]setting{
 		NameCompactionLag: {}, NameTombstones: {}, NameReplicas: {least: 1}, NameInSync: {least: 1},
 		NameTimestampType: {values: []string{createTime, appendTime}},
+		NameValidateKeys:  {values: []string{"true", "false"}}, NameValidateValues: {values: []string{"true", "false"}},
 	}
 	// An application can depend on these limits, which Malachi does not enforce.
 	for name := range strings.FieldsSeq(`max.compaction.lag.ms message.timestamp.after.max.ms
@@ -106,6 +112,22 @@ func (d Declared) Number(name string) (n int64) {
 		n, _ = strconv.ParseInt(strings.TrimSpace(text), 10, 64) // with has checked it
 	}
 	return n
+}
+
+// Bool returns a value that is true or false, or else inherited.
+func (d Declared) Bool(name string, inherited bool) bool {
+	if text := d.Find(name); text != "" {
+		return text == "true"
+	}
+	return inherited
+}
+
+// Level returns the feature level that d requires, unless it is empty.
+func (d Declared) Level() storage.Level {
+	if d.Find(NameValidateKeys)+d.Find(NameValidateValues) != "" {
+		return schema.Level
+	}
+	return LevelDeclared
 }
 
 // CompactionLag returns how long compaction leaves a record alone.

@@ -67,6 +67,10 @@ export const sections: Record<string, Setting[]> = {
     setting(field.compaction, toggle, "Delete all but the last record of each key; needs a bucket"),
     setting(field.tombstoneRetention, orOff(duration), "Let compaction delete tombstones after this time"),
   ],
+  Schemas: [
+    setting(field.validateKeys, toggle, "Refuse keys that fit no schema of the subject TOPIC-key"),
+    setting(field.validateValues, toggle, "Refuse values that fit no schema of the subject TOPIC-value"),
+  ],
   Replication: [
     setting(field.replicationFactor, count, "Replicas per segment"),
     setting(field.acks, oneOf("quorum", "all"), "Replicas that must fsync a write"),

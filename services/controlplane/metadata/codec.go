@@ -70,6 +70,8 @@ func Encode(cmd Command) ([]byte, error) {
 		}}
 	case *Compact:
 		p.Body = &intrav1.MetadataCommand_Compact{Compact: compactToProto(c)}
+	case *EditSchemas:
+		p.Body = &intrav1.MetadataCommand_EditSchemas{EditSchemas: c.Edit}
 	case *AdoptLevel:
 		p.Body = &intrav1.MetadataCommand_AdoptLevel{AdoptLevel: &intrav1.AdoptLevel{}}
 	default:
@@ -86,7 +88,7 @@ func Encode(cmd Command) ([]byte, error) {
 		most = maxFrame // it becomes one frame of a snapshot
 	}
 	switch cmd.(type) {
-	case *ImportTopic, *Compact: // they can list every range
+	case *ImportTopic, *Compact, *EditSchemas: // they can list every range or schema
 		most = maxImportBytes
 	}
 	if len(b) > most {
@@ -193,6 +195,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			classic.RecordFromProto(put.GetRecord()),
 			Owner(put.GetOwner()),
 		}
+	case *intrav1.MetadataCommand_EditSchemas:
+		cmd = &EditSchemas{b.EditSchemas}
 	default:
 		if cmd = d.decodeTierCommand(b); cmd != nil {
 			break

@@ -314,7 +314,7 @@ type Result struct {
 	RingVersion uint64
 	Groups      []GroupResult // ChangeGroups: one for each change
 	Expired     []GroupID     // ExpireGroups: the deleted groups; not in Raft results
-	Transaction bool          // only the table of transactions has changed; not in Raft results
+	Unwatched   bool          // only transactions or schemas have changed; not in Raft results
 }
 
 // State limits. A command that would exceed one is rejected with OutcomeLimit.

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -60,6 +61,7 @@ type state struct {
 	kafkaGroups     *btree.BTreeG[kafkaEntry]
 	marks           *btree.BTreeG[marksEntry]
 	transactions    *transaction.Table // immutable; may be nil
+	schemas         *registry.Table    // immutable
 	// Derived from groups and kafkaGroups: see shares.go.
 	kafkaBytes int
 	usages     *btree.BTreeG[usage]
@@ -89,6 +91,7 @@ func newState() state {
 		kafkaGroups:     btree.NewG(degree, func(a, b kafkaEntry) bool { return a.name < b.name }),
 		usages:          btree.NewG(degree, func(a, b usage) bool { return a.owner < b.owner }),
 		interner:        newInterner(),
+		schemas:         registry.NewTable(),
 		marks: btree.NewG(
 			degree,
 			func(a, b marksEntry) bool { return bytes.Compare(a.topic[:], b.topic[:]) < 0 },
@@ -263,6 +266,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.expireTransactions(c)
 	case *StorePositions:
 		return s.storePositions(c)
+	case *EditSchemas:
+		return s.editSchemas(c)
 	}
 	panic(fmt.Sprintf("metadata: no application of %T", cmd))
 }
@@ -304,6 +309,8 @@ func topicName(cmd Command) string {
 		return transaction.StagingTopic
 	case *StorePositions:
 		return c.Positions[0].Name
+	case *EditSchemas:
+		return SchemasName
 	}
 	return ""
 }

@@ -22,8 +22,8 @@ import (
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
 // tombstones; compacted tombstones; consumer groups; Kafka memberships; offset floors;
-// transactions; the state of a split; and an end frame with the CRC32C of all preceding bytes. The
-// encoding is deterministic.
+// transactions; schemas; the state of a split; and an end frame with the CRC32C of all preceding
+// bytes. The encoding is deterministic.
 //
 // The header carries the feature level, so an older version stops before it can
 // misread anything.
@@ -41,6 +41,7 @@ const (
 	frameLastCommit  = 11
 	frameTransaction = 12
 	frameMarks       = 13
+	frameSchemas     = 14
 	frameChunk       = 18
 
 	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
@@ -123,6 +124,7 @@ func (w *frameWriter) writeState(st *state) {
 	w.writeKafkaGroups(st)
 	w.writeFloors(st)
 	w.writeTransactions(st)
+	w.writeSchemas(st)
 	w.writeSplit(st)
 }
 
@@ -330,6 +332,9 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if err := r.readTransactions(&st); err != nil {
+		return state{}, err
+	}
+	if err := r.readSchemas(&st); err != nil {
 		return state{}, err
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||

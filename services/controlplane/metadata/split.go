@@ -111,6 +111,9 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 
 // copyTopics adds everything that belongs to a name to the state that ownerOf returns for it.
 func (s *state) copyTopics(ownerOf func(name string) *state) {
+	if s.schemas.Version() > 0 {
+		ownerOf(SchemasName).schemas = s.schemas
+	}
 	s.kafkaGroups.Ascend(func(e kafkaEntry) bool {
 		ownerOf(e.name).storeMembers(e)
 		return true

@@ -87,14 +87,14 @@ func (s *state) putTransaction(c *PutTransaction) Result {
 	}
 	already := next == s.transactions
 	s.transactions = next
-	return Result{Outcome: OutcomeOK, Already: already, Transaction: true}
+	return Result{Outcome: OutcomeOK, Already: already, Unwatched: true}
 }
 
 func (s *state) expireTransactions(c *ExpireTransactions) Result {
 	if s.transactions != nil {
 		s.transactions = s.transactions.Expire(c.Records)
 	}
-	return Result{Outcome: OutcomeOK, Transaction: true}
+	return Result{Outcome: OutcomeOK, Unwatched: true}
 }
 
 // marksEntry lives as long as the groups of its topic.

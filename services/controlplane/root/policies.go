@@ -83,6 +83,8 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 	if !t.Overrides.IsZero() {
 		own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
 		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
+		p.ValidateKeys = t.Overrides.Declared.Bool(override.NameValidateKeys, p.ValidateKeys)
+		p.ValidateValues = t.Overrides.Declared.Bool(override.NameValidateValues, p.ValidateValues)
 	}
 	return p
 }

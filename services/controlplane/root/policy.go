@@ -79,6 +79,9 @@ type Policy struct {
 	// Compaction and TombstoneRetention are as in tiering.Policy.
 	Compaction         bool
 	TombstoneRetention tiering.Limit[time.Duration]
+	// ValidateKeys and ValidateValues require records that fit the topic's schemas.
+	ValidateKeys   bool
+	ValidateValues bool
 
 	unresolved bool
 }

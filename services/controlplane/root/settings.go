@@ -41,6 +41,8 @@ type Settings struct {
 	KeyIndex               *bool                         `name:"key_index" level:"10"`
 	Compaction             *bool                         `name:"compaction" level:"12"`
 	TombstoneRetention     *tiering.Limit[time.Duration] `name:"tombstone_retention" level:"12"`
+	ValidateKeys           *bool                         `name:"validate_keys" level:"20"`
+	ValidateValues         *bool                         `name:"validate_values" level:"20"`
 }
 
 // setting describes one field of Settings.

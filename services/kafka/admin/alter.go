@@ -62,6 +62,10 @@ func (s service) plan(state *root.State, t *metadata.Topic, c changes) (override
 			c[override.NameCleanupText] = override.Inherit
 		}
 	}
+	if needs := set.Declared.Level(); needs > override.LevelDeclared && state.Level < needs {
+		tooLow := &controlplane.LevelError{Needs: needs, Cluster: state.Level}
+		return set, kafka.Fail(kerr.InvalidConfig, "schema validation: %v", tooLow)
+	}
 	if state.Level < override.LevelDeclared { // the other settings are then ignored
 		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
 			tooLow := &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level}

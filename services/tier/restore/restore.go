@@ -43,6 +43,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -259,6 +260,8 @@ func (s *Service) planTopic(
 // levelOfTopic returns the feature level that a topic's segment entries and settings need.
 func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Overrides.Declared.Level() == schema.Level:
+		return schema.Level
 	case m.Transactions != 0:
 		return transaction.Level
 	case m.Overrides.Declared != "":

@@ -34,7 +34,7 @@ type shard struct {
 	t *testing.T
 }
 
-func newShard(t *testing.T) *shard { return &shard{NewTable(Settings{}, nil, nil), t} }
+func newShard(t *testing.T) *shard { return &shard{NewTable(), t} }
 
 func (s *shard) try(d Draft) (Version, error) {
 	d.Type = schema.Avro
@@ -342,20 +342,20 @@ func (s *simulation) compile(t *Table, id schema.ID) schema.Schema {
 
 // checkTable requires that every version decodes, and that a snapshot gives the same table.
 func (s *simulation) checkTable() {
-	var entries []Entry
-	var subjects []Subject
 	for e := range s.Entries() {
-		if entries = append(entries, *e); e.IsRetired() == s.isUsed(e.ID, true) {
+		if e.IsRetired() == s.isUsed(e.ID, true) {
 			s.t.Fatalf("schema %d is retired: %t", e.ID, e.IsRetired())
 		}
 	}
 	for subject := range s.Subjects() {
-		subjects = append(subjects, *subject)
 		for _, v := range subject.Versions {
 			s.readSource(s.Table, v.ID)
 		}
 	}
-	c := NewTable(s.settings, entries, subjects)
+	c, err := NewTable().ApplyEdit(NewTable().PlanEdit(s.Table, 0))
+	if err != nil {
+		s.t.Fatal(err)
+	}
 	if c.bytes != s.bytes || !maps.Equal(c.owners, s.owners) || c.uses.Len() != s.uses.Len() ||
 		c.links.Len() != s.links.Len() {
 		s.t.Fatalf("a snapshot has %d bytes, %d uses and %d links", c.bytes, c.uses.Len(), c.links.Len())

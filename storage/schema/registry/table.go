@@ -40,9 +40,9 @@ type link struct {
 	from    schema.ID
 }
 
-// Table holds the registry. It is immutable: a command returns a new one, or an error. Only one
-// goroutine at a time may derive tables from it.
+// Table holds the registry. It is immutable: a command returns a new one, or an error.
 type Table struct {
+	version  uint64
 	settings Settings
 	entries  *btree.BTreeG[*Entry]
 	subjects *btree.BTreeG[*Subject]
@@ -55,11 +55,11 @@ type Table struct {
 	owners   map[uint64]int // their bytes
 }
 
-// NewTable returns a table with the contents of a snapshot.
-func NewTable(settings Settings, entries []Entry, subjects []Subject) *Table {
+// NewTable returns an empty table.
+func NewTable() *Table {
 	const degree = 16
-	t := &Table{
-		settings: settings, owners: map[uint64]int{},
+	return &Table{
+		owners:   map[uint64]int{},
 		entries:  btree.NewG(degree, func(a, b *Entry) bool { return a.ID < b.ID }),
 		subjects: btree.NewG(degree, func(a, b *Subject) bool { return a.Name < b.Name }),
 		byDigest: btree.NewG(degree, func(a, b *Entry) bool {
@@ -80,21 +80,17 @@ func NewTable(settings Settings, entries []Entry, subjects []Subject) *Table {
 			) < 0
 		}),
 	}
-	for _, e := range entries {
-		t.putEntry(&e)
-	}
-	for _, s := range subjects {
-		t.putSubject(&s)
-	}
-	return t
 }
 
 func (t *Table) clone() *Table {
 	c := *t
-	c.entries, c.subjects, c.byDigest = t.entries.Clone(), t.subjects.Clone(), t.byDigest.Clone()
-	c.uses, c.links, c.owners = t.uses.Clone(), t.links.Clone(), maps.Clone(t.owners)
+	c.entries, c.subjects, c.byDigest = cloneTree(*t.entries), cloneTree(*t.subjects), cloneTree(*t.byDigest)
+	c.uses, c.links, c.owners = cloneTree(*t.uses), cloneTree(*t.links), maps.Clone(t.owners)
 	return &c
 }
+
+// cloneTree takes a copy, because Clone writes to its receiver, which other goroutines share.
+func cloneTree[T any](tree btree.BTreeG[T]) *btree.BTreeG[T] { return tree.Clone() }
 
 // putEntry edits an unpublished table.
 func (t *Table) putEntry(e *Entry) {
@@ -165,6 +161,9 @@ func (t *Table) checkRoom(next *Table, owner uint64) (*Table, error) {
 func (t *Table) FindSettings(subject string) Settings {
 	return t.FindSubject(subject).or(t.settings).or(Settings{Backward, ReadWrite})
 }
+
+// Defaults returns the settings that were chosen for the whole registry.
+func (t *Table) Defaults() Settings { return t.settings }
 
 // FindSubject returns one without versions and settings if it does not exist.
 func (t *Table) FindSubject(name string) *Subject {

@@ -186,6 +186,7 @@ func (e *callError) Unwrap() error { return e.err }
 // hints holds the default advice for error reasons.
 var hints = map[v1.Reason]string{
 	v1.Reason_TOPIC_NOT_FOUND:   "see malachi topic list, or create it with malachi topic create",
+	v1.Reason_SCHEMA_NOT_FOUND:  "see malachi schema list",
 	v1.Reason_GROUP_NOT_FOUND:   "see malachi group list TOPIC",
 	v1.Reason_POLICY_NOT_FOUND:  "see malachi policy list, or create it with malachi policy create",
 	v1.Reason_POLICY_UNRESOLVED: "bind the topic to a policy that exists with malachi topic bind",

@@ -270,7 +270,9 @@ type Grants struct {
 	Group []string `protobuf:"bytes,7,rep,name=group,proto3" json:"group,omitempty"`
 	// Patterns of transactional IDs: those of Kafka producers, and the producers of Transact. Needs
 	// feature level 19.
-	Transaction   []string `protobuf:"bytes,8,rep,name=transaction,proto3" json:"transaction,omitempty"`
+	Transaction []string `protobuf:"bytes,8,rep,name=transaction,proto3" json:"transaction,omitempty"`
+	// Patterns of the schema registry's subjects to change. Needs feature level 20.
+	Subject       []string `protobuf:"bytes,9,rep,name=subject,proto3" json:"subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -357,6 +359,13 @@ func (x *Grants) GetGroup() []string {
 func (x *Grants) GetTransaction() []string {
 	if x != nil {
 		return x.Transaction
+	}
+	return nil
+}
+
+func (x *Grants) GetSubject() []string {
+	if x != nil {
+		return x.Subject
 	}
 	return nil
 }
@@ -1993,7 +2002,7 @@ var File_malachi_v1_access_proto protoreflect.FileDescriptor
 const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17malachi/v1/access.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xe7\x01\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\x81\x02\n" +
 	"\x06Grants\x12\x14\n" +
 	"\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n" +
 	"\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n" +
@@ -2002,7 +2011,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x06policy\x18\x05 \x03(\tR\x06policy\x121\n" +
 	"\acluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\acluster\x12\x14\n" +
 	"\x05group\x18\a \x03(\tR\x05group\x12 \n" +
-	"\vtransaction\x18\b \x03(\tR\vtransaction\"\xbf\x02\n" +
+	"\vtransaction\x18\b \x03(\tR\vtransaction\x12\x18\n" +
+	"\asubject\x18\t \x03(\tR\asubject\"\xbf\x02\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x06grants\x18\x02 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12&\n" +

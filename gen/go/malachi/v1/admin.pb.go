@@ -3590,8 +3590,14 @@ type PolicySettings struct {
 	// How long compaction keeps a tombstone after it has removed the values of its key. Off by
 	// default, which keeps tombstones; needs feature level 12.
 	TombstoneRetention *MaxAge `protobuf:"bytes,23,opt,name=tombstone_retention,json=tombstoneRetention,proto3" json:"tombstone_retention,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Refuse a record whose key does not fit a schema of the subject TOPIC-key. Records without a key
+	// are accepted. Off by default; needs feature level 20.
+	ValidateKeys *bool `protobuf:"varint,24,opt,name=validate_keys,json=validateKeys,proto3,oneof" json:"validate_keys,omitempty"`
+	// Refuse a record whose value does not fit a schema of the subject TOPIC-value. Tombstones are
+	// accepted. Off by default; needs feature level 20.
+	ValidateValues *bool `protobuf:"varint,25,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PolicySettings) Reset() {
@@ -3783,6 +3789,20 @@ func (x *PolicySettings) GetTombstoneRetention() *MaxAge {
 		return x.TombstoneRetention
 	}
 	return nil
+}
+
+func (x *PolicySettings) GetValidateKeys() bool {
+	if x != nil && x.ValidateKeys != nil {
+		return *x.ValidateKeys
+	}
+	return false
+}
+
+func (x *PolicySettings) GetValidateValues() bool {
+	if x != nil && x.ValidateValues != nil {
+		return *x.ValidateValues
+	}
+	return false
 }
 
 // An age limit.
@@ -6059,7 +6079,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x19ListBlockedRangesResponse\x120\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n" +
 	"\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xa6\v\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xa4\f\n" +
 	"\x0ePolicySettings\x122\n" +
 	"\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n" +
 	"\fmin_replicas\x18\x02 \x01(\x05H\x01R\vminReplicas\x88\x01\x01\x12\x17\n" +
@@ -6089,7 +6109,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"compaction\x18\x16 \x01(\bH\fR\n" +
 	"compaction\x88\x01\x01\x12C\n" +
-	"\x13tombstone_retention\x18\x17 \x01(\v2\x12.malachi.v1.MaxAgeR\x12tombstoneRetentionB\x15\n" +
+	"\x13tombstone_retention\x18\x17 \x01(\v2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n" +
+	"\rvalidate_keys\x18\x18 \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
+	"\x0fvalidate_values\x18\x19 \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\a\n" +
 	"\x05_acksB\f\n" +
@@ -6106,7 +6128,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\v_max_rangesB\f\n" +
 	"\n" +
 	"_key_indexB\r\n" +
-	"\v_compaction\"T\n" +
+	"\v_compactionB\x10\n" +
+	"\x0e_validate_keysB\x12\n" +
+	"\x10_validate_values\"T\n" +
 	"\x06MaxAge\x12\x12\n" +
 	"\x03off\x18\x01 \x01(\bH\x00R\x03off\x12-\n" +
 	"\x03max\x18\x02 \x01(\v2\x19.google.protobuf.DurationH\x00R\x03maxB\a\n" +

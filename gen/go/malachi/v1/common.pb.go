@@ -136,6 +136,8 @@ const (
 	Reason_POLICY_UNRESOLVED Reason = 27
 	// The consumer group does not exist. A join or a reset creates it.
 	Reason_GROUP_NOT_FOUND Reason = 28
+	// The schema, subject or version does not exist, or the caller may not see it.
+	Reason_SCHEMA_NOT_FOUND Reason = 29
 	// Part of the cluster is unreachable. The call had no effect, unless `outcome_unknown` is set.
 	Reason_UNAVAILABLE Reason = 40
 	// Too few replicas acknowledged the write in time. It may have been stored.
@@ -235,6 +237,7 @@ var (
 		26:  "POLICY_NOT_FOUND",
 		27:  "POLICY_UNRESOLVED",
 		28:  "GROUP_NOT_FOUND",
+		29:  "SCHEMA_NOT_FOUND",
 		40:  "UNAVAILABLE",
 		41:  "NO_QUORUM",
 		42:  "STALE_ROUTE",
@@ -290,6 +293,7 @@ var (
 		"POLICY_NOT_FOUND":    26,
 		"POLICY_UNRESOLVED":   27,
 		"GROUP_NOT_FOUND":     28,
+		"SCHEMA_NOT_FOUND":    29,
 		"UNAVAILABLE":         40,
 		"NO_QUORUM":           41,
 		"STALE_ROUTE":         42,
@@ -951,7 +955,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\x89\b\n" +
+	"\x03RAW\x10\x04*\x9f\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -974,7 +978,8 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n" +
 	"\x10POLICY_NOT_FOUND\x10\x1a\x12\x15\n" +
 	"\x11POLICY_UNRESOLVED\x10\x1b\x12\x13\n" +
-	"\x0fGROUP_NOT_FOUND\x10\x1c\x12\x0f\n" +
+	"\x0fGROUP_NOT_FOUND\x10\x1c\x12\x14\n" +
+	"\x10SCHEMA_NOT_FOUND\x10\x1d\x12\x0f\n" +
 	"\vUNAVAILABLE\x10(\x12\r\n" +
 	"\tNO_QUORUM\x10)\x12\x0f\n" +
 	"\vSTALE_ROUTE\x10*\x12\x0e\n" +

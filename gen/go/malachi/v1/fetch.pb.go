@@ -257,7 +257,11 @@ type FetchRequest struct {
 	Filter *Filter `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
 	// With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
 	// are converted. In version 1, a tombstone is a record with an empty value.
-	BatchVersion  uint32 `protobuf:"varint,12,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	BatchVersion uint32 `protobuf:"varint,12,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	// Return keys and values in the wire format of a schema registry as JSON, in the form that
+	// `encoding` gives to JSON text. The filter's `contains` then searches that JSON, also with RAW,
+	// whose batches stay as they are. `key` and `key_prefix` always match the stored bytes.
+	Decode        bool `protobuf:"varint,13,opt,name=decode,proto3" json:"decode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -376,6 +380,13 @@ func (x *FetchRequest) GetBatchVersion() uint32 {
 	return 0
 }
 
+func (x *FetchRequest) GetDecode() bool {
+	if x != nil {
+		return x.Decode
+	}
+	return false
+}
+
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Ordered per key. There is no order between keys.
@@ -396,7 +407,9 @@ type FetchResponse struct {
 	Spans []*RecordSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`
 	// Bytes that the filter scanned, which count against the read rate. Unset if no filter was
 	// applied: older brokers ignore it.
-	ScannedBytes  *int64 `protobuf:"varint,8,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
+	ScannedBytes *int64 `protobuf:"varint,8,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
+	// Set if `decode` was applied: older brokers ignore it.
+	Decoding      *DecodeReport `protobuf:"bytes,9,opt,name=decoding,proto3" json:"decoding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -487,6 +500,132 @@ func (x *FetchResponse) GetScannedBytes() int64 {
 	return 0
 }
 
+func (x *FetchResponse) GetDecoding() *DecodeReport {
+	if x != nil {
+		return x.Decoding
+	}
+	return nil
+}
+
+// What a call with `decode` could not decode, among the records that it has returned or searched. A
+// search compares the stored bytes of these, and so can miss a match.
+type DecodeReport struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Failed int32                  `protobuf:"varint,1,opt,name=failed,proto3" json:"failed,omitempty"`
+	// The reason for the first of them.
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DecodeReport) Reset() {
+	*x = DecodeReport{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DecodeReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DecodeReport) ProtoMessage() {}
+
+func (x *DecodeReport) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DecodeReport.ProtoReflect.Descriptor instead.
+func (*DecodeReport) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DecodeReport) GetFailed() int32 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *DecodeReport) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+// The schema that a key or value names.
+type SchemaUse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 0 if it is named by a GUID that is not known.
+	Id int32 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// AVRO, PROTOBUF or JSON; empty if the schema is not known.
+	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	// Why the stored bytes are returned instead of JSON; empty if they were decoded.
+	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SchemaUse) Reset() {
+	*x = SchemaUse{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SchemaUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SchemaUse) ProtoMessage() {}
+
+func (x *SchemaUse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SchemaUse.ProtoReflect.Descriptor instead.
+func (*SchemaUse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SchemaUse) GetId() int32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *SchemaUse) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *SchemaUse) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 // Consecutive records of a page that have consecutive offsets in one range.
 type RecordSpan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -502,7 +641,7 @@ type RecordSpan struct {
 
 func (x *RecordSpan) Reset() {
 	*x = RecordSpan{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +653,7 @@ func (x *RecordSpan) String() string {
 func (*RecordSpan) ProtoMessage() {}
 
 func (x *RecordSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +666,7 @@ func (x *RecordSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordSpan.ProtoReflect.Descriptor instead.
 func (*RecordSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RecordSpan) GetSlice() *KeySlice {
@@ -570,14 +709,18 @@ type FetchedRecord struct {
 	// The Kafka partition that holds the record; unset if the topic is elastic.
 	Partition *int32 `protobuf:"varint,9,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The record's Kafka offset in that partition; unset if the topic is elastic.
-	Offset        *int64 `protobuf:"varint,10,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
+	Offset *int64 `protobuf:"varint,10,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
+	// With `decode`: set if the key names a schema.
+	KeySchema *SchemaUse `protobuf:"bytes,11,opt,name=key_schema,json=keySchema,proto3" json:"key_schema,omitempty"`
+	// With `decode`: set if the value names a schema.
+	ValueSchema   *SchemaUse `protobuf:"bytes,12,opt,name=value_schema,json=valueSchema,proto3" json:"value_schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchedRecord) Reset() {
 	*x = FetchedRecord{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -589,7 +732,7 @@ func (x *FetchedRecord) String() string {
 func (*FetchedRecord) ProtoMessage() {}
 
 func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -602,7 +745,7 @@ func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchedRecord.ProtoReflect.Descriptor instead.
 func (*FetchedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FetchedRecord) GetKey() *Payload {
@@ -675,6 +818,20 @@ func (x *FetchedRecord) GetOffset() int64 {
 	return 0
 }
 
+func (x *FetchedRecord) GetKeySchema() *SchemaUse {
+	if x != nil {
+		return x.KeySchema
+	}
+	return nil
+}
+
+func (x *FetchedRecord) GetValueSchema() *SchemaUse {
+	if x != nil {
+		return x.ValueSchema
+	}
+	return nil
+}
+
 type RawBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In Malachi's batch format.
@@ -691,7 +848,7 @@ type RawBatch struct {
 
 func (x *RawBatch) Reset() {
 	*x = RawBatch{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +860,7 @@ func (x *RawBatch) String() string {
 func (*RawBatch) ProtoMessage() {}
 
 func (x *RawBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +873,7 @@ func (x *RawBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RawBatch.ProtoReflect.Descriptor instead.
 func (*RawBatch) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RawBatch) GetData() []byte {
@@ -768,14 +925,16 @@ type SubscribeRequest struct {
 	// Return only matching records, as in FetchRequest. Heartbeats carry the advanced cursor.
 	Filter *Filter `protobuf:"bytes,9,opt,name=filter,proto3" json:"filter,omitempty"`
 	// With RAW: the newest batch format version that the client can read, as in FetchRequest.
-	BatchVersion  uint32 `protobuf:"varint,10,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	BatchVersion uint32 `protobuf:"varint,10,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	// Return keys and values that have a schema as JSON, as in FetchRequest.
+	Decode        bool `protobuf:"varint,11,opt,name=decode,proto3" json:"decode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -787,7 +946,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -800,7 +959,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SubscribeRequest) GetTopic() string {
@@ -873,6 +1032,13 @@ func (x *SubscribeRequest) GetBatchVersion() uint32 {
 	return 0
 }
 
+func (x *SubscribeRequest) GetDecode() bool {
+	if x != nil {
+		return x.Decode
+	}
+	return false
+}
+
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The next page. Use its cursor to resume after a disconnect.
@@ -885,7 +1051,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +1063,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +1076,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SubscribeResponse) GetPage() *FetchResponse {
@@ -947,7 +1113,7 @@ type GetCursorRequest struct {
 
 func (x *GetCursorRequest) Reset() {
 	*x = GetCursorRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -959,7 +1125,7 @@ func (x *GetCursorRequest) String() string {
 func (*GetCursorRequest) ProtoMessage() {}
 
 func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -972,7 +1138,7 @@ func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorRequest.ProtoReflect.Descriptor instead.
 func (*GetCursorRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetCursorRequest) GetTopic() string {
@@ -1023,7 +1189,7 @@ type Delivered struct {
 
 func (x *Delivered) Reset() {
 	*x = Delivered{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1201,7 @@ func (x *Delivered) String() string {
 func (*Delivered) ProtoMessage() {}
 
 func (x *Delivered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1214,7 @@ func (x *Delivered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivered.ProtoReflect.Descriptor instead.
 func (*Delivered) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Delivered) GetSlice() *KeySlice {
@@ -1076,7 +1242,7 @@ type GetCursorResponse struct {
 
 func (x *GetCursorResponse) Reset() {
 	*x = GetCursorResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1088,7 +1254,7 @@ func (x *GetCursorResponse) String() string {
 func (*GetCursorResponse) ProtoMessage() {}
 
 func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1101,7 +1267,7 @@ func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorResponse.ProtoReflect.Descriptor instead.
 func (*GetCursorResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetCursorResponse) GetCursor() string {
@@ -1135,14 +1301,17 @@ type ReadLastRequest struct {
 	MaxValueBytes int32 `protobuf:"varint,5,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
 	// Return only matching records. An empty response means "no match" only if `has_older` is false.
 	// With `key`, the search ends at the newest trimmed position of the key's ranges.
-	Filter        *Filter `protobuf:"bytes,6,opt,name=filter,proto3" json:"filter,omitempty"`
+	Filter *Filter `protobuf:"bytes,6,opt,name=filter,proto3" json:"filter,omitempty"`
+	// Return keys and values that have a schema as JSON, as in FetchRequest. `max_value_bytes` applies
+	// to the JSON.
+	Decode        bool `protobuf:"varint,7,opt,name=decode,proto3" json:"decode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadLastRequest) Reset() {
 	*x = ReadLastRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1323,7 @@ func (x *ReadLastRequest) String() string {
 func (*ReadLastRequest) ProtoMessage() {}
 
 func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1336,7 @@ func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastRequest.ProtoReflect.Descriptor instead.
 func (*ReadLastRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReadLastRequest) GetTopic() string {
@@ -1212,6 +1381,13 @@ func (x *ReadLastRequest) GetFilter() *Filter {
 	return nil
 }
 
+func (x *ReadLastRequest) GetDecode() bool {
+	if x != nil {
+		return x.Decode
+	}
+	return false
+}
+
 type ReadLastResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Oldest first, by append time. Records with the same key are always in order.
@@ -1228,14 +1404,16 @@ type ReadLastResponse struct {
 	// As in FetchResponse.
 	ScannedBytes *int64 `protobuf:"varint,6,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
 	// With a filter: the append time of the last batch that was scanned, if any.
-	ScannedTo     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=scanned_to,json=scannedTo,proto3" json:"scanned_to,omitempty"`
+	ScannedTo *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=scanned_to,json=scannedTo,proto3" json:"scanned_to,omitempty"`
+	// As in FetchResponse.
+	Decoding      *DecodeReport `protobuf:"bytes,8,opt,name=decoding,proto3" json:"decoding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadLastResponse) Reset() {
 	*x = ReadLastResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1247,7 +1425,7 @@ func (x *ReadLastResponse) String() string {
 func (*ReadLastResponse) ProtoMessage() {}
 
 func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1260,7 +1438,7 @@ func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastResponse.ProtoReflect.Descriptor instead.
 func (*ReadLastResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReadLastResponse) GetRecords() []*FetchedRecord {
@@ -1312,6 +1490,13 @@ func (x *ReadLastResponse) GetScannedTo() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *ReadLastResponse) GetDecoding() *DecodeReport {
+	if x != nil {
+		return x.Decoding
+	}
+	return nil
+}
+
 var File_malachi_v1_fetch_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_fetch_proto_rawDesc = "" +
@@ -1332,7 +1517,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\ttime_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\btimeFrom\x129\n" +
 	"\n" +
 	"time_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n" +
-	"\runescape_json\x18\a \x01(\bR\funescapeJson\"\x9b\x03\n" +
+	"\runescape_json\x18\a \x01(\bR\funescapeJson\"\xb3\x03\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1348,7 +1533,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x03end\x18\n" +
 	" \x01(\tR\x03end\x12*\n" +
 	"\x06filter\x18\v \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12#\n" +
-	"\rbatch_version\x18\f \x01(\rR\fbatchVersion\"\xdd\x02\n" +
+	"\rbatch_version\x18\f \x01(\rR\fbatchVersion\x12\x16\n" +
+	"\x06decode\x18\r \x01(\bR\x06decode\"\x93\x03\n" +
 	"\rFetchResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12.\n" +
 	"\abatches\x18\x02 \x03(\v2\x14.malachi.v1.RawBatchR\abatches\x12\x16\n" +
@@ -1357,15 +1543,23 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\aat_tail\x18\x05 \x01(\bH\x00R\x06atTail\x88\x01\x01\x12\x16\n" +
 	"\x06server\x18\x06 \x01(\tR\x06server\x12,\n" +
 	"\x05spans\x18\a \x03(\v2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n" +
-	"\rscanned_bytes\x18\b \x01(\x03H\x01R\fscannedBytes\x88\x01\x01B\n" +
+	"\rscanned_bytes\x18\b \x01(\x03H\x01R\fscannedBytes\x88\x01\x01\x124\n" +
+	"\bdecoding\x18\t \x01(\v2\x18.malachi.v1.DecodeReportR\bdecodingB\n" +
 	"\n" +
 	"\b_at_tailB\x10\n" +
-	"\x0e_scanned_bytes\"j\n" +
+	"\x0e_scanned_bytes\">\n" +
+	"\fDecodeReport\x12\x16\n" +
+	"\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"E\n" +
+	"\tSchemaUse\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"j\n" +
 	"\n" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x05R\arecords\"\xb9\x03\n" +
+	"\arecords\x18\x03 \x01(\x05R\arecords\"\xa9\x04\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -1379,7 +1573,10 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\ttombstone\x18\b \x01(\bR\ttombstone\x12!\n" +
 	"\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n" +
 	"\x06offset\x18\n" +
-	" \x01(\x03H\x02R\x06offset\x88\x01\x01B\x0e\n" +
+	" \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n" +
+	"\n" +
+	"key_schema\x18\v \x01(\v2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n" +
+	"\fvalue_schema\x18\f \x01(\v2\x15.malachi.v1.SchemaUseR\vvalueSchemaB\x0e\n" +
 	"\f_value_bytesB\f\n" +
 	"\n" +
 	"_partitionB\t\n" +
@@ -1391,7 +1588,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\f\n" +
 	"\n" +
 	"_partitionB\x14\n" +
-	"\x12_kafka_base_offset\"\xf5\x02\n" +
+	"\x12_kafka_base_offset\"\x8d\x03\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1404,7 +1601,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\b \x01(\x05R\vheartbeatMs\x12*\n" +
 	"\x06filter\x18\t \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12#\n" +
 	"\rbatch_version\x18\n" +
-	" \x01(\rR\fbatchVersion\"`\n" +
+	" \x01(\rR\fbatchVersion\x12\x16\n" +
+	"\x06decode\x18\v \x01(\bR\x06decode\"`\n" +
 	"\x11SubscribeResponse\x12-\n" +
 	"\x04page\x18\x01 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n" +
 	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\xc7\x01\n" +
@@ -1420,14 +1618,15 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"E\n" +
 	"\x11GetCursorResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n" +
-	"\aservers\x18\x02 \x03(\tR\aservers\"\xdb\x01\n" +
+	"\aservers\x18\x02 \x03(\tR\aservers\"\xf3\x01\n" +
 	"\x0fReadLastRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n" +
 	"\x06before\x18\x03 \x01(\tR\x06before\x120\n" +
 	"\bencoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12&\n" +
 	"\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n" +
-	"\x06filter\x18\x06 \x01(\v2\x12.malachi.v1.FilterR\x06filter\"\xbb\x02\n" +
+	"\x06filter\x18\x06 \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12\x16\n" +
+	"\x06decode\x18\a \x01(\bR\x06decode\"\xf1\x02\n" +
 	"\x10ReadLastResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12!\n" +
 	"\fstart_cursor\x18\x02 \x01(\tR\vstartCursor\x12\x16\n" +
@@ -1436,7 +1635,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x04gaps\x18\x05 \x03(\v2\x0f.malachi.v1.GapR\x04gaps\x12(\n" +
 	"\rscanned_bytes\x18\x06 \x01(\x03H\x00R\fscannedBytes\x88\x01\x01\x129\n" +
 	"\n" +
-	"scanned_to\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tscannedToB\x10\n" +
+	"scanned_to\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n" +
+	"\bdecoding\x18\b \x01(\v2\x18.malachi.v1.DecodeReportR\bdecodingB\x10\n" +
 	"\x0e_scanned_bytes2\xb8\x02\n" +
 	"\fFetchService\x12A\n" +
 	"\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse\"\x03\x90\x02\x01\x12J\n" +
@@ -1456,75 +1656,81 @@ func file_malachi_v1_fetch_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_fetch_proto_rawDescData
 }
 
-var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_malachi_v1_fetch_proto_goTypes = []any{
 	(*StartPosition)(nil),         // 0: malachi.v1.StartPosition
 	(*Filter)(nil),                // 1: malachi.v1.Filter
 	(*FetchRequest)(nil),          // 2: malachi.v1.FetchRequest
 	(*FetchResponse)(nil),         // 3: malachi.v1.FetchResponse
-	(*RecordSpan)(nil),            // 4: malachi.v1.RecordSpan
-	(*FetchedRecord)(nil),         // 5: malachi.v1.FetchedRecord
-	(*RawBatch)(nil),              // 6: malachi.v1.RawBatch
-	(*SubscribeRequest)(nil),      // 7: malachi.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 8: malachi.v1.SubscribeResponse
-	(*GetCursorRequest)(nil),      // 9: malachi.v1.GetCursorRequest
-	(*Delivered)(nil),             // 10: malachi.v1.Delivered
-	(*GetCursorResponse)(nil),     // 11: malachi.v1.GetCursorResponse
-	(*ReadLastRequest)(nil),       // 12: malachi.v1.ReadLastRequest
-	(*ReadLastResponse)(nil),      // 13: malachi.v1.ReadLastResponse
-	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
-	(*Payload)(nil),               // 15: malachi.v1.Payload
-	(*Header)(nil),                // 16: malachi.v1.Header
-	(Encoding)(0),                 // 17: malachi.v1.Encoding
-	(*Gap)(nil),                   // 18: malachi.v1.Gap
-	(*KeySlice)(nil),              // 19: malachi.v1.KeySlice
+	(*DecodeReport)(nil),          // 4: malachi.v1.DecodeReport
+	(*SchemaUse)(nil),             // 5: malachi.v1.SchemaUse
+	(*RecordSpan)(nil),            // 6: malachi.v1.RecordSpan
+	(*FetchedRecord)(nil),         // 7: malachi.v1.FetchedRecord
+	(*RawBatch)(nil),              // 8: malachi.v1.RawBatch
+	(*SubscribeRequest)(nil),      // 9: malachi.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),     // 10: malachi.v1.SubscribeResponse
+	(*GetCursorRequest)(nil),      // 11: malachi.v1.GetCursorRequest
+	(*Delivered)(nil),             // 12: malachi.v1.Delivered
+	(*GetCursorResponse)(nil),     // 13: malachi.v1.GetCursorResponse
+	(*ReadLastRequest)(nil),       // 14: malachi.v1.ReadLastRequest
+	(*ReadLastResponse)(nil),      // 15: malachi.v1.ReadLastResponse
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*Payload)(nil),               // 17: malachi.v1.Payload
+	(*Header)(nil),                // 18: malachi.v1.Header
+	(Encoding)(0),                 // 19: malachi.v1.Encoding
+	(*Gap)(nil),                   // 20: malachi.v1.Gap
+	(*KeySlice)(nil),              // 21: malachi.v1.KeySlice
 }
 var file_malachi_v1_fetch_proto_depIdxs = []int32{
-	14, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
-	15, // 1: malachi.v1.Filter.key:type_name -> malachi.v1.Payload
-	15, // 2: malachi.v1.Filter.key_prefix:type_name -> malachi.v1.Payload
-	16, // 3: malachi.v1.Filter.headers:type_name -> malachi.v1.Header
-	15, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
-	14, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
-	14, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
+	16, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
+	17, // 1: malachi.v1.Filter.key:type_name -> malachi.v1.Payload
+	17, // 2: malachi.v1.Filter.key_prefix:type_name -> malachi.v1.Payload
+	18, // 3: malachi.v1.Filter.headers:type_name -> malachi.v1.Header
+	17, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
+	16, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
+	16, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
 	0,  // 7: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	17, // 8: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	19, // 8: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
 	1,  // 9: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
-	5,  // 10: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
-	6,  // 11: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	18, // 12: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	4,  // 13: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
-	19, // 14: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
-	15, // 15: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	15, // 16: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	16, // 17: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	14, // 18: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	14, // 19: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
-	0,  // 20: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	17, // 21: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 22: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
-	3,  // 23: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
-	0,  // 24: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
-	10, // 25: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	19, // 26: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	17, // 27: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 28: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
-	5,  // 29: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	18, // 30: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	14, // 31: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
-	2,  // 32: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	7,  // 33: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	9,  // 34: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	12, // 35: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	3,  // 36: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	8,  // 37: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	11, // 38: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	13, // 39: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	36, // [36:40] is the sub-list for method output_type
-	32, // [32:36] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	7,  // 10: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
+	8,  // 11: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
+	20, // 12: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	6,  // 13: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
+	4,  // 14: malachi.v1.FetchResponse.decoding:type_name -> malachi.v1.DecodeReport
+	21, // 15: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
+	17, // 16: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	17, // 17: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	18, // 18: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	16, // 19: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	16, // 20: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	5,  // 21: malachi.v1.FetchedRecord.key_schema:type_name -> malachi.v1.SchemaUse
+	5,  // 22: malachi.v1.FetchedRecord.value_schema:type_name -> malachi.v1.SchemaUse
+	0,  // 23: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
+	19, // 24: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 25: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
+	3,  // 26: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
+	0,  // 27: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
+	12, // 28: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
+	21, // 29: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	19, // 30: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 31: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
+	7,  // 32: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	20, // 33: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	16, // 34: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
+	4,  // 35: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
+	2,  // 36: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	9,  // 37: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	11, // 38: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	14, // 39: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	3,  // 40: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	10, // 41: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	13, // 42: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	15, // 43: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	40, // [40:44] is the sub-list for method output_type
+	36, // [36:40] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }
@@ -1540,16 +1746,16 @@ func file_malachi_v1_fetch_proto_init() {
 		(*StartPosition_Time)(nil),
 	}
 	file_malachi_v1_fetch_proto_msgTypes[3].OneofWrappers = []any{}
-	file_malachi_v1_fetch_proto_msgTypes[5].OneofWrappers = []any{}
-	file_malachi_v1_fetch_proto_msgTypes[6].OneofWrappers = []any{}
-	file_malachi_v1_fetch_proto_msgTypes[13].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[7].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[8].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_fetch_proto_rawDesc), len(file_malachi_v1_fetch_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -61,7 +61,9 @@ type PollRequest struct {
 	// The cursor of the page that `delivered` refers to, as in CommitRequest.
 	Fetched string `protobuf:"bytes,17,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	// With RAW: the newest batch format version that the client can read, as in FetchRequest.
-	BatchVersion  uint32 `protobuf:"varint,18,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	BatchVersion uint32 `protobuf:"varint,18,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
+	// Return keys and values that have a schema as JSON, as in FetchRequest.
+	Decode        bool `protobuf:"varint,19,opt,name=decode,proto3" json:"decode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -220,6 +222,13 @@ func (x *PollRequest) GetBatchVersion() uint32 {
 		return x.BatchVersion
 	}
 	return 0
+}
+
+func (x *PollRequest) GetDecode() bool {
+	if x != nil {
+		return x.Decode
+	}
+	return false
 }
 
 type PollResponse struct {
@@ -2170,7 +2179,7 @@ var File_malachi_v1_group_proto protoreflect.FileDescriptor
 const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/group.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xb6\x04\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xce\x04\n" +
 	"\vPollRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2193,7 +2202,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"wantAtTail\x12\x10\n" +
 	"\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n" +
 	"\afetched\x18\x11 \x01(\tR\afetched\x12#\n" +
-	"\rbatch_version\x18\x12 \x01(\rR\fbatchVersion\"\xee\x01\n" +
+	"\rbatch_version\x18\x12 \x01(\rR\fbatchVersion\x12\x16\n" +
+	"\x06decode\x18\x13 \x01(\bR\x06decode\"\xee\x01\n" +
 	"\fPollResponse\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12-\n" +
 	"\x04page\x18\x02 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x126\n" +

@@ -137,7 +137,7 @@ class Filter(Message[_FilterFields]):
         time_until: Timestamp | None
         unescape_json: bool
 
-_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version"]
+_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode"]
 
 class FetchRequest(Message[_FetchRequestFields]):
     """
@@ -224,9 +224,17 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```proto
             uint32 batch_version = 12;
             ```
+        decode:
+            Return keys and values in the wire format of a schema registry as JSON, in the form that
+            `encoding` gives to JSON text. The filter's `contains` then searches that JSON, also with RAW,
+            whose batches stay as they are. `key` and `key_prefix` always match the stored bytes.
+
+            ```proto
+            bool decode = 13;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version")
+    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode")
 
     if TYPE_CHECKING:
 
@@ -245,6 +253,7 @@ class FetchRequest(Message[_FetchRequestFields]):
             end: str = "",
             filter: Filter | None = None,
             batch_version: int = 0,
+            decode: bool = False,
         ) -> None:
             pass
 
@@ -260,8 +269,9 @@ class FetchRequest(Message[_FetchRequestFields]):
         end: str
         filter: Filter | None
         batch_version: int
+        decode: bool
 
-_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes"]
+_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes", "decoding"]
 
 class FetchResponse(Message[_FetchResponseFields]):
     """
@@ -321,9 +331,15 @@ class FetchResponse(Message[_FetchResponseFields]):
             ```proto
             optional int64 scanned_bytes = 8;
             ```
+        decoding:
+            Set if `decode` was applied: older brokers ignore it.
+
+            ```proto
+            optional malachi.v1.DecodeReport decoding = 9;
+            ```
     """
 
-    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes")
+    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes", "decoding")
 
     if TYPE_CHECKING:
 
@@ -338,6 +354,7 @@ class FetchResponse(Message[_FetchResponseFields]):
             server: str = "",
             spans: list[RecordSpan] | None = None,
             scanned_bytes: int | None = None,
+            decoding: DecodeReport | None = None,
         ) -> None:
             pass
 
@@ -349,6 +366,94 @@ class FetchResponse(Message[_FetchResponseFields]):
         server: str
         spans: list[RecordSpan]
         scanned_bytes: int
+        decoding: DecodeReport | None
+
+_DecodeReportFields: TypeAlias = Literal["failed", "reason"]
+
+class DecodeReport(Message[_DecodeReportFields]):
+    """
+    What a call with `decode` could not decode, among the records that it has returned or searched. A
+    search compares the stored bytes of these, and so can miss a match.
+
+    ```proto
+    message malachi.v1.DecodeReport
+    ```
+
+    Attributes:
+        failed:
+            ```proto
+            int32 failed = 1;
+            ```
+        reason:
+            The reason for the first of them.
+
+            ```proto
+            string reason = 2;
+            ```
+    """
+
+    __slots__ = ("failed", "reason")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            failed: int = 0,
+            reason: str = "",
+        ) -> None:
+            pass
+
+        failed: int
+        reason: str
+
+_SchemaUseFields: TypeAlias = Literal["id", "type", "error"]
+
+class SchemaUse(Message[_SchemaUseFields]):
+    """
+    The schema that a key or value names.
+
+    ```proto
+    message malachi.v1.SchemaUse
+    ```
+
+    Attributes:
+        id:
+            0 if it is named by a GUID that is not known.
+
+            ```proto
+            int32 id = 1;
+            ```
+        type:
+            AVRO, PROTOBUF or JSON; empty if the schema is not known.
+
+            ```proto
+            string type = 2;
+            ```
+        error:
+            Why the stored bytes are returned instead of JSON; empty if they were decoded.
+
+            ```proto
+            string error = 3;
+            ```
+    """
+
+    __slots__ = ("id", "type", "error")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            id: int = 0,
+            type: str = "",
+            error: str = "",
+        ) -> None:
+            pass
+
+        id: int
+        type: str
+        error: str
 
 _RecordSpanFields: TypeAlias = Literal["slice", "offset", "records"]
 
@@ -398,7 +503,7 @@ class RecordSpan(Message[_RecordSpanFields]):
         offset: int
         records: int
 
-_FetchedRecordFields: TypeAlias = Literal["key", "value", "headers", "time", "append_time", "id", "value_bytes", "tombstone", "partition", "offset"]
+_FetchedRecordFields: TypeAlias = Literal["key", "value", "headers", "time", "append_time", "id", "value_bytes", "tombstone", "partition", "offset", "key_schema", "value_schema"]
 
 class FetchedRecord(Message[_FetchedRecordFields]):
     """
@@ -462,9 +567,21 @@ class FetchedRecord(Message[_FetchedRecordFields]):
             ```proto
             optional int64 offset = 10;
             ```
+        key_schema:
+            With `decode`: set if the key names a schema.
+
+            ```proto
+            optional malachi.v1.SchemaUse key_schema = 11;
+            ```
+        value_schema:
+            With `decode`: set if the value names a schema.
+
+            ```proto
+            optional malachi.v1.SchemaUse value_schema = 12;
+            ```
     """
 
-    __slots__ = ("key", "value", "headers", "time", "append_time", "id", "value_bytes", "tombstone", "partition", "offset")
+    __slots__ = ("key", "value", "headers", "time", "append_time", "id", "value_bytes", "tombstone", "partition", "offset", "key_schema", "value_schema")
 
     if TYPE_CHECKING:
 
@@ -481,6 +598,8 @@ class FetchedRecord(Message[_FetchedRecordFields]):
             tombstone: bool = False,
             partition: int | None = None,
             offset: int | None = None,
+            key_schema: SchemaUse | None = None,
+            value_schema: SchemaUse | None = None,
         ) -> None:
             pass
 
@@ -494,6 +613,8 @@ class FetchedRecord(Message[_FetchedRecordFields]):
         tombstone: bool
         partition: int
         offset: int
+        key_schema: SchemaUse | None
+        value_schema: SchemaUse | None
 
 _RawBatchFields: TypeAlias = Literal["data", "skip_records", "partition", "kafka_base_offset"]
 
@@ -549,7 +670,7 @@ class RawBatch(Message[_RawBatchFields]):
         partition: int
         kafka_base_offset: int
 
-_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version"]
+_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode"]
 
 class SubscribeRequest(Message[_SubscribeRequestFields]):
     """
@@ -618,9 +739,15 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             ```proto
             uint32 batch_version = 10;
             ```
+        decode:
+            Return keys and values that have a schema as JSON, as in FetchRequest.
+
+            ```proto
+            bool decode = 11;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version")
+    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode")
 
     if TYPE_CHECKING:
 
@@ -637,6 +764,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             heartbeat_ms: int = 0,
             filter: Filter | None = None,
             batch_version: int = 0,
+            decode: bool = False,
         ) -> None:
             pass
 
@@ -650,6 +778,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
         heartbeat_ms: int
         filter: Filter | None
         batch_version: int
+        decode: bool
 
 _SubscribeResponseFields: TypeAlias = Literal["page", "heartbeat"]
 
@@ -829,7 +958,7 @@ class GetCursorResponse(Message[_GetCursorResponseFields]):
         cursor: str
         servers: list[str]
 
-_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes", "filter"]
+_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode"]
 
 class ReadLastRequest(Message[_ReadLastRequestFields]):
     """
@@ -878,9 +1007,16 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             ```proto
             optional malachi.v1.Filter filter = 6;
             ```
+        decode:
+            Return keys and values that have a schema as JSON, as in FetchRequest. `max_value_bytes` applies
+            to the JSON.
+
+            ```proto
+            bool decode = 7;
+            ```
     """
 
-    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes", "filter")
+    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode")
 
     if TYPE_CHECKING:
 
@@ -893,6 +1029,7 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             encoding: Encoding | None = None,
             max_value_bytes: int = 0,
             filter: Filter | None = None,
+            decode: bool = False,
         ) -> None:
             pass
 
@@ -902,8 +1039,9 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
         encoding: Encoding
         max_value_bytes: int
         filter: Filter | None
+        decode: bool
 
-_ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to"]
+_ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to", "decoding"]
 
 class ReadLastResponse(Message[_ReadLastResponseFields]):
     """
@@ -955,9 +1093,15 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
             ```proto
             optional google.protobuf.Timestamp scanned_to = 7;
             ```
+        decoding:
+            As in FetchResponse.
+
+            ```proto
+            optional malachi.v1.DecodeReport decoding = 8;
+            ```
     """
 
-    __slots__ = ("records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to")
+    __slots__ = ("records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to", "decoding")
 
     if TYPE_CHECKING:
 
@@ -971,6 +1115,7 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
             gaps: list[Gap] | None = None,
             scanned_bytes: int | None = None,
             scanned_to: Timestamp | None = None,
+            decoding: DecodeReport | None = None,
         ) -> None:
             pass
 
@@ -981,10 +1126,11 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
         gaps: list[Gap]
         scanned_bytes: int
         scanned_to: Timestamp | None
+        decoding: DecodeReport | None
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xdb\x02\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson"\x9b\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion"\xdd\x02\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01B\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xb9\x03\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01B\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\xf5\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xdb\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter"\xbb\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedToB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xdb\x02\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson"\xb3\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\r \x01(\x08R\x06decode"\x93\x03\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01\x124\n\x08decoding\x18\t \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes">\n\x0cDecodeReport\x12\x16\n\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason"E\n\tSchemaUse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05error\x18\x03 \x01(\tR\x05error"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xa9\x04\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n\nkey_schema\x18\x0b \x01(\x0b2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n\x0cvalue_schema\x18\x0c \x01(\x0b2\x15.malachi.v1.SchemaUseR\x0bvalueSchemaB\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\x8d\x03\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x0b \x01(\x08R\x06decode"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xf3\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode"\xf1\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n\x08decoding\x18\x08 \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -995,6 +1141,8 @@ _DESC = file_desc(
         "Filter": Filter,
         "FetchRequest": FetchRequest,
         "FetchResponse": FetchResponse,
+        "DecodeReport": DecodeReport,
+        "SchemaUse": SchemaUse,
         "RecordSpan": RecordSpan,
         "FetchedRecord": FetchedRecord,
         "RawBatch": RawBatch,

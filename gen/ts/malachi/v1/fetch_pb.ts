@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/fetch.proto.
  */
 export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IpUCCgZGaWx0ZXISIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEicKCmtleV9wcmVmaXgYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEiUKCGNvbnRhaW5zGAQgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEi0KCXRpbWVfZnJvbRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKdGltZV91bnRpbBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNdW5lc2NhcGVfanNvbhgHIAEoCCKrAgoMRmV0Y2hSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhITCgttYXhfcmVjb3JkcxgEIAEoBRIRCgltYXhfYnl0ZXMYBSABKAUSDwoHd2FpdF9tcxgGIAEoBRImCghlbmNvZGluZxgHIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLZmFpbF9vbl9nYXAYCCABKAgSFAoMd2FudF9hdF90YWlsGAkgASgIEgsKA2VuZBgKIAEoCRIiCgZmaWx0ZXIYCyABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAwgASgNIpgCCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJEiUKBXNwYW5zGAcgAygLMhYubWFsYWNoaS52MS5SZWNvcmRTcGFuEhoKDXNjYW5uZWRfYnl0ZXMYCCABKANIAYgBAUIKCghfYXRfdGFpbEIQCg5fc2Nhbm5lZF9ieXRlcyJSCgpSZWNvcmRTcGFuEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQSDwoHcmVjb3JkcxgDIAEoBSLkAgoNRmV0Y2hlZFJlY29yZBIgCgNrZXkYASABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIgoFdmFsdWUYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEigKBHRpbWUYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2FwcGVuZF90aW1lGAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgGIAEoCRIYCgt2YWx1ZV9ieXRlcxgHIAEoBUgAiAEBEhEKCXRvbWJzdG9uZRgIIAEoCBIWCglwYXJ0aXRpb24YCSABKAVIAYgBARITCgZvZmZzZXQYCiABKANIAogBAUIOCgxfdmFsdWVfYnl0ZXNCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0IooBCghSYXdCYXRjaBIMCgRkYXRhGAEgASgMEhQKDHNraXBfcmVjb3JkcxgCIAEoBRIWCglwYXJ0aXRpb24YAyABKAVIAIgBARIeChFrYWZrYV9iYXNlX29mZnNldBgEIAEoA0gBiAEBQgwKCl9wYXJ0aXRpb25CFAoSX2thZmthX2Jhc2Vfb2Zmc2V0IpECChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBRIiCgZmaWx0ZXIYCSABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAogASgNIk8KEVN1YnNjcmliZVJlc3BvbnNlEicKBHBhZ2UYASABKAsyGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2USEQoJaGVhcnRiZWF0GAIgASgIIpoBChBHZXRDdXJzb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEigKBXN0YXJ0GAIgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEg4KBmN1cnNvchgDIAEoCRIoCglkZWxpdmVyZWQYBCADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBITCgthbGxvd19zdGFsZRgFIAEoCCJACglEZWxpdmVyZWQSIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBCI0ChFHZXRDdXJzb3JSZXNwb25zZRIOCgZjdXJzb3IYASABKAkSDwoHc2VydmVycxgCIAMoCSKkAQoPUmVhZExhc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWNvdW50GAIgASgFEg4KBmJlZm9yZRgDIAEoCRImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSFwoPbWF4X3ZhbHVlX2J5dGVzGAUgASgFEiIKBmZpbHRlchgGIAEoCzISLm1hbGFjaGkudjEuRmlsdGVyIvQBChBSZWFkTGFzdFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSFAoMc3RhcnRfY3Vyc29yGAIgASgJEg4KBmN1cnNvchgDIAEoCRIRCgloYXNfb2xkZXIYBCABKAgSHQoEZ2FwcxgFIAMoCzIPLm1hbGFjaGkudjEuR2FwEhoKDXNjYW5uZWRfYnl0ZXMYBiABKANIAIgBARIuCgpzY2FubmVkX3RvGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEIQCg5fc2Nhbm5lZF9ieXRlczK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IpUCCgZGaWx0ZXISIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEicKCmtleV9wcmVmaXgYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEiUKCGNvbnRhaW5zGAQgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEi0KCXRpbWVfZnJvbRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKdGltZV91bnRpbBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNdW5lc2NhcGVfanNvbhgHIAEoCCK7AgoMRmV0Y2hSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhITCgttYXhfcmVjb3JkcxgEIAEoBRIRCgltYXhfYnl0ZXMYBSABKAUSDwoHd2FpdF9tcxgGIAEoBRImCghlbmNvZGluZxgHIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLZmFpbF9vbl9nYXAYCCABKAgSFAoMd2FudF9hdF90YWlsGAkgASgIEgsKA2VuZBgKIAEoCRIiCgZmaWx0ZXIYCyABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAwgASgNEg4KBmRlY29kZRgNIAEoCCLEAgoNRmV0Y2hSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEiUKB2JhdGNoZXMYAiADKAsyFC5tYWxhY2hpLnYxLlJhd0JhdGNoEg4KBmN1cnNvchgDIAEoCRIdCgRnYXBzGAQgAygLMg8ubWFsYWNoaS52MS5HYXASFAoHYXRfdGFpbBgFIAEoCEgAiAEBEg4KBnNlcnZlchgGIAEoCRIlCgVzcGFucxgHIAMoCzIWLm1hbGFjaGkudjEuUmVjb3JkU3BhbhIaCg1zY2FubmVkX2J5dGVzGAggASgDSAGIAQESKgoIZGVjb2RpbmcYCSABKAsyGC5tYWxhY2hpLnYxLkRlY29kZVJlcG9ydEIKCghfYXRfdGFpbEIQCg5fc2Nhbm5lZF9ieXRlcyIuCgxEZWNvZGVSZXBvcnQSDgoGZmFpbGVkGAEgASgFEg4KBnJlYXNvbhgCIAEoCSI0CglTY2hlbWFVc2USCgoCaWQYASABKAUSDAoEdHlwZRgCIAEoCRINCgVlcnJvchgDIAEoCSJSCgpSZWNvcmRTcGFuEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQSDwoHcmVjb3JkcxgDIAEoBSK8AwoNRmV0Y2hlZFJlY29yZBIgCgNrZXkYASABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIgoFdmFsdWUYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEigKBHRpbWUYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2FwcGVuZF90aW1lGAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgGIAEoCRIYCgt2YWx1ZV9ieXRlcxgHIAEoBUgAiAEBEhEKCXRvbWJzdG9uZRgIIAEoCBIWCglwYXJ0aXRpb24YCSABKAVIAYgBARITCgZvZmZzZXQYCiABKANIAogBARIpCgprZXlfc2NoZW1hGAsgASgLMhUubWFsYWNoaS52MS5TY2hlbWFVc2USKwoMdmFsdWVfc2NoZW1hGAwgASgLMhUubWFsYWNoaS52MS5TY2hlbWFVc2VCDgoMX3ZhbHVlX2J5dGVzQgwKCl9wYXJ0aXRpb25CCQoHX29mZnNldCKKAQoIUmF3QmF0Y2gSDAoEZGF0YRgBIAEoDBIUCgxza2lwX3JlY29yZHMYAiABKAUSFgoJcGFydGl0aW9uGAMgASgFSACIAQESHgoRa2Fma2FfYmFzZV9vZmZzZXQYBCABKANIAYgBAUIMCgpfcGFydGl0aW9uQhQKEl9rYWZrYV9iYXNlX29mZnNldCKhAgoQU3Vic2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkSKAoFc3RhcnQYAyABKAsyGS5tYWxhY2hpLnYxLlN0YXJ0UG9zaXRpb24SJgoIZW5jb2RpbmcYBCABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhMKC21heF9yZWNvcmRzGAUgASgFEhEKCW1heF9ieXRlcxgGIAEoBRITCgtmYWlsX29uX2dhcBgHIAEoCBIUCgxoZWFydGJlYXRfbXMYCCABKAUSIgoGZmlsdGVyGAkgASgLMhIubWFsYWNoaS52MS5GaWx0ZXISFQoNYmF0Y2hfdmVyc2lvbhgKIAEoDRIOCgZkZWNvZGUYCyABKAgiTwoRU3Vic2NyaWJlUmVzcG9uc2USJwoEcGFnZRgBIAEoCzIZLm1hbGFjaGkudjEuRmV0Y2hSZXNwb25zZRIRCgloZWFydGJlYXQYAiABKAgimgEKEEdldEN1cnNvclJlcXVlc3QSDQoFdG9waWMYASABKAkSKAoFc3RhcnQYAiABKAsyGS5tYWxhY2hpLnYxLlN0YXJ0UG9zaXRpb24SDgoGY3Vyc29yGAMgASgJEigKCWRlbGl2ZXJlZBgEIAMoCzIVLm1hbGFjaGkudjEuRGVsaXZlcmVkEhMKC2FsbG93X3N0YWxlGAUgASgIIkAKCURlbGl2ZXJlZBIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAIgASgEIjQKEUdldEN1cnNvclJlc3BvbnNlEg4KBmN1cnNvchgBIAEoCRIPCgdzZXJ2ZXJzGAIgAygJIrQBCg9SZWFkTGFzdFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFY291bnQYAiABKAUSDgoGYmVmb3JlGAMgASgJEiYKCGVuY29kaW5nGAQgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxIXCg9tYXhfdmFsdWVfYnl0ZXMYBSABKAUSIgoGZmlsdGVyGAYgASgLMhIubWFsYWNoaS52MS5GaWx0ZXISDgoGZGVjb2RlGAcgASgIIqACChBSZWFkTGFzdFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSFAoMc3RhcnRfY3Vyc29yGAIgASgJEg4KBmN1cnNvchgDIAEoCRIRCgloYXNfb2xkZXIYBCABKAgSHQoEZ2FwcxgFIAMoCzIPLm1hbGFjaGkudjEuR2FwEhoKDXNjYW5uZWRfYnl0ZXMYBiABKANIAIgBARIuCgpzY2FubmVkX3RvGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIqCghkZWNvZGluZxgIIAEoCzIYLm1hbGFjaGkudjEuRGVjb2RlUmVwb3J0QhAKDl9zY2FubmVkX2J5dGVzMrgCCgxGZXRjaFNlcnZpY2USQQoFRmV0Y2gSGC5tYWxhY2hpLnYxLkZldGNoUmVxdWVzdBoZLm1hbGFjaGkudjEuRmV0Y2hSZXNwb25zZSIDkAIBEkoKCVN1YnNjcmliZRIcLm1hbGFjaGkudjEuU3Vic2NyaWJlUmVxdWVzdBodLm1hbGFjaGkudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJNCglHZXRDdXJzb3ISHC5tYWxhY2hpLnYxLkdldEN1cnNvclJlcXVlc3QaHS5tYWxhY2hpLnYxLkdldEN1cnNvclJlc3BvbnNlIgOQAgESSgoIUmVhZExhc3QSGy5tYWxhY2hpLnYxLlJlYWRMYXN0UmVxdWVzdBocLm1hbGFjaGkudjEuUmVhZExhc3RSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * A position at which to start reading. The default is earliest.
@@ -219,6 +219,15 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
    * @generated from field: uint32 batch_version = 12;
    */
   batchVersion: number;
+
+  /**
+   * Return keys and values in the wire format of a schema registry as JSON, in the form that
+   * `encoding` gives to JSON text. The filter's `contains` then searches that JSON, also with RAW,
+   * whose batches stay as they are. `key` and `key_prefix` always match the stored bytes.
+   *
+   * @generated from field: bool decode = 13;
+   */
+  decode: boolean;
 };
 
 /**
@@ -290,6 +299,13 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
    * @generated from field: optional int64 scanned_bytes = 8;
    */
   scannedBytes?: bigint | undefined;
+
+  /**
+   * Set if `decode` was applied: older brokers ignore it.
+   *
+   * @generated from field: malachi.v1.DecodeReport decoding = 9;
+   */
+  decoding?: DecodeReport | undefined;
 };
 
 /**
@@ -298,6 +314,68 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
  */
 export const FetchResponseSchema: GenMessage<FetchResponse> = /*@__PURE__*/
   messageDesc(file_malachi_v1_fetch, 3);
+
+/**
+ * What a call with `decode` could not decode, among the records that it has returned or searched. A
+ * search compares the stored bytes of these, and so can miss a match.
+ *
+ * @generated from message malachi.v1.DecodeReport
+ */
+export type DecodeReport = Message<"malachi.v1.DecodeReport"> & {
+  /**
+   * @generated from field: int32 failed = 1;
+   */
+  failed: number;
+
+  /**
+   * The reason for the first of them.
+   *
+   * @generated from field: string reason = 2;
+   */
+  reason: string;
+};
+
+/**
+ * Describes the message malachi.v1.DecodeReport.
+ * Use `create(DecodeReportSchema)` to create a new message.
+ */
+export const DecodeReportSchema: GenMessage<DecodeReport> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 4);
+
+/**
+ * The schema that a key or value names.
+ *
+ * @generated from message malachi.v1.SchemaUse
+ */
+export type SchemaUse = Message<"malachi.v1.SchemaUse"> & {
+  /**
+   * 0 if it is named by a GUID that is not known.
+   *
+   * @generated from field: int32 id = 1;
+   */
+  id: number;
+
+  /**
+   * AVRO, PROTOBUF or JSON; empty if the schema is not known.
+   *
+   * @generated from field: string type = 2;
+   */
+  type: string;
+
+  /**
+   * Why the stored bytes are returned instead of JSON; empty if they were decoded.
+   *
+   * @generated from field: string error = 3;
+   */
+  error: string;
+};
+
+/**
+ * Describes the message malachi.v1.SchemaUse.
+ * Use `create(SchemaUseSchema)` to create a new message.
+ */
+export const SchemaUseSchema: GenMessage<SchemaUse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 5);
 
 /**
  * Consecutive records of a page that have consecutive offsets in one range.
@@ -332,7 +410,7 @@ export type RecordSpan = Message<"malachi.v1.RecordSpan"> & {
  * Use `create(RecordSpanSchema)` to create a new message.
  */
 export const RecordSpanSchema: GenMessage<RecordSpan> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 4);
+  messageDesc(file_malachi_v1_fetch, 6);
 
 /**
  * @generated from message malachi.v1.FetchedRecord
@@ -402,6 +480,20 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
    * @generated from field: optional int64 offset = 10;
    */
   offset?: bigint | undefined;
+
+  /**
+   * With `decode`: set if the key names a schema.
+   *
+   * @generated from field: malachi.v1.SchemaUse key_schema = 11;
+   */
+  keySchema?: SchemaUse | undefined;
+
+  /**
+   * With `decode`: set if the value names a schema.
+   *
+   * @generated from field: malachi.v1.SchemaUse value_schema = 12;
+   */
+  valueSchema?: SchemaUse | undefined;
 };
 
 /**
@@ -409,7 +501,7 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
  * Use `create(FetchedRecordSchema)` to create a new message.
  */
 export const FetchedRecordSchema: GenMessage<FetchedRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 5);
+  messageDesc(file_malachi_v1_fetch, 7);
 
 /**
  * @generated from message malachi.v1.RawBatch
@@ -449,7 +541,7 @@ export type RawBatch = Message<"malachi.v1.RawBatch"> & {
  * Use `create(RawBatchSchema)` to create a new message.
  */
 export const RawBatchSchema: GenMessage<RawBatch> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 6);
+  messageDesc(file_malachi_v1_fetch, 8);
 
 /**
  * @generated from message malachi.v1.SubscribeRequest
@@ -524,6 +616,13 @@ export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
    * @generated from field: uint32 batch_version = 10;
    */
   batchVersion: number;
+
+  /**
+   * Return keys and values that have a schema as JSON, as in FetchRequest.
+   *
+   * @generated from field: bool decode = 11;
+   */
+  decode: boolean;
 };
 
 /**
@@ -531,7 +630,7 @@ export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 7);
+  messageDesc(file_malachi_v1_fetch, 9);
 
 /**
  * @generated from message malachi.v1.SubscribeResponse
@@ -557,7 +656,7 @@ export type SubscribeResponse = Message<"malachi.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 8);
+  messageDesc(file_malachi_v1_fetch, 10);
 
 /**
  * @generated from message malachi.v1.GetCursorRequest
@@ -606,7 +705,7 @@ export type GetCursorRequest = Message<"malachi.v1.GetCursorRequest"> & {
  * Use `create(GetCursorRequestSchema)` to create a new message.
  */
 export const GetCursorRequestSchema: GenMessage<GetCursorRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 9);
+  messageDesc(file_malachi_v1_fetch, 11);
 
 /**
  * Progress within a partly consumed page.
@@ -634,7 +733,7 @@ export type Delivered = Message<"malachi.v1.Delivered"> & {
  * Use `create(DeliveredSchema)` to create a new message.
  */
 export const DeliveredSchema: GenMessage<Delivered> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 10);
+  messageDesc(file_malachi_v1_fetch, 12);
 
 /**
  * @generated from message malachi.v1.GetCursorResponse
@@ -658,7 +757,7 @@ export type GetCursorResponse = Message<"malachi.v1.GetCursorResponse"> & {
  * Use `create(GetCursorResponseSchema)` to create a new message.
  */
 export const GetCursorResponseSchema: GenMessage<GetCursorResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 11);
+  messageDesc(file_malachi_v1_fetch, 13);
 
 /**
  * @generated from message malachi.v1.ReadLastRequest
@@ -709,6 +808,14 @@ export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
    * @generated from field: malachi.v1.Filter filter = 6;
    */
   filter?: Filter | undefined;
+
+  /**
+   * Return keys and values that have a schema as JSON, as in FetchRequest. `max_value_bytes` applies
+   * to the JSON.
+   *
+   * @generated from field: bool decode = 7;
+   */
+  decode: boolean;
 };
 
 /**
@@ -716,7 +823,7 @@ export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
  * Use `create(ReadLastRequestSchema)` to create a new message.
  */
 export const ReadLastRequestSchema: GenMessage<ReadLastRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 12);
+  messageDesc(file_malachi_v1_fetch, 14);
 
 /**
  * @generated from message malachi.v1.ReadLastResponse
@@ -771,6 +878,13 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
    * @generated from field: google.protobuf.Timestamp scanned_to = 7;
    */
   scannedTo?: Timestamp | undefined;
+
+  /**
+   * As in FetchResponse.
+   *
+   * @generated from field: malachi.v1.DecodeReport decoding = 8;
+   */
+  decoding?: DecodeReport | undefined;
 };
 
 /**
@@ -778,7 +892,7 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
  * Use `create(ReadLastResponseSchema)` to create a new message.
  */
 export const ReadLastResponseSchema: GenMessage<ReadLastResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 13);
+  messageDesc(file_malachi_v1_fetch, 15);
 
 /**
  * FetchService reads topics by cursor, without a consumer group.

@@ -524,6 +524,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_PutTransaction
 	//	*MetadataCommand_ExpireTransactions
 	//	*MetadataCommand_StorePositions
+	//	*MetadataCommand_EditSchemas
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -879,6 +880,15 @@ func (x *MetadataCommand) GetStorePositions() *StorePositions {
 	return nil
 }
 
+func (x *MetadataCommand) GetEditSchemas() *SchemaEdit {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_EditSchemas); ok {
+			return x.EditSchemas
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1022,6 +1032,11 @@ type MetadataCommand_StorePositions struct {
 	StorePositions *StorePositions `protobuf:"bytes,38,opt,name=store_positions,json=storePositions,proto3,oneof"`
 }
 
+type MetadataCommand_EditSchemas struct {
+	// From level 20.
+	EditSchemas *SchemaEdit `protobuf:"bytes,39,opt,name=edit_schemas,json=editSchemas,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1089,6 +1104,8 @@ func (*MetadataCommand_PutTransaction) isMetadataCommand_Body() {}
 func (*MetadataCommand_ExpireTransactions) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_StorePositions) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_EditSchemas) isMetadataCommand_Body() {}
 
 // Replaces a range's list of key index runs with its next version; from level 10.
 type SetKeyRuns struct {
@@ -6961,7 +6978,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a%malachi/internal/v1/transaction.proto\"\x9f\x13\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xe5\x13\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7003,7 +7020,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0fput_kafka_group\x18# \x01(\v2\".malachi.internal.v1.PutKafkaGroupH\x00R\rputKafkaGroup\x12N\n" +
 	"\x0fput_transaction\x18$ \x01(\v2#.malachi.internal.v1.PutTransactionH\x00R\x0eputTransaction\x12Z\n" +
 	"\x13expire_transactions\x18% \x01(\v2'.malachi.internal.v1.ExpireTransactionsH\x00R\x12expireTransactions\x12N\n" +
-	"\x0fstore_positions\x18& \x01(\v2#.malachi.internal.v1.StorePositionsH\x00R\x0estorePositionsB\x06\n" +
+	"\x0fstore_positions\x18& \x01(\v2#.malachi.internal.v1.StorePositionsH\x00R\x0estorePositions\x12D\n" +
+	"\fedit_schemas\x18' \x01(\v2\x1f.malachi.internal.v1.SchemaEditH\x00R\veditSchemasB\x06\n" +
 	"\x04body\"\x92\x01\n" +
 	"\n" +
 	"SetKeyRuns\x12\x1d\n" +
@@ -7745,13 +7763,14 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*PutTransaction)(nil),         // 75: malachi.internal.v1.PutTransaction
 	(*ExpireTransactions)(nil),     // 76: malachi.internal.v1.ExpireTransactions
 	(*StorePositions)(nil),         // 77: malachi.internal.v1.StorePositions
-	(*CursorPosition)(nil),         // 78: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 79: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 80: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 81: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 82: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 83: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 84: malachi.internal.v1.ErasureRecord
+	(*SchemaEdit)(nil),             // 78: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 79: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 80: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 81: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 82: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 83: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 84: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 85: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -7788,96 +7807,97 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	75,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
 	76,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
 	77,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	26,  // 34: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 35: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	10,  // 36: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	12,  // 37: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 38: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	78,  // 39: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	13,  // 40: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	79,  // 41: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	79,  // 42: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	78,  // 43: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 44: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	17,  // 45: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	79,  // 46: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	78,  // 47: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	20,  // 48: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	22,  // 49: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 50: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 51: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	22,  // 52: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 53: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 54: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	26,  // 55: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 56: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 57: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 58: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 59: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 60: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 61: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 62: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 63: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 64: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 65: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 66: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 67: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 68: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 69: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 70: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 71: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 72: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 73: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 74: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 75: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 76: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 77: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 78: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 79: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 80: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 81: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 82: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 83: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 84: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 85: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 86: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 87: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 88: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 89: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	80,  // 90: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 91: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 92: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 93: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 94: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 95: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 96: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	81,  // 97: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	82,  // 98: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 99: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 100: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 101: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 102: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 103: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	83,  // 104: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 105: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	72,  // 106: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 107: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	20,  // 108: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 109: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	84,  // 110: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 111: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 112: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 113: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 114: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 115: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 116: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 117: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 118: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	119, // [119:119] is the sub-list for method output_type
-	119, // [119:119] is the sub-list for method input_type
-	119, // [119:119] is the sub-list for extension type_name
-	119, // [119:119] is the sub-list for extension extendee
-	0,   // [0:119] is the sub-list for field type_name
+	78,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	26,  // 35: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 36: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	10,  // 37: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	12,  // 38: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 39: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	79,  // 40: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	13,  // 41: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	80,  // 42: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	80,  // 43: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	79,  // 44: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 45: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	17,  // 46: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	80,  // 47: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	79,  // 48: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	20,  // 49: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	22,  // 50: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 51: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 52: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	22,  // 53: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	72,  // 54: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 55: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	26,  // 56: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 57: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 58: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 59: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28,  // 60: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26,  // 61: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29,  // 62: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27,  // 63: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 64: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27,  // 65: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52,  // 66: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 67: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 68: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 69: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 70: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26,  // 71: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 72: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 73: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 74: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 75: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 76: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 77: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54,  // 78: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26,  // 79: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 80: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 81: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47,  // 82: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 83: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46,  // 84: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 85: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 86: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 87: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51,  // 88: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50,  // 89: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48,  // 90: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	81,  // 91: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	49,  // 92: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52,  // 93: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26,  // 94: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 95: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53,  // 96: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,   // 97: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	82,  // 98: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	83,  // 99: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 100: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 101: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 102: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 103: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 104: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	84,  // 105: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 106: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	72,  // 107: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	73,  // 108: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	20,  // 109: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 110: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	85,  // 111: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 112: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 113: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 114: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 115: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 116: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 117: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 118: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 119: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	120, // [120:120] is the sub-list for method output_type
+	120, // [120:120] is the sub-list for method input_type
+	120, // [120:120] is the sub-list for extension type_name
+	120, // [120:120] is the sub-list for extension extendee
+	0,   // [0:120] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7888,6 +7908,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 	file_malachi_internal_v1_compaction_proto_init()
 	file_malachi_internal_v1_cursor_proto_init()
 	file_malachi_internal_v1_kafkagroup_proto_init()
+	file_malachi_internal_v1_schema_proto_init()
 	file_malachi_internal_v1_transaction_proto_init()
 	file_malachi_internal_v1_metadata_proto_msgTypes[0].OneofWrappers = []any{
 		(*MetadataCommand_InitVnode)(nil),
@@ -7924,6 +7945,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_PutTransaction)(nil),
 		(*MetadataCommand_ExpireTransactions)(nil),
 		(*MetadataCommand_StorePositions)(nil),
+		(*MetadataCommand_EditSchemas)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[23].OneofWrappers = []any{}

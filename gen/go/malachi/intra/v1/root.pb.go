@@ -2024,10 +2024,13 @@ type UpdatePolicy struct {
 	Compaction         *bool        `protobuf:"varint,27,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
 	TombstoneRetention *PolicyBound `protobuf:"bytes,28,opt,name=tombstone_retention,json=tombstoneRetention,proto3" json:"tombstone_retention,omitempty"`
 	// From level 16: the time from which the change is held, unless it is confirmed.
-	Time          int64 `protobuf:"fixed64,29,opt,name=time,proto3" json:"time,omitempty"`
-	Confirmed     bool  `protobuf:"varint,30,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Time      int64 `protobuf:"fixed64,29,opt,name=time,proto3" json:"time,omitempty"`
+	Confirmed bool  `protobuf:"varint,30,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// From level 20.
+	ValidateKeys   *bool `protobuf:"varint,31,opt,name=validate_keys,json=validateKeys,proto3,oneof" json:"validate_keys,omitempty"`
+	ValidateValues *bool `protobuf:"varint,32,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -2266,6 +2269,20 @@ func (x *UpdatePolicy) GetTime() int64 {
 func (x *UpdatePolicy) GetConfirmed() bool {
 	if x != nil {
 		return x.Confirmed
+	}
+	return false
+}
+
+func (x *UpdatePolicy) GetValidateKeys() bool {
+	if x != nil && x.ValidateKeys != nil {
+		return *x.ValidateKeys
+	}
+	return false
+}
+
+func (x *UpdatePolicy) GetValidateValues() bool {
+	if x != nil && x.ValidateValues != nil {
+		return *x.ValidateValues
 	}
 	return false
 }
@@ -3144,7 +3161,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\"M\n" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
-	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xdd\r\n" +
+	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xdb\x0e\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3181,7 +3198,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"compaction\x88\x01\x01\x12Q\n" +
 	"\x13tombstone_retention\x18\x1c \x01(\v2 .malachi.internal.v1.PolicyBoundR\x12tombstoneRetention\x12\x12\n" +
 	"\x04time\x18\x1d \x01(\x10R\x04time\x12\x1c\n" +
-	"\tconfirmed\x18\x1e \x01(\bR\tconfirmedB\x15\n" +
+	"\tconfirmed\x18\x1e \x01(\bR\tconfirmed\x12(\n" +
+	"\rvalidate_keys\x18\x1f \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
+	"\x0fvalidate_values\x18  \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3197,7 +3216,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\v_max_rangesB\f\n" +
 	"\n" +
 	"_key_indexB\r\n" +
-	"\v_compaction\"5\n" +
+	"\v_compactionB\x10\n" +
+	"\x0e_validate_keysB\x12\n" +
+	"\x10_validate_values\"5\n" +
 	"\vPolicyBound\x12\x10\n" +
 	"\x03off\x18\x01 \x01(\bR\x03off\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\"_\n" +

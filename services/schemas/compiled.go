@@ -1,0 +1,118 @@
+package schemas
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"sync"
+
+	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/formats"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+const (
+	// maxCachedBytes bounds the sources of the cached schemas. A compiled one is up to 50 times larger.
+	maxCachedBytes, minEntryBytes = 4 << 20, 512
+	// maxCompilations run at a time, because one can allocate 100 MiB. A user gets one of them.
+	maxCompilations = 2
+	// compileCost is what a byte of source counts against the caller's rate, if it is not cached.
+	compileCost = 16
+)
+
+// compiledCache holds the recently used schemas, and the errors of those that cannot be compiled.
+type compiledCache struct {
+	running chan struct{}
+	byUser  [64]chan struct{}
+
+	mu      sync.Mutex
+	entries lru.Map[registry.Digest, *compiledEntry]
+	bytes   int
+}
+
+type compiledEntry struct {
+	schema schema.Schema
+	err    error
+	bytes  int
+}
+
+func newCompiledCache() *compiledCache {
+	c := &compiledCache{running: make(chan struct{}, maxCompilations)}
+	for i := range c.byUser {
+		c.byUser[i] = make(chan struct{}, 1)
+	}
+	return c
+}
+
+// DigestSource identifies a source that has no digest from the built-in registry.
+func DigestSource(source *schema.Source) registry.Digest {
+	h := sha256.New()
+	_, _ = fmt.Fprintf(h, "source %q %q %q", source.Type, source.Text, source.References)
+	return registry.Digest(h.Sum(nil))
+}
+
+// Compile is formats.Compile through the cache, and charges the caller for a miss. It also fails
+// with storage.ErrOverloaded, once ctx has ended.
+func (s *Service) Compile(ctx context.Context, source *schema.Source) (schema.Schema, error) {
+	found, err := s.compile(ctx, &Known{
+		Digest: DigestSource(source), ReadSource: func() (*schema.Source, error) { return source, nil },
+	})
+	return found.Schema, err
+}
+
+func (s *Service) compile(ctx context.Context, k *Known) (schema.Compiled, error) {
+	c := s.compiled
+	e := c.get(k.Digest)
+	if e == nil {
+		ticket := admission.From(ctx)
+		own := c.byUser[int(sha256.Sum256([]byte(ticket.Owner()))[0])%len(c.byUser)]
+		for _, slots := range []chan struct{}{own, c.running} {
+			select {
+			case slots <- struct{}{}:
+				defer func() { <-slots }()
+			case <-ctx.Done():
+				return schema.Compiled{}, fmt.Errorf("too many schemas are being compiled: %w", storage.ErrOverloaded)
+			}
+		}
+		if e = c.get(k.Digest); e == nil {
+			e = compileEntry(k)
+			c.put(k.Digest, e)
+			ticket.ChargeWork(e.bytes * compileCost)
+		}
+	}
+	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type}, e.err
+}
+
+func compileEntry(k *Known) *compiledEntry {
+	source, err := k.ReadSource()
+	e := &compiledEntry{err: err, bytes: minEntryBytes}
+	if err == nil {
+		e.schema, e.err = formats.Compile(source)
+		e.bytes += len(source.Text)
+		for _, r := range source.References {
+			e.bytes += len(r.Text)
+		}
+	}
+	return e
+}
+
+func (c *compiledCache) get(key registry.Digest) *compiledEntry {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.entries.Get(key)
+}
+
+func (c *compiledCache) put(key registry.Digest, e *compiledEntry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.entries.Peek(key) != nil {
+		return
+	}
+	c.entries.Put(key, e)
+	for c.bytes += e.bytes; c.bytes > maxCachedBytes; {
+		c.bytes -= c.entries.RemoveOldest().bytes
+	}
+}

@@ -1,0 +1,37 @@
+package schemas
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// maxLookupTime is how long one page waits for schemas. Its other records then stay undecoded.
+const maxLookupTime = 2 * time.Second
+
+var errHidden = errors.New("it is not registered, or the caller has no grant for its subject")
+
+// NewDecoder returns a decoder for one page of the caller's records.
+func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
+	var since time.Time
+	patience := maxLookupTime
+	return &schema.Decoder{Find: func(name schema.Name) (schema.Compiled, error) {
+		began := time.Now()
+		if since.IsZero() {
+			since = began
+		}
+		ctx, cancel := context.WithTimeout(ctx, patience)
+		defer func() { cancel(); patience -= time.Since(began) }()
+		k, err := s.find(ctx, name, since, func(k *Known) bool { return k.isVisible(ctx) })
+		if errors.Is(err, registry.ErrSchemaNotFound) {
+			err = errHidden
+		}
+		if err != nil {
+			return schema.Compiled{}, err
+		}
+		return s.compile(ctx, k)
+	}}
+}

@@ -1,0 +1,88 @@
+package schema
+
+import (
+	"encoding/hex"
+	"errors"
+	"fmt"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// Level is the feature level that introduced the registry, its grant, and validation.
+const Level storage.Level = 20
+
+// StepBytes is what a step counts against a user's rate of bytes.
+const StepBytes = 8
+
+// maxNames bounds the schemas that a Decoder remembers.
+const maxNames = 1024
+
+// ErrNoFrame is the result of decoding bytes that do not name a schema.
+var ErrNoFrame = errors.New("it is not in the wire format of a schema registry")
+
+// Compiled is a schema with its identity.
+type Compiled struct {
+	Schema
+	ID   ID
+	Type Type
+}
+
+// Decoder turns keys and values into JSON. It is for one goroutine.
+type Decoder struct {
+	// Find returns a schema, or the reason why it is not available. It is asked once for each.
+	Find func(Name) (Compiled, error)
+	// Steps is the work so far.
+	Steps int
+
+	known map[Name]lookup
+}
+
+type lookup struct {
+	Compiled
+	err error
+}
+
+// Resolve returns the payload of a key or value, and its schema. header is KeyHeader or
+// ValueHeader. After an error of Find, the schema has only an ID, if the data names one. Errors:
+// ErrNoFrame, and those of Find.
+func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header string) ([]byte, Compiled, error) {
+	frame, ok := ParseFrame(data, headers, header)
+	if !ok {
+		return nil, Compiled{}, ErrNoFrame
+	}
+	found, ok := d.known[frame.Name]
+	if !ok {
+		if found.Compiled, found.err = d.Find(frame.Name); found.err != nil {
+			found = lookup{Compiled{ID: frame.ID}, fmt.Errorf("%s: %w", frame.Name, found.err)}
+		}
+		if d.known == nil || len(d.known) == maxNames {
+			d.known = map[Name]lookup{}
+		}
+		d.known[frame.Name] = found
+	}
+	return frame.Payload, found.Compiled, found.err
+}
+
+// AppendJSON appends a key or value as JSON, or returns dst with the reason why it cannot. The
+// caller must then use the bytes as they are (INV-Y5). Errors: those of Resolve and of a Schema.
+func (d *Decoder) AppendJSON(dst, data []byte, headers []batch.RecordHeader, header string) ([]byte, Compiled, error) {
+	payload, s, err := d.Resolve(data, headers, header)
+	if err != nil {
+		return dst, s, err
+	}
+	var b Budget
+	dst, err = s.AppendJSON(dst, payload, &b)
+	if d.Steps += b.Steps(); err != nil {
+		err = fmt.Errorf("%s: %w", Name{ID: s.ID}, err)
+	}
+	return dst, s, err
+}
+
+// String returns the form for messages, such as "schema 7".
+func (n Name) String() string {
+	if n.ID == 0 {
+		return "schema " + hex.EncodeToString(n.GUID[:])
+	}
+	return fmt.Sprint("schema ", n.ID)
+}
