@@ -146,18 +146,20 @@ func (b *Broker) wireAPI() {
 	traceWrite, traceRead := b.telemetry.Traces()
 	b.schemas = schemas.New(schemas.Deps{Store: b.cp})
 	pages := fetch.New(fetch.Deps{
-		Self:       b.self,
-		Topics:     b.cp,
-		Replicas:   b.router,
-		InZone:     router.InZone{Router: b.router},
-		ReadFolded: b.tier.Buckets.Page,
-		Narrow:     b.keyIndex.Narrow,
-		API:        b.apiURLOf,
-		Servers:    b.listAPIURLs,
-		Blocked:    b.coord.Blocked,
-		Closing:    b.closing,
-		Observe:    b.telemetry.Fetched,
-		Trace:      traceRead,
+		Self:            b.self,
+		Topics:          b.cp,
+		Replicas:        b.router,
+		InZone:          router.InZone{Router: b.router},
+		ReadFolded:      b.tier.Buckets.Page,
+		Narrow:          b.keyIndex.Narrow,
+		API:             b.apiURLOf,
+		Servers:         b.listAPIURLs,
+		NewDecoder:      b.schemas.NewDecoder,
+		ObserveDecoding: b.telemetry.Decoded,
+		Blocked:         b.coord.Blocked,
+		Closing:         b.closing,
+		Observe:         b.telemetry.Fetched,
+		Trace:           traceRead,
 	})
 	b.groups = groups.New(groups.Deps{
 		Records: b.cp, Fetch: pages, Logger: b.log,
@@ -194,11 +196,13 @@ func (b *Broker) wireAPI() {
 		Observe:     b.telemetry.Produced,
 		Trace:       traceWrite,
 
-		IsUncommitted:    b.replicas.IsUncommitted,
-		Queue:            b.replicas.Queue,
-		Flush:            b.replicas.Flush,
-		ObserveCondition: b.telemetry.ProducedIf,
-		Former:           b.former,
+		IsUncommitted:     b.replicas.IsUncommitted,
+		Queue:             b.replicas.Queue,
+		Flush:             b.replicas.Flush,
+		ObserveCondition:  b.telemetry.ProducedIf,
+		Former:            b.former,
+		Schemas:           b.schemas,
+		ObserveValidation: b.telemetry.Validated,
 	})
 	b.transactions = b.newTransactions(appender)
 	adminAPI := admin.New(admin.Deps{
@@ -276,6 +280,7 @@ func (b *Broker) registerGauges() error {
 		},
 		Compaction:      func() telemetry.Compaction { return telemetry.Compaction(b.tier.Compact.Stats()) },
 		Transactions:    func() telemetry.Transactions { return telemetry.Transactions(b.transactions.Stats()) },
+		SchemaBytes:     func() int { return b.cp.CachedSchemas().CountBytes() },
 		Reserved:        b.admission.Reserved,
 		Users:           b.gate.UserUsage,
 		Survey:          b.surveyor().Cached,

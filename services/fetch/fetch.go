@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/schema"
 )
 
 // Limits and defaults of a page.
@@ -98,6 +99,10 @@ type Deps struct {
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Narrow, if not nil, advances a query over offsets that have neither its key nor a gap.
 	Narrow func(context.Context, storage.RangeID, *keyindex.Query) (indexed bool)
+	// NewDecoder is schemas.Service.NewDecoder, and ObserveDecoding counts the keys and values of a
+	// page. Both are required for requests with `decode`.
+	NewDecoder      func(context.Context) *schema.Decoder
+	ObserveDecoding func(decoded, failed int)
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string
@@ -136,6 +141,7 @@ func New(deps Deps) *Service {
 type request struct {
 	Options
 	encoding     v1.Encoding
+	decode       bool
 	records      int
 	batchVersion uint32 // the newest that a RAW client can read
 }
@@ -170,7 +176,7 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	r.Wait = admission.From(ctx).LimitWait(time.Duration(wait) * time.Millisecond)
 	r.encoding = resolveEncoding(ctx, req.GetEncoding())
 	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
-	r.batchVersion = max(1, req.GetBatchVersion())
+	r.batchVersion, r.decode = max(1, req.GetBatchVersion()), req.GetDecode()
 	r.Filter, err = parseFilter(req.GetFilter())
 	return r, err
 }
@@ -536,6 +542,7 @@ func (s *Service) Subscribe(
 		MaxBytes:     req.GetMaxBytes(),
 		FailOnGap:    req.GetFailOnGap(),
 		Filter:       req.GetFilter(),
+		Decode:       req.GetDecode(),
 	})
 	if err != nil {
 		return err

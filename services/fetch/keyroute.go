@@ -1,9 +1,11 @@
 package fetch
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
+	"strconv"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -31,7 +33,15 @@ func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]b
 	ctx := r.Context()
 	ticket := admission.From(ctx)
 	w.Header().Set("Cache-Control", "no-store")
-	record, lost, err := s.findLastOfKey(ctx, r.PathValue("topic"), r.PathValue("key"), r.URL.Query().Get("before"))
+	query := r.URL.Query()
+	decode, err := strconv.ParseBool(cmp.Or(query.Get("decode"), "false"))
+	if err != nil {
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "decode %.40q: want true or false", query.Get("decode"))
+	}
+	record, lost, err := s.findLastOfKey(ctx, &v1.ReadLastRequest{
+		Topic: r.PathValue("topic"), Before: query.Get("before"), Count: 1, Encoding: v1.Encoding_TEXT, Decode: decode,
+		Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: []byte(r.PathValue("key"))}}},
+	})
 	if err == nil {
 		err = ticket.Sending(ctx)
 	}
@@ -65,12 +75,8 @@ func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]b
 // findLastOfKey returns nil only after it has searched the key's whole history. lost reports that
 // the search has passed lost records.
 func (s *Service) findLastOfKey(
-	ctx context.Context, topic, key, before string,
+	ctx context.Context, req *v1.ReadLastRequest,
 ) (_ *v1.FetchedRecord, lost bool, _ error) {
-	req := &v1.ReadLastRequest{
-		Topic: topic, Before: before, Count: 1, Encoding: v1.Encoding_TEXT,
-		Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key)}}},
-	}
 	ticket, scanned := admission.From(ctx), 0
 	for deadline := time.Now().Add(maxLookupTime); ; {
 		page, err := s.ReadLast(ctx, req)

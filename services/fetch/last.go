@@ -35,6 +35,7 @@ type lastPage struct {
 	ticket               *admission.Ticket
 	filter               *filter.Filter // may be nil
 	scanner              *filter.Scanner
+	decoding             *decoding // may be nil
 	budget               scanBudget
 	count, maxValueBytes int
 	encoding             v1.Encoding
@@ -59,7 +60,9 @@ func (p *lastPage) wanted() int {
 }
 
 func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest) (*lastPage, error) {
-	r, err := s.parseRequest(ctx, &v1.FetchRequest{Encoding: req.GetEncoding(), Filter: req.GetFilter()})
+	r, err := s.parseRequest(ctx, &v1.FetchRequest{
+		Encoding: req.GetEncoding(), Filter: req.GetFilter(), Decode: req.GetDecode(),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -67,6 +70,7 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding RAW: want TEXT, JSON or DATA")
 	}
 	p := &lastPage{ticket: admission.From(ctx), encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
+	p.decoding = s.startDecoding(ctx, &r)
 	p.filter, p.scanner = r.Filter, filter.NewScanner(r.Filter)
 	p.budget.left, _ = p.ticket.Allowance()
 	if p.count, err = parseLimit("count", req.GetCount(), defaultLastRecords, maxLastRecords); err != nil {
@@ -88,6 +92,9 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (out *v
 		return err
 	})
 	page.ticket.Charge(page.scanned)
+	if report := s.finishDecoding(page.decoding, page.ticket); err == nil {
+		out.Decoding = report
+	}
 	return out, err
 }
 
@@ -224,7 +231,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		}
 		cost := scanCost(p.scanner, h)
 		p.scanned += cost
-		exhausted = p.filter != nil && p.budget.spend(cost)
+		exhausted = p.filter != nil && (p.budget.spend(cost) || p.decoding.isSpent())
 	}
 	if (exhausted || p.full()) && len(p.records) == 0 {
 		oldest = math.MinInt64 // paging must advance, even at the cost of the order between ranges
@@ -245,6 +252,10 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 // addRecord adds a copy of a record, so that the page does not retain whole batches. It sets ended
 // instead if the record does not fit.
 func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
+	if p.ended = len(p.records) > 0 && p.decoding.isSpent(); p.ended {
+		return nil
+	}
+	uses, _ := p.decoding.apply(m)
 	r := &m.Record
 	size := len(r.Value)
 	r.Value = truncateText(r.Value, p.maxValueBytes)
@@ -265,6 +276,7 @@ func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 	}
 	out := rpc.RecordTo(r, m.AppendTime, p.encoding)
 	place.labelRecord(out, m)
+	uses.label(out)
 	if len(r.Value) < size {
 		if out.ValueBytes = new(int32(size)); p.encoding == v1.Encoding_JSON {
 			out.Value = rpc.Payload(r.Value, v1.Encoding_TEXT) // "123" cut from "12345" is not the value 123

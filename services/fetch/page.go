@@ -25,11 +25,14 @@ func (s *Service) fetchPage(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, r request,
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
+	page.decoding = s.startDecoding(ctx, &r)
 	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.place = placeOf(t, in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
+	report := s.finishDecoding(page.decoding, ticket)
 	if err != nil {
 		return nil, err
 	}
+	page.out.Decoding = report
 	cursor := f.Token
 	if r.Part.Cursor != nil {
 		cursor = func() (string, error) { return r.Part.Cursor(*f) }
@@ -44,9 +47,10 @@ func (s *Service) fetchPage(
 
 // protoPage is the Sink that builds a FetchResponse.
 type protoPage struct {
-	req    *request
-	ticket *admission.Ticket
-	binary bool // the response is binary protobuf
+	req      *request
+	ticket   *admission.Ticket
+	binary   bool      // the response is binary protobuf
+	decoding *decoding // may be nil
 
 	out             *v1.FetchResponse
 	began, deadline time.Time // the deadline may be zero
@@ -87,7 +91,9 @@ func (k kafkaPlace) newBatch(data []byte, skip uint32) *v1.RawBatch {
 func (p *protoPage) Reset(deadline time.Time) {
 	*p = protoPage{
 		req: p.req, ticket: p.ticket, binary: p.binary, out: &v1.FetchResponse{}, began: time.Now(), deadline: deadline,
+		decoding: p.decoding,
 	}
+	p.decoding.renew()
 }
 
 // Full implements Sink.
@@ -163,7 +169,7 @@ func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error
 	if m.Damage != nil {
 		return taken, m.Damage
 	}
-	for r := range m.Scanner.Records(m.Indexes) {
+	for r := range m.Scanner.Records(m.Scanner.Checked(m.Indexes)) {
 		ok, err := p.reserve(p.ticket.CostOf(r.Bytes()))
 		if ok {
 			r.Record = *r.Clone()
@@ -179,10 +185,18 @@ func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error
 // addRecord adds a record and counts it as taken, if there is room. Its bytes must not change until
 // the page is sent.
 func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (ok bool, err error) {
-	r, size := &m.Record, m.Bytes()
-	if p.Full() {
+	if p.ended = p.ended || p.records > 0 && p.decoding.isSpent(); p.Full() {
 		return false, nil
 	}
+	var uses schemaUses
+	if p.decoding != nil && p.req.encoding != v1.Encoding_RAW {
+		var allocated int
+		uses, allocated = p.decoding.apply(m)
+		if ok, err = p.reserve(allocated + p.ticket.CostOf(allocated)); !ok {
+			return false, err
+		}
+	}
+	r, size := &m.Record, m.Bytes()
 	if ok, err = p.reserveRecord(r); !ok {
 		return false, err
 	}
@@ -198,6 +212,7 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 	} else {
 		rec := rpc.RecordTo(r, m.AppendTime, p.req.encoding)
 		p.place.labelRecord(rec, m)
+		uses.label(rec)
 		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
 			rpc.MakePortable(rec, r)
 			p.encoded += proto.Size(rec)

@@ -36,6 +36,7 @@ var codes = map[v1.Reason]*kerr.Error{
 	v1.Reason_INVALID_ARGUMENT:   kerr.InvalidRequest,
 	v1.Reason_INVALID_TOPIC_NAME: kerr.InvalidTopicException,
 	v1.Reason_INVALID_BATCH:      kerr.InvalidRecord,
+	v1.Reason_INVALID_RECORD:     kerr.InvalidRecord,
 	v1.Reason_UNKNOWN_CODEC:      kerr.UnsupportedCompressionType,
 	v1.Reason_TOPIC_NOT_FOUND:    kerr.UnknownTopicOrPartition,
 	v1.Reason_TOPIC_EXISTS:       kerr.TopicAlreadyExists,

@@ -142,6 +142,9 @@ func (s *Server) stageInto(ctx context.Context, c *Call, r *transaction.Record, 
 	for _, w := range all {
 		producer := transaction.KafkaProducer(r.Producer, w.destination())
 		if w.convert(importer, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer}); w.err == nil {
+			w.err = s.deps.Produce.ValidateBatch(ctx, c.Ticket, w.target, w.batch)
+		}
+		if w.err == nil {
 			h, _ := batch.ParseHeader(w.batch) // the importer has built it
 			writes, batches, headers = append(writes, w), append(batches, w.batch), append(headers, h)
 		}

@@ -87,6 +87,9 @@ type Deps struct {
 	Scan holders.Scan
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
 	Former *former.Loader
+	// Schemas may be nil. It needs Cluster, and ObserveValidation, which counts records.
+	Schemas           Schemas
+	ObserveValidation func(accepted, refused int)
 	// Logger may be nil.
 	Logger *slog.Logger
 	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If

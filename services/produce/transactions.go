@@ -86,6 +86,17 @@ func (s *Service) Divide(
 			return nil, "", rpc.InRecord(i, err)
 		}
 	}
+	err := s.validate(ctx, ticket, t, len(parsed), func(check recordCheck) error {
+		for i := range parsed {
+			if err := check(&parsed[i]); err != nil {
+				return rpc.InRecord(i, err)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, "", err
+	}
 	deleted, warning, err := s.placeTombstones(ctx, ticket, t, req, parsed)
 	if err != nil {
 		return nil, "", err

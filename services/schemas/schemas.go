@@ -53,8 +53,6 @@ type Deps struct {
 	Store Store
 	// Outside, if not nil, replaces the built-in registry for all lookups.
 	Outside Registry
-	// Observe, if not nil, counts keys and values by operation and result.
-	Observe func(operation, result string, n int)
 }
 
 // Service is safe for concurrent use.
@@ -67,9 +65,6 @@ type Service struct {
 
 // New returns a service.
 func New(deps Deps) *Service {
-	if deps.Observe == nil {
-		deps.Observe = func(string, string, int) {}
-	}
 	s := &Service{deps: deps, builtIn: newBuiltIn(deps.Store), registry: deps.Outside, compiled: newCompiledCache()}
 	if s.registry == nil {
 		s.registry = s.builtIn

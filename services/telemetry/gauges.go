@@ -59,6 +59,8 @@ type Gauges struct {
 	Compaction func() Compaction
 	// Transactions is the state of transactions. If nil, their metrics are omitted.
 	Transactions func() Transactions
+	// SchemaBytes returns the size of the schema registry. If nil, the gauge is omitted.
+	SchemaBytes func() int
 	// CertificateEnds returns the TLS certificate's expiry. If nil, the gauge is omitted.
 	CertificateEnds func() time.Time
 }
@@ -257,6 +259,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 	}
 	if g.Transactions != nil {
 		s.addTransactions(g.Transactions)
+	}
+	if g.SchemaBytes != nil {
+		s.addSchemas(g.SchemaBytes)
 	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)

@@ -43,21 +43,22 @@ type Telemetry struct {
 	traces   *traces // nil if disabled
 	logs     *logs   // nil if disabled
 
-	calls          metric.Float64Histogram
-	kafkaRequests  metric.Float64Histogram
-	quorum         metric.Float64Histogram
-	barrier        metric.Float64Histogram
-	requests       metric.Float64Histogram
-	produceBatches metric.Int64Counter
-	produceRecords metric.Int64Counter
-	produceBytes   metric.Int64Counter
-	conditions     metric.Int64Counter
-	fetchPages     metric.Int64Counter
-	fetchRecords   metric.Int64Counter
-	fetchBytes     metric.Int64Counter
-	ingestRejected metric.Int64Counter
-	ingestRefused  metric.Int64Counter
-	networkBytes   metric.Int64Counter
+	calls                          metric.Float64Histogram
+	kafkaRequests                  metric.Float64Histogram
+	quorum                         metric.Float64Histogram
+	barrier                        metric.Float64Histogram
+	requests                       metric.Float64Histogram
+	produceBatches                 metric.Int64Counter
+	produceRecords                 metric.Int64Counter
+	produceBytes                   metric.Int64Counter
+	conditions                     metric.Int64Counter
+	schemaDecoded, schemaValidated metric.Int64Counter
+	fetchPages                     metric.Int64Counter
+	fetchRecords                   metric.Int64Counter
+	fetchBytes                     metric.Int64Counter
+	ingestRejected                 metric.Int64Counter
+	ingestRefused                  metric.Int64Counter
+	networkBytes                   metric.Int64Counter
 
 	flows  flows
 	topics topicCollector
@@ -147,6 +148,14 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		{
 			&t.conditions, "malachi.produce.conditions", "{call}",
 			"Conditional appends, by outcome and by where the key was looked up: open_segment or history.",
+		},
+		{
+			&t.schemaDecoded, "malachi.schema.decoded", "{payload}",
+			"Keys and values that name a schema and that readers have asked to decode, by outcome: ok or failed.",
+		},
+		{
+			&t.schemaValidated, "malachi.schema.validated", "{record}",
+			"Records that were sent to topics with schema validation, by the outcome of their write: ok or failed.",
 		},
 		{&t.fetchPages, "malachi.fetch.pages", "{page}", "Fetched pages."},
 		{&t.fetchRecords, "malachi.fetch.records", "{record}", "Fetched records."},

@@ -24,6 +24,11 @@ type Filter struct {
 	// value after its JSON escape sequences are decoded.
 	Contains     []byte
 	UnescapeJSON bool
+	// Decode, if not nil, returns the text in which Contains is looked for, instead of the value.
+	// The Filter is then only as safe for concurrent use as Decode is.
+	Decode func(*batch.Record) []byte
+	// IsSpent, if not nil, reports that a Scanner should call Decode no more.
+	IsSpent func() bool
 	// From (inclusive) and Until (exclusive) bound the producer's timestamp.
 	From, Until *storage.Time
 }
@@ -63,8 +68,14 @@ func (f *Filter) Match(r *batch.Record) bool {
 			return false
 		}
 	}
-	return bytes.Contains(r.Value, f.Contains) || f.UnescapeJSON && containsUnescaped(r.Value, f.Contains)
+	text := r.Value
+	if f.Decode != nil && len(f.Contains) > 0 {
+		text = f.Decode(r)
+	}
+	return bytes.Contains(text, f.Contains) || f.UnescapeJSON && containsUnescaped(text, f.Contains)
 }
+
+func (f *Filter) isSpent() bool { return f != nil && f.IsSpent != nil && f.IsSpent() }
 
 // HasKey reports whether the filter selects a single key.
 func (f *Filter) HasKey() bool { return f != nil && f.Key != nil }

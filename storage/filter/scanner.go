@@ -17,6 +17,7 @@ type Scanner struct {
 	decoder batch.Decoder // stays at the first record: each pass reads from a copy
 	indexes []uint32
 	marker  int // index of the last erase marker of the key, or -1
+	guessed bool
 }
 
 // NewScanner returns a scanner for f, which may be nil.
@@ -49,14 +50,28 @@ func (s *Scanner) MayMatch(h *batch.Header) bool {
 // Scan returns the ascending indexes of the matches among the records from (inclusive) to to
 // (exclusive) of a batch. An index is an offset minus the batch's base. They are valid until the
 // next Scan. Errors: those of batch.Decoder.
+//
+// Once the filter is spent, the scan ends with the next index, which may not match: see Checked.
 func (s *Scanner) Scan(data []byte, from, to uint32) (indexes []uint32, err error) {
+	return s.scan(s.filter, data, from, to)
+}
+
+// Checked returns those of the last Scan's indexes that are known to match.
+func (s *Scanner) Checked(indexes []uint32) []uint32 {
+	if s.guessed {
+		return indexes[:len(indexes)-1]
+	}
+	return indexes
+}
+
+func (s *Scanner) scan(f *Filter, data []byte, from, to uint32) (indexes []uint32, err error) {
 	if s.header, err = s.decoder.Open(data); err != nil {
 		return nil, err
 	}
-	s.indexes, s.marker = s.indexes[:0], -1
+	s.indexes, s.marker, s.guessed = s.indexes[:0], -1, false
 	pass := s.decoder
 	var r batch.Record
-	for pass.Next(&r) {
+	for !s.guessed && pass.Next(&r) {
 		i := uint32(pass.Offset() - s.header.Base)
 		if i >= to {
 			break
@@ -64,7 +79,7 @@ func (s *Scanner) Scan(data []byte, from, to uint32) (indexes []uint32, err erro
 		if r.Erase && s.filter.HasKey() && slices.Equal(r.Key, s.filter.Key) {
 			s.marker = int(i)
 		}
-		if i >= from && s.filter.Match(&r) {
+		if s.guessed = i >= from && f.isSpent(); s.guessed || i >= from && f.Match(&r) {
 			s.indexes = append(s.indexes, i)
 		}
 	}
@@ -112,7 +127,12 @@ type Suffix struct {
 // ScanLast returns the last n matches of a batch among the offsets from (inclusive) to to
 // (exclusive), which must be within the batch. n must be positive. Errors: those of Scan.
 func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset, n int) (Suffix, error) {
-	indexes, err := s.Scan(data, uint32(from-h.Base), uint32(to-h.Base))
+	first, decodes := s.filter, s.filter != nil && s.filter.Decode != nil
+	if decodes {
+		first = new(*s.filter)
+		first.Contains, first.IsSpent = nil, nil
+	}
+	indexes, err := s.scan(first, data, uint32(from-h.Base), uint32(to-h.Base))
 	if err != nil {
 		return Suffix{}, err
 	}
@@ -120,6 +140,12 @@ func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset
 	if out.Erased {
 		hidden, _ := slices.BinarySearch(indexes, uint32(s.marker))
 		indexes, out.From = indexes[hidden:], max(from, h.Base+storage.Offset(s.marker))
+	}
+	if decodes {
+		var left int
+		if indexes, left = s.keepLastMatches(indexes, n); left >= 0 {
+			out = Suffix{From: h.Base + storage.Offset(left) + 1}
+		}
 	}
 	if len(indexes) > n {
 		indexes = indexes[len(indexes)-n:]
@@ -130,6 +156,31 @@ func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset
 		out.Matches[len(out.Matches)-1].Headers = slices.Clone(m.Headers)
 	}
 	return out, nil
+}
+
+// keepLastMatches decodes candidates from the last on, until n match or the filter is spent. It
+// returns the matches, and the highest index that it has left out, or -1.
+func (s *Scanner) keepLastMatches(candidates []uint32, n int) (matches []uint32, left int) {
+	records := make([]batch.Record, 0, len(candidates))
+	pass, r := s.decoder, batch.Record{}
+	for len(records) < len(candidates) && pass.Next(&r) {
+		if pass.Offset() == s.header.Base+storage.Offset(candidates[len(records)]) {
+			records = append(records, r)
+			records[len(records)-1].Headers = slices.Clone(r.Headers)
+		}
+	}
+	left = -1
+	for i, index := range slices.Backward(candidates) {
+		if len(matches) == n || s.filter.isSpent() && i < len(candidates)-1 {
+			left = int(index)
+			break
+		}
+		if s.filter.Match(&records[i]) {
+			matches = append(matches, index)
+		}
+	}
+	slices.Reverse(matches)
+	return matches, left
 }
 
 // Detach copies the matches, so that they outlive the next Scan, and returns their size.

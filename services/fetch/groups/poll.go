@@ -34,6 +34,7 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 		Encoding:     req.GetEncoding(),
 		FailOnGap:    req.GetFailOnGap(),
 		WantAtTail:   req.GetWantAtTail(),
+		Decode:       req.GetDecode(),
 	}
 	if most := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > most {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, most)

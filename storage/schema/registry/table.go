@@ -162,6 +162,9 @@ func (t *Table) FindSettings(subject string) Settings {
 	return t.FindSubject(subject).or(t.settings).or(Settings{Backward, ReadWrite})
 }
 
+// CountBytes returns how much of MaxBytes is used.
+func (t *Table) CountBytes() int { return t.bytes }
+
 // Defaults returns the settings that were chosen for the whole registry.
 func (t *Table) Defaults() Settings { return t.settings }
 

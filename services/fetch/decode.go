@@ -1,0 +1,117 @@
+package fetch
+
+import (
+	"bytes"
+	"context"
+	"errors"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/filter"
+	"github.com/malachilog/malachi/storage/schema"
+)
+
+// maxDecodeSteps ends a page, also within a batch, whose small records can each take a million.
+const maxDecodeSteps = 8 << 20
+
+// decoding turns the keys and values of one page into JSON. A nil decoding leaves them as they are.
+type decoding struct {
+	newDecoder func() *schema.Decoder
+	decoder    *schema.Decoder
+	searches   bool // the filter decodes the values, and has counted them
+	steps      int
+	decoded    int
+	report     v1.DecodeReport
+	text       []byte
+}
+
+// startDecoding returns nil unless the request asks for it. It replaces the request's filter.
+func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
+	if !r.decode {
+		return nil
+	}
+	d := &decoding{newDecoder: func() *schema.Decoder { return s.deps.NewDecoder(ctx) }}
+	if d.renew(); r.Filter != nil && len(r.Filter.Contains) > 0 {
+		f := *r.Filter
+		f.Decode = func(r *batch.Record) []byte {
+			text, _, _ := d.decode(r.Value, r.Headers, schema.ValueHeader, true)
+			return text
+		}
+		f.IsSpent, r.Filter, d.searches = d.isSpent, &f, true
+	}
+	return d
+}
+
+// renew forgets which schemas were missing, because a long poll can outlast their registration.
+func (d *decoding) renew() {
+	if d != nil {
+		d.decoder = d.newDecoder()
+	}
+}
+
+func (d *decoding) isSpent() bool { return d != nil && d.steps >= maxDecodeSteps }
+
+// decode returns JSON that is valid until the next call, or else data (INV-Y5).
+func (d *decoding) decode(
+	data []byte, headers []batch.RecordHeader, header string, counts bool,
+) (_ []byte, s schema.Compiled, err error) {
+	d.decoder.Steps = 0
+	d.text, s, err = d.decoder.AppendJSON(d.text[:0], data, headers, header)
+	d.steps += d.decoder.Steps + len(d.text)/64
+	if err == nil {
+		data = d.text
+	}
+	switch {
+	case !counts || errors.Is(err, schema.ErrNoFrame):
+	case err == nil:
+		d.decoded++
+	case d.report.Failed == 0:
+		d.report.Reason = storage.Text(err)
+		fallthrough
+	default:
+		d.report.Failed++
+	}
+	return data, s, err
+}
+
+// schemaUses describes the key and the value of a record.
+type schemaUses struct{ key, value *v1.SchemaUse }
+
+func (u schemaUses) label(r *v1.FetchedRecord) { r.KeySchema, r.ValueSchema = u.key, u.value }
+
+// apply replaces the key and the value of m by JSON, and returns the bytes that it has allocated.
+func (d *decoding) apply(m *filter.Match) (uses schemaUses, allocated int) {
+	if d == nil {
+		return uses, 0
+	}
+	replace := func(data *[]byte, header string, counts bool) *v1.SchemaUse {
+		text, s, err := d.decode(*data, m.Headers, header, counts)
+		switch {
+		case errors.Is(err, schema.ErrNoFrame):
+			return nil
+		case err != nil:
+			return &v1.SchemaUse{Id: int32(s.ID), Type: string(s.Type), Error: storage.Text(err)}
+		}
+		*data, allocated = bytes.Clone(text), allocated+len(text)
+		return &v1.SchemaUse{Id: int32(s.ID), Type: string(s.Type)}
+	}
+	if m.Key != nil {
+		uses.key = replace(&m.Key, schema.KeyHeader, true)
+	}
+	if !m.Tombstone {
+		uses.value = replace(&m.Value, schema.ValueHeader, !d.searches)
+	}
+	return uses, allocated + len(uses.key.GetError()) + len(uses.value.GetError())
+}
+
+// finishDecoding charges the work, and returns the report.
+func (s *Service) finishDecoding(d *decoding, ticket *admission.Ticket) *v1.DecodeReport {
+	if d == nil {
+		return nil
+	}
+	ticket.Charge(d.steps * schema.StepBytes)
+	s.deps.ObserveDecoding(d.decoded, int(d.report.Failed))
+	return &d.report
+}

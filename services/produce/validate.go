@@ -1,0 +1,103 @@
+package produce
+
+import (
+	"context"
+	"fmt"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// recordCheck refuses a record that does not fit the schemas of its topic.
+type recordCheck = func(*batch.Record) error
+
+// Schemas validates records. See schemas.Service.
+type Schemas interface {
+	NewValidator(ctx context.Context, ticket *admission.Ticket, topic string, keys, values bool) recordCheck
+}
+
+// validate calls visit with the check that a topic's records must pass, if there is one (INV-Y4).
+func (s *Service) validate(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, records int, visit func(recordCheck) error,
+) error {
+	if s.deps.Schemas == nil {
+		return nil
+	}
+	run := func(p *root.Policy) error {
+		return visit(s.deps.Schemas.NewValidator(ctx, ticket, t.Name, p.ValidateKeys, p.ValidateValues))
+	}
+	cached, _ := s.deps.Cluster.CachedState().PolicyOf(t)
+	if !cached.ValidateKeys && !cached.ValidateValues {
+		return nil
+	}
+	refusal := run(&cached)
+	if refusal == nil {
+		s.deps.ObserveValidation(records, 0)
+		return nil
+	} else if _, _, detail, _ := rpc.Describe(refusal); detail.GetReason() != v1.Reason_INVALID_RECORD {
+		return refusal
+	}
+	t, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the validation may just have been turned off
+	if err != nil {
+		return err
+	}
+	state, err := s.deps.Cluster.ReadState(ctx)
+	if err != nil {
+		return err
+	}
+	if p, _ := state.PolicyOf(t); p.ValidateKeys != cached.ValidateKeys || p.ValidateValues != cached.ValidateValues {
+		refusal = run(&p)
+	}
+	if refusal != nil {
+		s.deps.ObserveValidation(0, records)
+	}
+	return refusal
+}
+
+// ValidateBatch returns the error with which Append would refuse the records of a batch.
+func (s *Service) ValidateBatch(ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, data []byte) error {
+	h, err := batch.ParseHeader(data)
+	if err != nil {
+		return err
+	}
+	return s.validateWrites(ctx, ticket, t, &Request{}, []*write{{header: h, data: data}})
+}
+
+func (s *Service) validateWrites(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
+) error {
+	records := 0
+	for _, w := range writes {
+		records += int(w.header.Records)
+	}
+	return s.validate(ctx, ticket, t, records, func(check recordCheck) error {
+		var d batch.Decoder
+		for _, w := range writes {
+			if err := w.checkRecords(&d, check); err != nil && len(req.Batches) > 0 {
+				return rpc.Annotate(err, fmt.Sprint("batch ", w.index), "batch_index", fmt.Sprint(w.index))
+			} else if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func (w *write) checkRecords(d *batch.Decoder, check recordCheck) error {
+	if _, err := d.Open(w.data); err != nil {
+		return err
+	}
+	var r batch.Record
+	for i := 0; d.Next(&r); i++ {
+		if err := check(&r); err != nil && w.indexes != nil {
+			return rpc.InRecord(int(w.indexes[i]), err)
+		} else if err != nil {
+			return rpc.InRecord(i, err)
+		}
+	}
+	return d.Err()
+}

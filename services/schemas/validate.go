@@ -1,0 +1,119 @@
+package schemas
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// stepsPerByte bounds the work for a write by its size, beyond what one record may take.
+const stepsPerByte = 16
+
+// validator checks the records of one write.
+type validator struct {
+	ticket     *admission.Ticket
+	key, value *part // nil if it is not checked
+	steps      int
+	bytes      int
+}
+
+// part is the key or the value.
+type part struct {
+	name, header, subject string
+	decoder               schema.Decoder
+}
+
+// NewValidator returns a function that checks the records of one write, which has arrived already.
+// It refuses a record with INVALID_RECORD, and can fail with storage.ErrUnavailable or
+// storage.ErrOverloaded. It accepts tombstones, so that keys from before the validation can be
+// deleted.
+func (s *Service) NewValidator(
+	ctx context.Context, ticket *admission.Ticket, topic string, keys, values bool,
+) func(*batch.Record) error {
+	v, since := &validator{ticket: ticket}, time.Now()
+	newPart := func(name, header string) *part {
+		p := &part{name: name, header: header, subject: topic + "-" + name}
+		p.decoder.Find = func(name schema.Name) (schema.Compiled, error) {
+			k, err := s.find(ctx, name, since, p.isVersion)
+			if err != nil {
+				return schema.Compiled{}, err
+			}
+			return s.compile(ctx, k)
+		}
+		return p
+	}
+	if keys {
+		v.key = newPart("key", schema.KeyHeader)
+	}
+	if values {
+		v.value = newPart("value", schema.ValueHeader)
+	}
+	return func(r *batch.Record) (err error) {
+		if v.key != nil && r.Key != nil && !r.Tombstone {
+			err = v.check(ctx, v.key, r.Key, r.Headers)
+		}
+		if v.value != nil && err == nil && !r.Tombstone {
+			err = v.check(ctx, v.value, r.Value, r.Headers)
+		}
+		return err
+	}
+}
+
+func (p *part) isVersion(k *Known) bool {
+	for use := range k.Uses {
+		if use.Subject == p.subject && !use.Deleted {
+			return true
+		}
+	}
+	return false
+}
+
+func (v *validator) check(ctx context.Context, p *part, data []byte, headers []batch.RecordHeader) error {
+	payload, s, err := p.decoder.Resolve(data, headers, p.header)
+	if err == nil {
+		var b schema.Budget
+		err = s.Validate(payload, &b)
+		v.steps, v.bytes = v.steps+b.Steps(), v.bytes+len(data)
+		if excess := b.Steps()*schema.StepBytes - len(data); excess > admission.MinCharge {
+			v.ticket.ChargeWork(excess)
+			if ctx.Err() != nil { // one request can hold many writes
+				return ctx.Err()
+			}
+		}
+		if v.steps > schema.LimitSteps.Max+v.bytes*stepsPerByte {
+			return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, nil,
+				"the records take more than %d steps per byte to validate: send fewer at a time", stepsPerByte)
+		}
+	}
+	if err == nil || errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOverloaded) {
+		return err
+	}
+	return p.refuse(s.ID, err)
+}
+
+func (p *part) refuse(id schema.ID, cause error) error {
+	about := map[string]string{"subject": p.subject}
+	if id != 0 {
+		about["schema_id"] = fmt.Sprint(id)
+	}
+	if m, ok := errors.AsType[*schema.Mismatch](cause); ok && m.Field != "" {
+		about["field"] = m.Field
+	}
+	problem := fmt.Sprintf("does not fit schema %d of subject %s: %s", id, p.subject, storage.Text(cause))
+	switch {
+	case errors.Is(cause, schema.ErrNoFrame):
+		problem = "has no schema ID, which the topic requires: serialize it with a schema of subject " + p.subject
+	case errors.Is(cause, registry.ErrSchemaNotFound):
+		problem = fmt.Sprintf("names schema %d, which is not a version of subject %s: register it there", id, p.subject)
+	}
+	return rpc.Fail(v1.Reason_INVALID_RECORD, about, "the %s %s", p.name, problem)
+}
