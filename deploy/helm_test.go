@@ -391,7 +391,7 @@ var settings = []string{
 	  "segment_max_bytes": "64KiB", "segment_max_age": "1s", "journal_file_bytes": "16MiB", "journal_max_bytes": "64MiB", "disk_reserve": "1MiB",
 	  "bucket": "s3://logs/a?region=eu-central-1", "allowed_buckets": ["s3://logs"], "allowed_origins": ["https://app.example.net"], "allowed_hosts": ["logs.example.net"],
 	  "producer_expiry": "1s", "delete_grace": "1s", "drain_grace": "1s", "log_level": "debug", "otlp_endpoint": "https://collector:4317/x",
-	  "transaction_max_timeout": "1s", "transaction_max_bytes": "1MiB",
+	  "transaction_max_timeout": "1s", "transaction_max_bytes": "1MiB", "schema_registry_url": "https://registry:8081/ccompat",
 	  "otlp_protocol": "grpc", "fold_segments": 2, "fold_after": "1s", "insecure": true}`,
 	`{"vnodes": 1024, "election_timeout": "1m", "replace_after": "9999d", "split_after": "9999d", "segment_max_bytes": "1TiB", "segment_max_age": "366d",
 	  "transaction_max_timeout": "99h", "transaction_max_bytes": "9999GiB",

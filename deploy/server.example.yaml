@@ -222,6 +222,16 @@ transaction_max_timeout: 1h
 # the more it has to publish. Use the same value on all brokers.
 transaction_max_bytes: 2GiB
 
+# A schema registry with Confluent's API, in which brokers look up the schemas of records. Default:
+# the built-in one. Use the same value on all brokers.
+# schema_registry_url: https://registry.example.net:8081
+
+# The user for that registry's Basic authentication.
+# schema_registry_user: malachi
+
+# That user's password. Prefer the variable `MALACHI_SCHEMA_REGISTRY_PASSWORD`.
+# schema_registry_password: example
+
 # How long objects stay in the bucket after their segment or topic is deleted.
 delete_grace: 24h
 

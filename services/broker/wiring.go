@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/schemas"
+	"github.com/malachilog/malachi/services/schemas/outside"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/zones"
@@ -144,7 +145,7 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 // wireAPI creates the services behind the public API.
 func (b *Broker) wireAPI() {
 	traceWrite, traceRead := b.telemetry.Traces()
-	b.schemas = schemas.New(schemas.Deps{Store: b.cp})
+	b.schemas = b.newSchemas()
 	pages := fetch.New(fetch.Deps{
 		Self:            b.self,
 		Topics:          b.cp,
@@ -308,6 +309,16 @@ func (b *Broker) newTransactions(appender *produce.Service) *transactions.Servic
 		// A full disk takes no more records, so its broker can stage them on others.
 		IsDiskShort: func() bool { return b.store.SpaceShortfall(2) > 0 && !b.store.DiskFull() },
 	})
+}
+
+func (b *Broker) newSchemas() *schemas.Service {
+	deps := schemas.Deps{Store: b.cp}
+	if b.cfg.SchemaRegistry.URL != "" {
+		other := outside.New(b.cfg.SchemaRegistry, b.deps.Network.Dial, b.log)
+		context.AfterFunc(b.backgroundCtx, other.Close)
+		deps.Outside = other
+	}
+	return schemas.New(deps)
 }
 
 func (b *Broker) newFormer() *former.Loader {

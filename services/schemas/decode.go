@@ -9,8 +9,12 @@ import (
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
-// maxLookupTime is how long one page waits for schemas. Its other records then stay undecoded.
-const maxLookupTime = 2 * time.Second
+const (
+	// maxLookupTime is how long one page waits for schemas. Its other records then stay undecoded.
+	maxLookupTime = 2 * time.Second
+	// maxMissAge is how long readers believe that an outside registry lacks a schema.
+	maxMissAge = 5 * time.Second
+)
 
 var errHidden = errors.New("it is not registered, or the caller has no grant for its subject")
 
@@ -20,7 +24,9 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 	patience := maxLookupTime
 	return &schema.Decoder{Find: func(name schema.Name) (schema.Compiled, error) {
 		began := time.Now()
-		if since.IsZero() {
+		if since.IsZero() && s.UsesOutside() {
+			since = began.Add(-maxMissAge)
+		} else if since.IsZero() {
 			since = began
 		}
 		ctx, cancel := context.WithTimeout(ctx, patience)

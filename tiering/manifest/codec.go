@@ -37,6 +37,7 @@ const (
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
+	kindSchemas        = 4
 	headBytes          = 16
 	groupsVersion      = 1
 	// maxMessages bounds what a body may hold: an empty message takes two bytes there and a hundred
@@ -156,7 +157,9 @@ func finishFile(b []byte, version, kind uint16) []byte {
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
-	newest := [...]uint16{kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: namesVersion}[kind]
+	newest := [...]uint16{
+		kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: namesVersion, kindSchemas: formatVersion,
+	}[kind]
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")

@@ -38,6 +38,7 @@ secrets:
   bucket: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, for S3
   gcs: "" # with key.json: a service account key, if there is no workload identity
   azure: "" # with AZURE_STORAGE_KEY, if there is no workload identity
+  schemaRegistry: "" # with user and password, for config.schema_registry_url
   metrics: "" # with key: the API key of a user with the cluster role view, for the service monitor
 
 # A cert-manager issuer, instead of secrets.tls. Use a CA that signs only for the brokers.

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/schemas/outside"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -75,6 +76,8 @@ type Config struct {
 	// bootstrapped with any enforces access control.
 	AdminKeys []access.KeyHash
 	OIDC      oidc.Config
+	// SchemaRegistry, if it has a URL, replaces the built-in registry for decoding and validation.
+	SchemaRegistry outside.Config
 	// Insecure allows non-loopback listeners without TLS or gossip keys.
 	Insecure bool
 	// Vnodes is the number of metadata shards of a new cluster. Default 16.
@@ -253,6 +256,9 @@ func (c Config) Validate() error {
 	}
 	if len(c.BrokerNames) > 0 && c.TLS.CA == "" {
 		fault("broker_names requires tls_ca, because the names are matched against certificates")
+	}
+	if err := c.SchemaRegistry.Check(); err != nil {
+		fault("%v", err)
 	}
 	if c.TransactionMaxTimeout < 0 {
 		fault("transaction_max_timeout %v: must not be negative", c.TransactionMaxTimeout)

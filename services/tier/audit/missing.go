@@ -135,6 +135,7 @@ func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error
 		"bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
 	if b, err := s.buckets.ForSegment(ctx, seg); err == nil {
 		b.ManifestRanges.Clear() // manifests may be missing too
+		b.SchemasVersion.Store(0)
 	}
 	s.requestReupload(ctx, seg)
 	return nil

@@ -34,6 +34,8 @@ type Bucket struct {
 	DeletesFail atomic.Bool
 	// ManifestRanges are the ranges known to be in a manifest in this bucket.
 	ManifestRanges RangeSet
+	// SchemasVersion is a version of the schema registry that is known to be in this bucket.
+	SchemasVersion atomic.Uint64
 
 	opened          Opened
 	faults          *requestFaults

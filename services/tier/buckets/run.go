@@ -54,6 +54,7 @@ func (bs *Buckets) renewClaim(ctx context.Context, b *Bucket) {
 	b.Renew(ctx)
 	if before && !b.Taken() { // reclaimed; the clone may have changed the manifests
 		b.ManifestRanges.Clear()
+		b.SchemasVersion.Store(0)
 	}
 	if b.Taken() && !before {
 		bs.log.ErrorContext(ctx, "stopped writing to the bucket",

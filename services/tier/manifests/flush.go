@@ -15,10 +15,10 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// Flush writes the policies, and the tombstones of all topics that were deleted before the call, to
-// the default bucket and to those that policies name. It updates their manifests of topics that now
-// use another bucket, or have no policy. It also tries the former buckets, which may no longer
-// exist. Errors: storage.ErrUnavailable, or those of manifest.Write.
+// Flush writes the policies, the schemas, and the tombstones of all topics that were deleted before
+// the call, to the default bucket and to those that policies name. It updates their manifests of
+// topics that now use another bucket, or have no policy. It also tries the former buckets, which
+// may no longer exist. Errors: storage.ErrUnavailable, or those of manifest.Write.
 func (s *Service) Flush(ctx context.Context) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
@@ -121,6 +121,9 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 		}
 	}
 	if err := writes.Wait(); err != nil {
+		return err
+	}
+	if err := s.writeSchemas(ctx, b, s.deps.ControlPlane.CachedSchemas()); err != nil {
 		return err
 	}
 	return s.WriteCluster(ctx, url)

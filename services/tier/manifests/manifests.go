@@ -2,6 +2,8 @@
 // the objects there. A topic's coordinator writes its manifest after changes. An uploader also
 // writes one unless it knows of one with the segment's range, so no object precedes its manifest.
 //
+// The schema registry is backed up to every bucket: after it changes, and before an upload.
+//
 // Consumer group positions are backed up only to the bucket of the topic's policy. A restore from
 // another bucket yields older positions.
 //
@@ -28,6 +30,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Config of a Service.
@@ -53,6 +56,8 @@ type ControlPlane interface {
 	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
 	WatchGroupsByTopic() *watch.Watcher
 	CachedKafkaGroup(name string) classic.Record
+	CachedSchemas() *registry.Table
+	ReadSchemas(context.Context) (*registry.Table, error)
 }
 
 // Deps are a Service's collaborators.
@@ -90,6 +95,7 @@ func New(cfg Config, deps Deps) *Service {
 			synced:         map[storage.TopicUID]map[root.Place]manifestState{},
 			written:        map[storage.TopicUID]map[root.Place]manifestState{},
 			others:         map[root.Place]clusterState{},
+			pruned:         map[root.Place]uint64{},
 			groups:         map[storage.TopicUID]*groupBackup{},
 		},
 	}

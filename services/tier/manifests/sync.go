@@ -43,6 +43,7 @@ type syncer struct {
 	brokers  []string // last written addresses
 	enforced bool     // the access mode, when the manifest was last written
 	others   map[root.Place]clusterState
+	pruned   map[root.Place]uint64 // the version of the schema registry for which older ones were deleted
 }
 
 // clusterKey is the queue key for the cluster manifest.
@@ -77,6 +78,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	const failure = "failed to sync metadata to a bucket"
 	if uid == clusterKey {
 		s.warn(ctx, failure, "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx)))
+		s.warn(ctx, failure, "schemas", s.syncSchemas(ctx))
 		return
 	}
 	t := s.findOwnTopic(uid)

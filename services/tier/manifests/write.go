@@ -22,6 +22,9 @@ import (
 func (s *Service) EnsureManifest(
 	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment,
 ) error {
+	if err := s.ensureSchemas(ctx, b); err != nil {
+		return err
+	}
 	if seg.Loss() == nil && b.ManifestRanges.Has(seg.ID.Range) {
 		return nil
 	}

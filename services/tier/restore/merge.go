@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/rangelog"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
@@ -87,6 +88,9 @@ func (s *Survey) Merge(on Survivor) (*Merged, error) {
 	m.out.Notes = slices.Clone(s.notes)
 	if s.cluster != nil {
 		m.level = max(m.level, s.cluster.Level)
+	}
+	if len(s.schemas) > 0 {
+		m.level = max(m.level, schema.Level)
 	}
 	for _, b := range s.buckets {
 		if b.err == nil {
@@ -175,6 +179,9 @@ func (m *merger) mergeRoot() (*root.State, error) {
 
 func (m *merger) mergeVnode(v *metadata.View) (*metadata.View, error) {
 	b := v.Rebuild(m.level)
+	if err := m.mergeSchemas(v, b); err != nil {
+		return nil, err
+	}
 	for own := range v.Topics {
 		if err := m.putTopic(v, b, own, cmp.Or(m.topics[own.UID], &backup{})); err != nil {
 			return nil, err

@@ -136,13 +136,19 @@ type RestoredPolicies struct {
 
 // Policies restores a cluster's policies without their buckets, skipping names that exist. An
 // unmodified "default" policy takes the backed-up settings, except placementSettings, if no topic
-// depends on it. No existing topic keeps less afterwards.
+// depends on it. No existing topic keeps less afterwards. It restores the schemas too.
 func (s *Service) Policies(ctx context.Context, url string, cluster storage.ClusterID) (RestoredPolicies, error) {
 	src, err := s.readPolicies(ctx, url, cluster)
 	if err != nil {
 		return RestoredPolicies{}, err
 	}
-	return s.createPolicies(ctx, src, src.all)
+	notices, err := s.restoreSchemas(ctx, url, cluster, false)
+	if err != nil {
+		return RestoredPolicies{}, err
+	}
+	did, err := s.createPolicies(ctx, src, src.all)
+	did.Notices = append(did.Notices, notices...)
+	return did, err
 }
 
 // restorePolicyOf restores a topic's policy if it does not exist. If that is not possible, it adds

@@ -152,6 +152,11 @@ func (s *Service) Summarize(
 				fmt.Sprintf("policy %s cannot be restored: %s", name, storage.Text(did.Failed[name])))
 		}
 	}
+	notices, err := s.restoreSchemas(ctx, url, cluster, true)
+	if err != nil {
+		return out, err
+	}
+	out.Notices = append(out.Notices, notices...)
 	for _, p := range src.state.Policies {
 		if !p.Tiering {
 			out.Notices = append(out.Notices,

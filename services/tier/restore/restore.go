@@ -29,6 +29,7 @@ import (
 	"log/slog"
 	"math"
 	"slices"
+	"strings"
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/services/controlplane"
@@ -44,6 +45,7 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -59,6 +61,7 @@ type ControlPlane interface {
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
+	ChangeSchemas(context.Context, func(*registry.Table) (*registry.Table, error)) error
 	ImportTopic(
 		ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
 		refused func(group string, why error),
@@ -84,6 +87,7 @@ type Service struct {
 	buckets *buckets.Buckets
 
 	policies atomic.Pointer[cachedPolicies] // the last that were read
+	schemas  atomic.Pointer[sourceSchemas]
 }
 
 // New returns the service. It does no I/O.
@@ -410,6 +414,11 @@ func (s *Service) Topic(
 			return r, err
 		}
 	}
+	notices, err := s.restoreSchemas(ctx, url, cluster, false)
+	if err != nil {
+		return r, err
+	}
+	r.addNote(strings.Join(notices, "; "))
 	src, err := s.readPolicies(ctx, url, cluster)
 	if errors.Is(err, storage.ErrCorrupt) {
 		r.addNote("the source's policies are unreadable: " + err.Error())

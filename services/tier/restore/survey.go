@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -26,6 +27,7 @@ type Survey struct {
 	buckets  []surveyedBucket
 	cluster  *manifest.Cluster // the newest; nil if there is none
 	topics   map[storage.TopicUID]*backup
+	schemas  []*registry.Table // all backups
 	notes    []string
 }
 
@@ -124,6 +126,9 @@ func (s *Survey) readBucket(ctx context.Context, at *surveyedBucket, open OpenFu
 		return fmt.Errorf("the cluster reached feature level %d: %w", c.Level, storage.ErrNewerFormat)
 	case s.cluster == nil || c.Version > s.cluster.Version:
 		s.cluster = c
+	}
+	if err := s.readSchemas(ctx, b); err != nil {
+		return err
 	}
 	uids, _, err := manifest.Topics(ctx, b, cluster)
 	if err != nil {

@@ -139,6 +139,15 @@ spec:
                   name: {{ . }}
                   key: AZURE_STORAGE_KEY
             {{- end }}
+            {{- with .Values.secrets.schemaRegistry }}
+            {{- range $key := list "user" "password" }}
+            - name: MALACHI_SCHEMA_REGISTRY_{{ upper $key }}
+              valueFrom:
+                secretKeyRef:
+                  name: {{ $.Values.secrets.schemaRegistry }}
+                  key: {{ $key }}
+            {{- end }}
+            {{- end }}
             {{- range $name, $value := .Values.env }}
             - name: {{ $name }}
               value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}

@@ -1,0 +1,184 @@
+package outside
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// maxAnswerBytes has room for the largest schema, escaped.
+const maxAnswerBytes = 2 << 20
+
+// Config names a registry. User and Password are sent with Basic authentication.
+type Config struct{ URL, User, Password string }
+
+// Check accepts the zero value.
+func (c Config) Check() error {
+	switch u, err := url.Parse(c.URL); {
+	case c == Config{}:
+	case c.URL == "":
+		return errors.New("schema_registry_user and schema_registry_password require schema_registry_url")
+	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery+u.Fragment != "":
+		return errors.New("schema_registry_url: want one URL, such as https://registry.example.net:8081")
+	case u.User != nil:
+		return errors.New("schema_registry_url: put the credentials into schema_registry_user and " +
+			"schema_registry_password")
+	}
+	return nil
+}
+
+type client struct {
+	cfg  Config
+	http *http.Client
+}
+
+func newClient(cfg Config, dial machine.DialFunc) client {
+	return client{cfg, &http.Client{
+		Transport: &http.Transport{
+			DialContext: dial, Proxy: http.ProxyFromEnvironment, MaxConnsPerHost: 16, IdleConnTimeout: time.Minute,
+		},
+		// A broker opens only the address that its operator has named.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}}
+}
+
+// document is a schema, or a version of a subject, in the API.
+type document struct {
+	ID         schema.ID
+	Subject    string
+	Version    int32
+	SchemaType schema.Type
+	Schema     string
+	References []reference
+}
+
+type reference struct {
+	Name, Subject string
+	Version       int32
+}
+
+// get decodes the answer for a path. Errors: registry.ErrSchemaNotFound, *storage.LimitError,
+// storage.ErrUnavailable.
+func (c client) get(ctx context.Context, path string, into any) error {
+	fail := func(cause any) error { return fmt.Errorf("GET %.300s: %v: %w", path, cause, storage.ErrUnavailable) }
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimRight(c.cfg.URL, "/")+path, nil)
+	if err != nil {
+		return fail(err)
+	}
+	req.Header.Set("Accept", "application/vnd.schemaregistry.v1+json, application/json")
+	if c.cfg.User+c.cfg.Password != "" {
+		req.SetBasicAuth(c.cfg.User, c.cfg.Password)
+	}
+	res, err := c.http.Do(req)
+	if err != nil {
+		return fail(err)
+	}
+	defer res.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(res.Body, maxAnswerBytes+1))
+	switch status := res.StatusCode; {
+	case err != nil:
+		return fail(err)
+	// These concern one name, which a tenant can choose, so they must not count as an outage.
+	case status == http.StatusNotFound, status == http.StatusForbidden, status == http.StatusBadRequest,
+		status == http.StatusUnprocessableEntity:
+		return registry.ErrSchemaNotFound
+	case status != http.StatusOK:
+		return fail(res.Status)
+	case len(body) > maxAnswerBytes:
+		return schema.LimitBytes.Exceeded(0)
+	case json.Unmarshal(body, into) != nil:
+		return fail("the answer is not that of a schema registry")
+	}
+	return nil
+}
+
+func (c client) getVersion(ctx context.Context, subject string, number int32, query string) (d document, _ error) {
+	if strings.Trim(subject, ".") == "" || len(subject) > registry.LimitSubject.Max { // no segment of a path
+		return d, registry.ErrSchemaNotFound
+	}
+	version := fmt.Sprint(number)
+	if number == registry.Latest {
+		version = "latest"
+	}
+	err := c.get(ctx, "/subjects/"+url.PathEscape(subject)+"/versions/"+version+query, &d)
+	return d, err
+}
+
+// fetched is a schema with its references and its subjects.
+type fetched struct {
+	id     schema.ID
+	source schema.Source
+	uses   []registry.Use
+	bytes  int
+	named  map[string]bool
+}
+
+func (c client) fetch(ctx context.Context, name schema.Name) (*fetched, error) {
+	if g := name.GUID; name.ID == 0 {
+		var ids []document
+		path := fmt.Sprintf("/schemas/guids/%x-%x-%x-%x-%x/ids", g[:4], g[4:6], g[6:8], g[8:10], g[10:])
+		if err := c.get(ctx, path, &ids); err != nil || len(ids) == 0 {
+			return nil, cmp.Or(err, registry.ErrSchemaNotFound)
+		}
+		name.ID = ids[0].ID
+	}
+	var d document
+	path := fmt.Sprint("/schemas/ids/", name.ID)
+	if err := c.get(ctx, path, &d); err != nil {
+		return nil, err
+	}
+	f := &fetched{id: name.ID, bytes: len(d.Schema), named: map[string]bool{}}
+	f.source = schema.Source{Type: cmp.Or(d.SchemaType, schema.Avro), Text: d.Schema}
+	if err := cmp.Or(f.source.Check(), c.collect(ctx, f, d.References)); err != nil {
+		return nil, err
+	}
+	var live, all []document
+	for query, into := range map[string]*[]document{"": &live, "?deleted=true": &all} {
+		if err := c.get(ctx, path+"/versions"+query, into); err != nil && !errors.Is(err, registry.ErrSchemaNotFound) {
+			return nil, err
+		}
+	}
+	for i, v := range append(live, all...) {
+		version := registry.Version{Number: v.Version, ID: f.id, Deleted: i >= len(live)}
+		f.uses, f.bytes = append(f.uses, registry.Use{Subject: v.Subject, Version: version}), f.bytes+64+len(v.Subject)
+	}
+	return f, nil
+}
+
+// collect adds references to a source, each after its own.
+func (c client) collect(ctx context.Context, f *fetched, references []reference) error {
+	for _, r := range references {
+		if f.named[r.Name] {
+			continue
+		}
+		if f.named[r.Name] = true; len(f.named) > schema.LimitReferences.Max {
+			return schema.LimitReferences.Exceeded(0)
+		}
+		d, err := c.getVersion(ctx, r.Subject, r.Version, "?deleted=true")
+		if errors.Is(err, registry.ErrSchemaNotFound) {
+			return fmt.Errorf("the registry lacks its reference %.200q: %w", r.Name, storage.ErrInvalid)
+		} else if err != nil {
+			return err
+		}
+		if f.bytes += len(r.Name) + len(d.Schema); f.bytes > schema.LimitBytes.Max {
+			return schema.LimitBytes.Exceeded(0)
+		}
+		if err := c.collect(ctx, f, d.References); err != nil {
+			return err
+		}
+		f.source.References = append(f.source.References, schema.Reference{Name: r.Name, Text: d.Schema})
+	}
+	return nil
+}

@@ -1,0 +1,177 @@
+// Package outside looks schemas up in a registry that the operator has named, through Confluent's
+// REST API. It only reads.
+//
+// Any bytes can look like an ID, so misses are cached too, and lookups have a rate limit. A lookup
+// runs on a goroutine of its own, for at most lookupTimeout, and serves all callers that wait for it.
+package outside
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/schemas"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+const (
+	lookupTimeout = 5 * time.Second
+	// After a failure, lookups fail at once for downTime.
+	downTime = 5 * time.Second
+	// A lookup starts every lookupInterval on average, and lookupBurst can start at once.
+	lookupInterval, lookupBurst = 20 * time.Millisecond, 100
+	// maxAge is how long the subjects of a schema are believed, if the registry answers.
+	maxAge = time.Minute
+
+	maxCachedBytes, minEntryBytes = 16 << 20, 256
+)
+
+var errDown = fmt.Errorf("the registry in schema_registry_url does not answer: see the broker's log: %w",
+	storage.ErrUnavailable)
+
+// Registry implements schemas.Registry. It is safe for concurrent use.
+type Registry struct {
+	client  client
+	log     *slog.Logger
+	lookups singleflight.Group
+
+	mu        sync.Mutex
+	entries   lru.Map[schema.Name, *entry]
+	bytes     int
+	downUntil time.Time
+	nextStart time.Time // of a lookup, if there were no burst
+}
+
+// entry is the result of a lookup that has started at began.
+type entry struct {
+	known *schemas.Known
+	err   error
+	began time.Time
+	bytes int
+}
+
+// New returns a registry. cfg must have passed Check.
+func New(cfg Config, dial machine.DialFunc, log *slog.Logger) *Registry {
+	return &Registry{client: newClient(cfg, dial), log: log}
+}
+
+// Close closes the idle connections.
+func (r *Registry) Close() { r.client.http.CloseIdleConnections() }
+
+// Find implements schemas.Registry.
+func (r *Registry) Find(ctx context.Context, name schema.Name, since time.Time) (*schemas.Known, error) {
+	r.mu.Lock()
+	e := r.entries.Get(name)
+	r.mu.Unlock()
+	if e != nil && since.IsZero() && e.err == nil && time.Since(e.began) > maxAge {
+		r.startLookup(ctx, name) // for the next caller
+	}
+	for e == nil || e.began.Before(since) {
+		select {
+		case result := <-r.startLookup(ctx, name):
+			if result.Err != nil {
+				return nil, result.Err
+			}
+			e = result.Val.(*entry)
+		case <-ctx.Done():
+			return nil, errDown
+		}
+	}
+	return e.known, e.err
+}
+
+func (r *Registry) startLookup(ctx context.Context, name schema.Name) <-chan singleflight.Result {
+	return r.lookups.DoChan(name.String(), func() (any, error) {
+		e := &entry{began: time.Now(), bytes: minEntryBytes}
+		var found *fetched
+		err := r.ask(context.WithoutCancel(ctx), func(ctx context.Context) (err error) {
+			found, err = r.client.fetch(ctx, name)
+			return err
+		})
+		if e.err = err; errors.Is(err, storage.ErrUnavailable) {
+			return nil, err
+		} else if err == nil {
+			e.bytes += found.bytes
+			e.known = &schemas.Known{
+				ID: found.id, Type: found.source.Type, Digest: schemas.DigestSource(&found.source),
+				Uses:       slices.Values(found.uses),
+				ReadSource: func() (*schema.Source, error) { return &found.source, nil },
+			}
+		}
+		r.store(name, e)
+		return e, nil
+	})
+}
+
+// FindVersion implements schemas.Registry.
+func (r *Registry) FindVersion(ctx context.Context, subject string, number int32) (v registry.Version, _ error) {
+	err := r.ask(context.WithoutCancel(ctx), func(ctx context.Context) error {
+		d, err := r.client.getVersion(ctx, subject, number, "")
+		v = registry.Version{Number: d.Version, ID: d.ID}
+		return err
+	})
+	if errors.Is(err, registry.ErrSchemaNotFound) {
+		err = registry.ErrVersionNotFound
+	}
+	return v, err
+}
+
+// ask runs requests within the rate limit, unless the registry has just failed. ctx must not end
+// with a caller, who could otherwise make the registry count as failed.
+func (r *Registry) ask(ctx context.Context, requests func(context.Context) error) error {
+	if err := r.admit(time.Now()); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	err := requests(ctx)
+	if !errors.Is(err, storage.ErrUnavailable) {
+		return err
+	}
+	r.mu.Lock()
+	isNews := !time.Now().Before(r.downUntil)
+	r.downUntil = time.Now().Add(downTime)
+	r.mu.Unlock()
+	if isNews {
+		r.log.WarnContext(ctx, "the schema registry does not answer, so records with new schemas are not decoded",
+			"error", err)
+	}
+	return errDown
+}
+
+func (r *Registry) admit(now time.Time) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case now.Before(r.downUntil):
+		return errDown
+	case r.nextStart.Sub(now) > lookupBurst*lookupInterval:
+		return fmt.Errorf("too many lookups in the schema registry: %w", storage.ErrUnavailable)
+	case r.nextStart.Before(now):
+		r.nextStart = now
+	}
+	r.nextStart = r.nextStart.Add(lookupInterval)
+	return nil
+}
+
+func (r *Registry) store(name schema.Name, e *entry) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if old := r.entries.Remove(name); old != nil {
+		r.bytes -= old.bytes
+	}
+	r.entries.Put(name, e)
+	for r.bytes += e.bytes; r.bytes > maxCachedBytes; {
+		r.bytes -= r.entries.RemoveOldest().bytes
+	}
+}

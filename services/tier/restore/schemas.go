@@ -1,0 +1,139 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore"
+)
+
+// sourceSchemas is the schema registry that a cluster has backed up to a bucket.
+type sourceSchemas struct {
+	url      string
+	cluster  storage.ClusterID
+	versions []uint64
+	table    *registry.Table
+	notes    []string
+}
+
+// readSchemas keeps its last result, because the restore of each topic asks.
+func (s *Service) readSchemas(ctx context.Context, url string, cluster storage.ClusterID) (*sourceSchemas, error) {
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return nil, err
+	}
+	backups, src := manifest.Schemas{Bucket: b, Cluster: cluster}, &sourceSchemas{url: url, cluster: cluster}
+	if src.versions, err = backups.List(ctx); err != nil {
+		return nil, err
+	}
+	last := s.schemas.Load()
+	if last != nil && last.url == url && last.cluster == cluster && slices.Equal(last.versions, src.versions) {
+		return last, nil
+	}
+	all, notes, err := backups.ReadAll(ctx, src.versions)
+	if err != nil {
+		return nil, err
+	}
+	table, merged, err := registry.Combine(all...)
+	if err != nil {
+		return nil, err
+	}
+	src.table, src.notes = table, append(notes, describeLeftOut(merged)...)
+	s.schemas.Store(src)
+	return src, nil
+}
+
+// restoreSchemas adds the source's schemas and subjects that this cluster lacks, unless it is a
+// preview. It returns notices. Any record can name any schema, so a single topic needs them all.
+func (s *Service) restoreSchemas(
+	ctx context.Context, url string, cluster storage.ClusterID, isPreview bool,
+) (notices []string, _ error) {
+	src, err := s.readSchemas(ctx, url, cluster)
+	if err != nil {
+		return nil, err
+	} else if src.table.Version() == 0 {
+		return src.notes, nil
+	}
+	var merged registry.Merged
+	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(here *registry.Table) (next *registry.Table, err error) {
+		if next, merged, err = here.Merge(src.table); isPreview {
+			return here, err
+		}
+		return next, err
+	})
+	notices = slices.Concat(src.notes, describeLeftOut(merged))
+	switch {
+	case errors.As(err, new(*controlplane.LevelError)), errors.Is(err, storage.ErrTooLarge):
+		return append(
+			notices,
+			"the source's schemas are left out, and a later restore adds them: "+storage.Text(err),
+		), nil
+	case isPreview && merged.Subjects+merged.Schemas > 0:
+		notices = append(notices, fmt.Sprintf("the restore adds to the schema registry: subjects: %d, schemas: %d",
+			merged.Subjects, merged.Schemas))
+	}
+	if len(merged.Kept) > 0 {
+		notices = append(notices, "these subjects keep the versions that they have here, and get the source's "+
+			"other schemas as soft-deleted versions: "+listSome(merged.Kept))
+	}
+	return notices, err
+}
+
+func describeLeftOut(m registry.Merged) (notices []string) {
+	if len(m.Conflicts) > 0 {
+		notices = append(notices, "these schema IDs name other schemas here, so the source's records that use them "+
+			"can decode into wrong values; restore those into another cluster: "+listSome(m.Conflicts))
+	}
+	if len(m.Retired) > 0 {
+		notices = append(notices, "these schemas were permanently deleted here, so their records do not decode "+
+			"until they are registered again: "+listSome(m.Retired))
+	}
+	return notices
+}
+
+func listSome[T string | schema.ID](all []T) string {
+	const most = 20
+	if len(all) > most {
+		return fmt.Sprintf("%v and %d more", all[:most], len(all)-most)
+	}
+	return fmt.Sprint(all)
+}
+
+func (s *Survey) readSchemas(ctx context.Context, b objectstore.Bucket) error {
+	backups := manifest.Schemas{Bucket: b, Cluster: s.survivor.Root.Cluster}
+	versions, err := backups.List(ctx)
+	if err != nil {
+		return err
+	}
+	all, notes, err := backups.ReadAll(ctx, versions)
+	s.schemas, s.notes = append(s.schemas, all...), append(s.notes, notes...)
+	return err
+}
+
+// mergeSchemas gives the registry's shard the newest state of the registry, under a version that
+// the lost brokers have not used.
+func (m *merger) mergeSchemas(v *metadata.View, b *metadata.Rebuild) error {
+	own := v.Schemas()
+	if !v.Owns(metadata.SchemasName) || own.Version() == 0 && len(m.schemas) == 0 {
+		return nil
+	}
+	table, merged, err := registry.Combine(append([]*registry.Table{own}, m.schemas...)...)
+	if err != nil {
+		return err
+	}
+	if m.out.Notes = append(m.out.Notes, describeLeftOut(merged)...); table.Version() > own.Version() {
+		m.notef("the schema registry returns to the state of its newest backup")
+	}
+	if table, err = table.ApplyEdit(table.PlanEdit(table, m.Now)); err == nil {
+		b.SetSchemas(table)
+	}
+	return err
+}
