@@ -50,14 +50,16 @@ var allowed = map[string]string{
 	"SplitVnode AddVnode CancelVnodeSplit ReclaimBucket MoveBucket":                  "",
 	"PlanRestore RestorePolicies RestoreTopic AdoptTopic":                            "",
 	"PutUser DeleteUser ListUsers SetAccess GetAccessStatus":                         "",
-	"Transact":          "write", // its other grants have their own test
-	"GetTransaction":    "transaction view operate",
-	"ListTransactions":  "view operate",
-	"AbortTransaction":  "operate",
-	"GiveUpTransaction": "",
-	"ListTopics":        "none write read consume other-group manage other-tenant policy transaction view operate token",
-	"CreateToken":       "none write read consume other-group manage other-tenant policy transaction view operate",
-	"WhoAmI": "none write read consume other-group manage other-tenant policy transaction view " +
+	"Transact":             "write", // its other grants have their own test
+	"GetTransaction":       "transaction view operate",
+	"ListTransactions":     "view operate",
+	"AbortTransaction":     "operate",
+	"GiveUpTransaction":    "",
+	"GetSchema EncodeJson": "write read consume other-group manage other-tenant subject view operate token",
+	"ListTopics": "none write read consume other-group manage other-tenant policy transaction subject view " +
+		"operate token",
+	"CreateToken": "none write read consume other-group manage other-tenant policy transaction subject view operate",
+	"WhoAmI": "none write read consume other-group manage other-tenant policy transaction subject view " +
 		"operate token anonymous",
 }
 
@@ -70,6 +72,7 @@ var principals = map[string]*v1.Grants{
 	"manage":      {Manage: []string{"shop.*"}},
 	"policy":      {Policy: []string{"*"}},
 	"transaction": {Transaction: []string{"shop.*"}},
+	"subject":     {Subject: []string{"shop.*"}},
 	"view":        {Cluster: v1.ClusterRole_VIEW},
 	"operate":     {Cluster: v1.ClusterRole_OPERATE},
 	"admin":       {Cluster: v1.ClusterRole_ADMIN},

@@ -23,11 +23,13 @@ import (
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/schemas/rest"
 )
 
 func TestEveryRouteHasARule(t *testing.T) {
 	inv.Covers(t, "INV-O4")
-	services := fetch.MountKeyRoute(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil)
+	services := fetch.MountKeyRoute(
+		rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}, Routes: rest.Routes(rest.Deps{})}, nil)
 	guarded := rpc.Patterns(ingest.Mount(services, nil, nil))
 	operations := ops.New(ops.Config{}, ops.Deps{})
 	guarded = slices.AppendSeq(guarded, maps.Keys(operations.Guarded()))

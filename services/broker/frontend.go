@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/services/rpc/stall"
+	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -59,8 +60,9 @@ func (b *Broker) startFrontend() {
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")
 	// The HTTP routes must exist too: after a 404, senders drop their data, and readers take a key
-	// to be absent.
+	// or a schema to be absent.
 	starting := rpc.Handler(ingest.Mount(fetch.MountKeyRoute(rpc.Services{
+		Routes:  rest.Routes(rest.Deps{}),
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},

@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/services/schemas/outside"
+	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/zones"
@@ -238,6 +239,7 @@ func (b *Broker) wireAPI() {
 		Transaction: b.transactions,
 		Schema:      b.schemas,
 		Admin:       adminAPI,
+		Routes:      rest.Routes(rest.Deps{Store: b.cp, Schemas: b.schemas}),
 	}
 	b.connectCompaction(appender)
 	b.wireKafka(appender, pages)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -107,6 +108,8 @@ func (a *auditLog) logChange(ctx context.Context, c access.Caller, call admissio
 	} else if m, ok := request.(proto.Message); ok {
 		text, _ := protojson.Marshal(m) // a decoded message always encodes
 		change = fmt.Sprintf("%.*s", maxChangeBytes, access.Redact(string(text)))
+	} else if r, ok := request.(*http.Request); ok {
+		change = fmt.Sprintf("%.*s", maxChangeBytes, access.Redact(r.URL.RequestURI()))
 	}
 	a.write(ctx, slog.LevelInfo, "administrative call", append(describeCaller(c, call),
 		slog.String("resource", fmt.Sprintf("%.500s", access.Redact(resourceOf(request)))),

@@ -11,6 +11,7 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"log/slog"
+	"net/http"
 	"runtime"
 	"strings"
 	"sync"
@@ -96,7 +97,7 @@ func (g *Gate) Run(ctx context.Context) {
 
 // Admit implements admission.Gate. It refuses a route that has no rule.
 func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context, admission.Pass, error) {
-	r := rules[call.Route]
+	r := findRule(call.Route)
 	if r == nil {
 		return nil, nil, rpc.Fail(
 			v1.Reason_UNIMPLEMENTED,
@@ -106,6 +107,11 @@ func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context,
 		)
 	}
 	p := &pass{gate: g, rule: r, call: call, authorization: call.Header.Get("Authorization"), began: time.Now()}
+	if request, isHTTP := call.Request.(*http.Request); isHTTP && r.takesBasic {
+		if _, password, _ := request.BasicAuth(); password != "" {
+			p.authorization = "Bearer " + password
+		}
+	}
 	ctx, err := p.admit(ctx)
 	if err != nil {
 		return nil, nil, err

@@ -39,6 +39,7 @@ type pass struct {
 	recorded  bool // a denial of this call is in the audit log
 	refreshed bool // an itemized call has read the current state, which serves all its items
 	excused   bool // the call would have ended in the enforce mode, so it needs no further checks
+	hasItem   bool // an itemized call was allowed an item; without one it has changed nothing
 
 	watch   *time.Timer // nil unless the call is a stream of reads that has not ended
 	cancel  context.CancelFunc
@@ -182,6 +183,7 @@ func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
 	met := p.needs
 	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
 	err := p.authorize(ctx)
+	p.hasItem = p.hasItem || err == nil
 	if p.needs = met; err == nil && p.rule.flow == reads {
 		p.needs = append(met, need)
 	}
@@ -223,7 +225,8 @@ func (p *pass) End(ctx context.Context, err error) error {
 		err = p.revoked
 	}
 	_, denied := errors.AsType[*access.Denial](err)
-	if p.rule.audited && p.request != nil && !denied && (p.mode != access.Open || p.rule.everyMode) {
+	audited := p.rule.audited && (p.hasItem || !p.rule.itemized)
+	if audited && p.request != nil && !denied && (p.mode != access.Open || p.rule.everyMode) {
 		p.gate.audit.logChange(ctx, p.caller, p.call, p.request, err)
 	}
 	return err

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"net/http"
 	"slices"
+	"strings"
 
 	"connectrpc.com/grpchealth"
 
@@ -39,6 +40,7 @@ type rule struct {
 	itemized    bool // the handler authorizes each name, and a denial fails only that item
 	onlyReads   bool // it needs a grant that can delete, which must not be suggested for it
 	seesStaging bool // it may name the staging topic of transactions, and shows no records
+	takesBasic  bool // a key or a token can also be the password of HTTP Basic authentication
 }
 
 type needsFunc func(actions []access.Action, request any, call admission.Call) []access.Need
@@ -94,6 +96,18 @@ var (
 	// The handlers show only the subjects that the caller may see.
 	useSchema = &rule{actions: append(slices.Clone(onAnyTopicGrant), access.Subject), needs: onAnyName, flow: reads}
 
+	// The schema registry. Its handlers authorize the subjects that they show. A registration needs
+	// the subject's grant only if it adds a version.
+	seeSubjects = &rule{
+		actions: useSchema.actions, needs: onAnyName, flow: reads, itemized: true, onlyReads: true, takesBasic: true,
+	}
+	registerSchema = &rule{
+		actions: append(anyOf(access.Subject), onAnyTopicGrant...), needs: onAnyName, flow: reads, itemized: true,
+		audited: true, takesBasic: true,
+	}
+	changeSubject  = &rule{actions: anyOf(access.Subject), needs: onSubject, audited: true, takesBasic: true}
+	changeRegistry = &rule{actions: admin.actions, needs: onCluster, audited: true, takesBasic: true}
+
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
 	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
 )
@@ -125,6 +139,42 @@ var rules = map[string]*rule{
 
 	api.SchemaServiceGetSchemaProcedure:  useSchema,
 	api.SchemaServiceEncodeJsonProcedure: useSchema,
+
+	// The schema registry: see findRule.
+	"GET /registry":                                           seeSubjects,
+	"GET /contexts":                                           seeSubjects,
+	"GET /schemas":                                            seeSubjects,
+	"GET /schemas/types":                                      seeSubjects,
+	"GET /schemas/guids/{guid}":                               seeSubjects,
+	"GET /schemas/ids/{id}":                                   seeSubjects,
+	"GET /schemas/ids/{id}/schema":                            seeSubjects,
+	"GET /schemas/ids/{id}/subjects":                          seeSubjects,
+	"GET /schemas/ids/{id}/versions":                          seeSubjects,
+	"GET /subjects":                                           seeSubjects,
+	"GET /subjects/{subject}/versions":                        seeSubjects,
+	"GET /subjects/{subject}/versions/{version}":              seeSubjects,
+	"GET /subjects/{subject}/versions/{version}/schema":       seeSubjects,
+	"GET /subjects/{subject}/versions/{version}/referencedby": seeSubjects,
+	"GET /config":                                             seeSubjects,
+	"GET /config/{subject}":                                   seeSubjects,
+	"GET /mode":                                               seeSubjects,
+	"GET /mode/{subject}":                                     seeSubjects,
+
+	"POST /subjects/{subject}":                                  seeSubjects,
+	"POST /compatibility/subjects/{subject}/versions":           seeSubjects,
+	"POST /compatibility/subjects/{subject}/versions/{version}": seeSubjects,
+
+	"POST /subjects/{subject}/versions":             registerSchema,
+	"DELETE /subjects/{subject}":                    changeSubject,
+	"DELETE /subjects/{subject}/versions/{version}": changeSubject,
+	"PUT /config/{subject}":                         changeSubject,
+	"DELETE /config/{subject}":                      changeSubject,
+	"PUT /mode/{subject}":                           changeSubject,
+	"DELETE /mode/{subject}":                        changeSubject,
+	"PUT /config":                                   changeRegistry,
+	"DELETE /config":                                changeRegistry,
+	"PUT /mode":                                     changeRegistry,
+	"DELETE /mode":                                  changeRegistry,
 
 	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
 	"POST /v1/logs":                   exportLogs,
@@ -283,7 +333,16 @@ var Unguarded = []string{
 }
 
 // HasRule reports whether a procedure or a pattern has a rule.
-func HasRule(route string) bool { return rules[route] != nil }
+func HasRule(route string) bool { return findRule(route) != nil }
+
+// findRule returns nil if a route has none. Those of the schema registry are also served under
+// /registry, and with a trailing slash.
+func findRule(route string) *rule {
+	if r := rules[route]; r != nil {
+		return r
+	}
+	return rules[strings.Replace(strings.TrimSuffix(route, "/{$}"), " /registry/", " /", 1)]
+}
 
 func onCluster(actions []access.Action, _ any, _ admission.Call) []access.Need {
 	return []access.Need{{Actions: actions}}
@@ -311,6 +370,10 @@ func onTopic(actions []access.Action, request any, _ admission.Call) []access.Ne
 		n.Group = access.EscapeGroup(r.GetGroup())
 	}
 	return []access.Need{n}
+}
+
+func onSubject(actions []access.Action, request any, _ admission.Call) []access.Need {
+	return []access.Need{{Actions: actions, Name: access.EscapeGroup(request.(*http.Request).PathValue("subject"))}}
 }
 
 // onReadableTopic also needs the read grant.
@@ -436,6 +499,8 @@ func resourceOf(request any) string {
 		return r.GetUser().GetName()
 	case *v1.RestoreTopicRequest:
 		return cmp.Or(r.GetAs(), r.GetUid())
+	case *http.Request:
+		return r.PathValue("subject")
 	case interface{ GetSerial() uint64 }:
 		return request.(interface{ GetId() string }).GetId()
 	case interface{ GetBroker() string }:

@@ -48,16 +48,15 @@ func (e *Incompatible) Error() string {
 // Unwrap returns storage.ErrConflict.
 func (*Incompatible) Unwrap() error { return storage.ErrConflict }
 
-// Prepare checks a draft, and returns its command. The command fails if t was stale, but an error
-// is final only if t is current. Errors: *Incompatible, storage.ErrInvalid, *storage.LimitError,
-// ErrMode, and those of compile.
-func (t *Table) Prepare(d *Draft, compile Compiler) (*Registration, error) {
-	if err := CheckSubject(d.Subject); err != nil {
-		return nil, err
-	}
-	if d.ID < 0 || d.Number < 0 {
-		return nil, fmt.Errorf("an ID and a version must be positive: %w", storage.ErrInvalid)
-	}
+// Content is a draft whose references are resolved.
+type Content struct {
+	Source     *schema.Source
+	References []Reference
+	Digest     Digest
+}
+
+// Resolve returns what a draft would store. Errors: storage.ErrInvalid, *storage.LimitError.
+func (t *Table) Resolve(d *Draft) (*Content, error) {
 	if len(d.Text) > schema.LimitBytes.Max {
 		return nil, schema.LimitBytes.Exceeded(len(d.Text))
 	}
@@ -70,12 +69,29 @@ func (t *Table) Prepare(d *Draft, compile Compiler) (*Registration, error) {
 	if err != nil {
 		return nil, err
 	}
-	compiled, err := compile(source)
+	return &Content{source, references, computeDigest(d.Type, text, references)}, nil
+}
+
+// Prepare checks a draft, and returns its command. The command fails if t was stale, but an error
+// is final only if t is current. Errors: *Incompatible, storage.ErrInvalid, *storage.LimitError,
+// ErrMode, and those of compile.
+func (t *Table) Prepare(d *Draft, compile Compiler) (*Registration, error) {
+	if err := CheckSubject(d.Subject); err != nil {
+		return nil, err
+	}
+	if d.ID < 0 || d.Number < 0 {
+		return nil, fmt.Errorf("an ID and a version must be positive: %w", storage.ErrInvalid)
+	}
+	c, err := t.Resolve(d)
+	if err != nil {
+		return nil, err
+	}
+	compiled, err := compile(c.Source)
 	if err != nil {
 		return nil, err
 	}
 	plan := t.planCheck(d.Subject)
-	r := &Registration{d.Subject, newEntry(d.Type, text, references, d.Owner), d.Number, plan.digest()}
+	r := &Registration{d.Subject, newEntry(d.Type, c.Source.Text, c.References, d.Owner), d.Number, plan.digest()}
 	r.Entry.ID = d.ID
 	if _, found := t.FindRegistered(r); found {
 		r.Checked = Digest{} // it was not checked, and its version could be deleted before the command
@@ -177,6 +193,21 @@ func (t *Table) planCheck(subject string) check {
 		c.against = c.against[max(len(c.against)-1, 0):]
 	}
 	return c
+}
+
+// Check applies a subject's compatibility level to a schema and one version, or for All to the
+// versions that a registration is checked against. Errors: *Incompatible, those of Subject.Find
+// and of compile.
+func (t *Table) Check(subject string, number int32, next schema.Schema, compile Compiler) error {
+	plan := t.planCheck(subject)
+	if number != All {
+		v, err := t.FindSubject(subject).Find(number, false)
+		if err != nil {
+			return err
+		}
+		plan.against = []Version{v}
+	}
+	return t.runCheck(plan, next, compile)
 }
 
 // digest needs no counter of changes, because an ID never names two schemas.

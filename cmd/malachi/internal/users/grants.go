@@ -27,7 +27,8 @@ type grantFlags struct {
 	subjects []string
 }
 
-func addGrantFlags(cmd *cobra.Command) *grantFlags {
+// addGrantFlags takes the name of the flag for subjects, because a token has its own --subject.
+func addGrantFlags(cmd *cobra.Command, subjectFlag string) *grantFlags {
 	f := &grantFlags{cluster: flags.NewChoice("", "view", "operate", "admin")}
 	fl := cmd.Flags()
 	fl.StringSliceVar(&f.patterns.Write, "write", nil, "produce to these `TOPICS`")
@@ -36,6 +37,8 @@ func addGrantFlags(cmd *cobra.Command) *grantFlags {
 	fl.StringSliceVar(&f.patterns.Group, "group", nil, "use these Kafka `GROUPS`; their offsets also need --consume")
 	fl.StringSliceVar(&f.patterns.Transaction, "transaction", nil,
 		"use these transactional `IDS`, as a Kafka producer or a named native one")
+	fl.StringSliceVar(&f.patterns.Subject, subjectFlag, nil,
+		"register, configure and delete the schemas of these `SUBJECTS`")
 	fl.StringSliceVar(&f.patterns.Manage, "manage", nil,
 		"create, change and delete these `TOPICS` and their groups, without access to records")
 	fl.StringSliceVar(&f.patterns.Policy, "policy", nil, "bind topics to these `POLICIES`, besides default")
@@ -45,7 +48,7 @@ func addGrantFlags(cmd *cobra.Command) *grantFlags {
 
 // addUserFlags is addGrantFlags with --oidc and --certificate.
 func addUserFlags(cmd *cobra.Command) *grantFlags {
-	f := addGrantFlags(cmd)
+	f := addGrantFlags(cmd, "subject")
 	cmd.Flags().StringArrayVar(&f.claims, "oidc", nil,
 		"OIDC tokens that meet this `CONDITION` act as the user; if repeated, any of them suffices")
 	cmd.Flags().StringArrayVar(&f.subjects, "certificate", nil,
@@ -58,7 +61,8 @@ func (f *grantFlags) parse() (access.Grants, error) {
 	f.patterns.Cluster = v1.ClusterRole(v1.ClusterRole_value[strings.ToUpper(f.cluster.Value)])
 	g := &f.patterns
 	for _, list := range [][]string{
-		g.GetWrite(), g.GetRead(), g.GetConsume(), g.GetGroup(), g.GetTransaction(), g.GetManage(), g.GetPolicy(),
+		g.GetWrite(), g.GetRead(), g.GetConsume(), g.GetGroup(), g.GetTransaction(), g.GetSubject(),
+		g.GetManage(), g.GetPolicy(),
 	} {
 		for i, pattern := range list {
 			list[i] = strings.TrimSpace(pattern)
@@ -71,8 +75,8 @@ func (f *grantFlags) parse() (access.Grants, error) {
 func (f *grantFlags) parseSome() (access.Grants, error) {
 	grants, err := f.parse()
 	if err == nil && len(grants)+len(f.claims)+len(f.subjects) == 0 {
-		err = exit.Usage(
-			"name a grant with --write, --read, --consume, --group, --transaction, --manage, --policy or --cluster")
+		err = exit.Usage("name a grant with --write, --read, --consume, --group, --transaction, --subject, " +
+			"--manage, --policy or --cluster")
 	}
 	return grants, err
 }

@@ -30,7 +30,7 @@ key, because a token cannot send batches.
 		Example: "  malachi token create --read shop.orders --for 15m --subject ann\n" +
 			"  malachi token create --read shop.orders --record-key-prefix ann/",
 	}
-	f := addGrantFlags(cmd)
+	f := addGrantFlags(cmd, "schema-subject")
 	var lifetime time.Duration
 	req := &v1.CreateTokenRequest{}
 	cmd.Flags().Var(flags.Duration(&lifetime, 15*time.Minute), "for", "lifetime of the token: 1s to 12h")

@@ -1,0 +1,220 @@
+package rest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/schemas"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// decodeDraft also takes the answer of another registry, as a migration sends it.
+func (c *call) decodeDraft() (*registry.Draft, error) {
+	d := &registry.Draft{Subject: c.subject, Owner: c.owner()}
+	var references []reference
+	if err := c.decodeBody(map[string]any{
+		"schema": &d.Text, "schemaType": &d.Type, "references": &references, "id": &d.ID, "version": &d.Number,
+		"subject": nil, "guid": nil, "ts": nil,
+	}); err != nil {
+		return nil, err
+	}
+	d.Type, d.ID, d.Number = cmp.Or(d.Type, schema.Avro), max(d.ID, 0), max(d.Number, 0) // Java sends -1 for none
+	for _, r := range references {
+		if r.Name == "" || registry.CheckSubject(r.Subject) != nil {
+			return nil, fail(codeInvalidSchema, "a reference needs a name, a subject and a version")
+		}
+		d.References = append(d.References, registry.Reference{Name: r.Name, Subject: r.Subject, Version: r.Version})
+	}
+	return d, nil
+}
+
+// resolve returns the current table, and the content of a draft if the caller may read all of it.
+func (c *call) resolve(ctx context.Context, d *registry.Draft) (*registry.Table, *registry.Content, error) {
+	t, err := c.Store.ReadSchemas(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	s := newSight(t)
+	for _, r := range d.References {
+		if err := c.requireVersion(ctx, s, r.Subject, r.Version); err != nil {
+			return nil, nil, err
+		}
+	}
+	content, err := t.Resolve(d)
+	return t, content, err
+}
+
+// findContent returns the newest visible version of the subject that has a content, or nil.
+func (c *call) findContent(
+	ctx context.Context, t *registry.Table, content *registry.Content, withDeleted bool,
+) (*registry.Version, error) {
+	s := newSight(t)
+	for _, v := range slices.Backward(t.FindSubject(c.subject).Versions) {
+		e, _ := t.FindEntry(schema.Name{ID: v.ID})
+		if (withDeleted || !v.Deleted) && e.Digest == content.Digest && s.hasVersion(ctx, c.subject, v.Number) {
+			return &v, nil
+		}
+	}
+	return nil, nil
+}
+
+func (c *call) lookUp(ctx context.Context) (any, error) {
+	d, err := c.decodeDraft()
+	if err != nil {
+		return nil, err
+	}
+	t, content, err := c.resolve(ctx, d)
+	if err != nil {
+		return nil, err
+	}
+	saw := schemas.MaySee(ctx, c.subject)
+	v, err := c.findContent(ctx, t, content, c.isSet("deleted"))
+	if v == nil && err == nil && !saw {
+		if err = c.requireSight(ctx, c.subject); err == nil { // the grant is new
+			v, err = c.findContent(ctx, t, content, c.isSet("deleted"))
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	if v != nil {
+		return c.describe(ctx, t, registry.Use{Subject: c.subject, Version: *v})
+	}
+	if _, err := t.FindSubject(c.subject).Find(registry.Latest, c.isSet("deleted")); err != nil {
+		return nil, c.explain(err)
+	}
+	return nil, fail(codeSchemaNotFound, "subject %.200q does not have this schema: register it first", c.subject)
+}
+
+// register answers without the text, which clients would cache in place of the form that they need.
+func (c *call) register(ctx context.Context) (any, error) {
+	d, err := c.decodeDraft()
+	if err != nil {
+		return nil, err
+	}
+	for {
+		t, v, err := c.tryRegister(ctx, d)
+		if errors.Is(err, registry.ErrOvertaken) {
+			if err = ctx.Err(); err == nil {
+				continue
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+		e, err := t.FindEntry(schema.Name{ID: v.ID})
+		if err != nil {
+			return nil, err
+		}
+		return described{ID: v.ID, GUID: formatGUID(e.Digest), Version: v.Number}, nil
+	}
+}
+
+// tryRegister returns a table that has the version.
+func (c *call) tryRegister(ctx context.Context, d *registry.Draft) (_ *registry.Table, v registry.Version, _ error) {
+	t, content, err := c.resolve(ctx, d)
+	if err != nil {
+		return nil, v, err
+	}
+	if found, err := c.findOrAuthorize(ctx, t, d, content); err != nil {
+		return nil, v, err
+	} else if found != nil {
+		return t, *found, nil
+	}
+	if c.Schemas.UsesOutside() && t.FindSettings(c.subject).Mode != registry.Import {
+		return nil, v, fail(codeNotPermitted, "the brokers decode and validate with the registry at "+
+			"schema_registry_url, in which an ID from this one would name another schema or none: "+
+			"register the schema there, or migrate with the mode IMPORT and then remove that setting")
+	}
+	r, err := t.Prepare(d, c.compiler(ctx))
+	if err == nil {
+		err = c.ticket.ChargeStored(len(r.Subject) + len(r.Entry.Compressed))
+	}
+	if err != nil {
+		return nil, v, err
+	}
+	searched := t.FindSubject(c.subject).Versions
+	err = c.change(ctx, func(current *registry.Table) (_ *registry.Table, err error) {
+		_, isRepeat := current.FindRegistered(r)
+		if !isRepeat && d.ID == 0 && !slices.Equal(current.FindSubject(c.subject).Versions, searched) {
+			return nil, registry.ErrOvertaken // a new version can have this schema in another form
+		}
+		t, v, err = current.Register(r)
+		return t, err
+	})
+	return t, v, err
+}
+
+// findOrAuthorize returns the version that has the schema already, or nil if the caller may add one.
+// Serializers register every schema that they use, so the former needs no grant for changes.
+func (c *call) findOrAuthorize(
+	ctx context.Context, t *registry.Table, d *registry.Draft, content *registry.Content,
+) (*registry.Version, error) {
+	if d.ID != 0 || d.Number != 0 { // it could take the ID that another user's records have
+		return nil, c.require(ctx, "", access.Admin)
+	}
+	saw := schemas.MaySee(ctx, c.subject)
+	if v, err := c.findContent(ctx, t, content, false); v != nil || err != nil {
+		return v, err
+	}
+	denial := c.require(ctx, c.subject, access.Subject)
+	if !saw && schemas.MaySee(ctx, c.subject) { // the grant is new
+		if v, err := c.findContent(ctx, t, content, false); v != nil || err != nil {
+			return v, err
+		}
+	}
+	for _, r := range d.References { // a reference keeps its version from being deleted
+		if denial == nil {
+			denial = c.requireSight(ctx, r.Subject)
+		}
+	}
+	return nil, denial
+}
+
+func (c *call) checkCompatibility(ctx context.Context) (any, error) {
+	d, err := c.decodeDraft()
+	if err == nil {
+		err = c.requireSight(ctx, c.subject)
+	}
+	if err != nil {
+		return nil, err
+	}
+	t, content, err := c.resolve(ctx, d)
+	if err != nil {
+		return nil, err
+	}
+	compile := c.compiler(ctx)
+	compiled, err := compile(content.Source)
+	if err != nil {
+		return nil, err
+	}
+	if c.version == registry.All { // as in a registration, a schema that the subject has is not checked
+		if v, err := c.findContent(ctx, t, content, false); v != nil || err != nil {
+			return c.describeCheck(nil), err
+		}
+	}
+	err = t.Check(c.subject, c.version, compiled, compile)
+	incompatible, _ := errors.AsType[*registry.Incompatible](err)
+	isFirst := c.version == registry.Latest && errors.Is(err, registry.ErrSubjectNotFound)
+	if err != nil && incompatible == nil && !isFirst {
+		return nil, c.explain(err)
+	}
+	return c.describeCheck(incompatible), nil
+}
+
+func (c *call) describeCheck(failure *registry.Incompatible) any {
+	answer := struct {
+		IsCompatible bool     `json:"is_compatible"`
+		Messages     []string `json:"messages,omitzero"`
+	}{IsCompatible: failure == nil}
+	if c.isSet("verbose") {
+		if answer.Messages = []string{}; failure != nil {
+			answer.Messages = []string{failure.Error()}
+		}
+	}
+	return answer
+}
