@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 	"golang.org/x/sync/singleflight"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -46,6 +47,7 @@ const (
 // server is the client's connection to one broker, and that broker's health.
 type server struct {
 	base    string
+	sender  connecthttp.HTTPClient
 	conn    connect.Transport
 	produce malachiv1connect.ProduceServiceClient
 	fetch   malachiv1connect.FetchServiceClient

@@ -27,6 +27,11 @@
 // of its group and commits its position to the cluster. It yields single records or batches, or
 // calls a handler with retries and a dead-letter topic.
 //
+// # Schemas
+//
+// The client links no Avro or Protobuf library. SearchConfig.Decode has the broker return records
+// in the wire format of a schema registry as JSON, and Schemas().EncodeJson makes such records.
+//
 // # Transactions
 //
 // Transact writes to several topics atomically. OpenProducer numbers transactions under a name, for
@@ -263,6 +268,7 @@ type Client struct {
 	groups  malachiv1connect.GroupServiceClient
 	access  malachiv1connect.AccessServiceClient
 	compact malachiv1connect.CompactionServiceClient
+	schemas malachiv1connect.SchemaServiceClient
 
 	transactions malachiv1connect.TransactionServiceClient
 	// start runs a background task. Close cancels its context after flushing.
@@ -327,6 +333,7 @@ func New(cfg Config) (*Client, error) {
 	c.groups = malachiv1connect.NewGroupServiceClient(answering)
 	c.access = malachiv1connect.NewAccessServiceClient(answering)
 	c.compact = malachiv1connect.NewCompactionServiceClient(answering)
+	c.schemas = malachiv1connect.NewSchemaServiceClient(answering)
 	c.transactions = malachiv1connect.NewTransactionServiceClient(answering)
 	return c, nil
 }
@@ -363,6 +370,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 		callers := connect.NewClient(conn)
 		return &server{
 			base:    base,
+			sender:  sender,
 			conn:    conn,
 			produce: malachiv1connect.NewProduceServiceClient(callers),
 			bundles: malachiv1connect.NewBundleServiceClient(callers),

@@ -45,6 +45,13 @@ type ConsumeConfig struct {
 	OnGap func(Gap)
 	// Filter selects the records. Resume a cursor with the same filter.
 	Filter Filter
+	// Decode, if not nil, makes the broker look for Filter.Contains in the JSON of each value that
+	// has a schema. Records are still yielded as they are stored. The broker sends whole batches, so
+	// the client repeats the search in the result of Decode, which must be the same JSON, or else the
+	// value. It is called on the loop's goroutine.
+	Decode func(*Record) []byte
+	// OnUndecoded is as in SearchConfig.
+	OnUndecoded func(count int, reason string)
 	// OnPage is called on the loop's goroutine after each page, when Cursor has passed it. Use it
 	// to save the position while a filter matches nothing. Its error ends the iteration.
 	OnPage func() error
@@ -149,10 +156,12 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 		cfg.Wait = maxPollWait
 	}
 	cfg.ExitAtEnd = cfg.ExitAtEnd || cfg.Until != Start{}
-	return &Consumer{
+	reader := &Consumer{
 		client: c, topic: topicName, cfg: cfg, filter: compiled, encoding: malachiv1.Encoding_RAW,
 		start: start, cursor: cursor, done: done,
-	}, nil
+	}
+	reader.applyDecode()
+	return reader, nil
 }
 
 // Cursor returns the exact position after the last record yielded. A consumer that starts there
@@ -317,6 +326,7 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		FailOnGap:    c.cfg.FailOnGap,
 		WantAtTail:   c.cfg.ExitAtEnd,
 		End:          c.end,
+		Decode:       c.decodes(),
 	}
 	if c.cfg.ExitAtEnd {
 		req.WaitMs = 0
@@ -339,6 +349,8 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		switch {
 		case err != nil:
 			return page{err: c.cfg.From.explainRefusal(err)}
+		case req.Decode && resp.GetDecoding() == nil:
+			return page{err: errNoDecoding("fetch")}
 		case resp.GetCursor() == "":
 			return page{
 				err: &Error{

@@ -92,6 +92,9 @@ type Error struct {
 	RetryDelay time.Duration
 	// OutcomeUnknown: the append may have happened.
 	OutcomeUnknown bool
+	// OtherRecord: the broker refused another record of the same batch, which Message describes.
+	// This one may be valid, and can be produced again.
+	OtherRecord bool
 
 	cause error
 	local bool // the error did not come from a broker

@@ -38,6 +38,7 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	for _, g := range page.GetGaps() {
 		c.reportGap(g)
 	}
+	reportUndecoded(page.GetDecoding(), c.cfg.OnUndecoded)
 	return &pageReader{topic: c.topic, ids: c.cfg.IDs, filter: c.filter, batches: page.GetBatches()}
 }
 

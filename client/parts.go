@@ -2,6 +2,7 @@ package client
 
 import (
 	"slices"
+	"strconv"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage/batch"
@@ -12,9 +13,19 @@ import (
 
 // recordFailure records err for all remaining records.
 func (p *pendingBatch) recordFailure(err *Error) {
-	unsure := withUnknownOutcome(err)
+	others := err
+	culprit, unnamed := strconv.Atoi(err.Metadata["record_index"])
+	if unnamed == nil {
+		others = new(*err)
+		others.OtherRecord = true
+	}
+	unsure := withUnknownOutcome(others)
 	for i := range p.entries {
-		p.entries[i].recordFailure(err, unsure)
+		if others != err && i == culprit {
+			p.entries[i].recordFailure(err, withUnknownOutcome(err))
+		} else {
+			p.entries[i].recordFailure(others, unsure)
+		}
 	}
 }
 

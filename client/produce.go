@@ -49,6 +49,9 @@ type Record struct {
 	// the same partition keep their order, but have none relative to those that name no partition.
 	// It needs feature level 16.
 	ToPartition *int32
+	// Decoded is set by SearchConfig.Decode if the key or the value names a schema. Produce ignores
+	// it, and so would store the JSON as plain text.
+	Decoded *Decoded
 }
 
 // IsNull reports whether one of the record's headers has a null value.

@@ -81,6 +81,14 @@ type SearchConfig struct {
 	// OnProgress is called on the loop's goroutine after the records of each response, with the
 	// append time that the search has reached and the bytes that it has scanned in total.
 	OnProgress func(reached time.Time, scannedBytes int64)
+	// Decode has the broker replace keys and values in the wire format of a schema registry by JSON:
+	// see Record.Decoded. Filter.Contains searches that JSON, whereas Filter.Key and Filter.KeyPrefix
+	// match the stored bytes. The search fails if the broker is too old for it.
+	Decode bool
+	// OnUndecoded is called on the loop's goroutine with the number of keys and values of a response
+	// that the broker could not decode, and the reason for the first. It has searched their stored
+	// bytes, and so can have missed a match.
+	OnUndecoded func(count int, reason string)
 }
 
 // Search yields the matching records of a topic, newest first. An error ends the iteration, and
@@ -93,13 +101,19 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 		}
 		req := &malachiv1.ReadLastRequest{
 			Topic: topic, Before: reader.end, Encoding: malachiv1.Encoding_DATA, Filter: encodeFilter(reader.filter),
-			Count: int32(min(cmp.Or(cfg.Limit, maxLastPage), maxLastPage)),
+			Count: int32(min(cmp.Or(cfg.Limit, maxLastPage), maxLastPage)), Decode: cfg.Decode,
+		}
+		if cfg.Decode { // a broker that decodes also filters, and the stored keys are not returned
+			reader.filter = nil
 		}
 		for yielded, scanned := 0, int64(0); ; {
 			page, err := c.readLast(ctx, "search", req)
 			if err != nil {
 				return err
+			} else if cfg.Decode && page.GetDecoding() == nil {
+				return errNoDecoding("search")
 			}
+			reportUndecoded(page.GetDecoding(), cfg.OnUndecoded)
 			for _, g := range page.GetGaps() {
 				reader.reportGap(g)
 			}
@@ -166,7 +180,7 @@ func yieldUntilError(
 func fromFetched(m *malachiv1.FetchedRecord) Record {
 	r := Record{
 		Key: m.GetKey().GetData(), Value: m.GetValue().GetData(), ID: m.GetId(), Tombstone: m.GetTombstone(),
-		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(),
+		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(), Decoded: toDecoded(m),
 	}
 	r.setPlace(m.Partition, m.Offset, 0)
 	if r.Key == nil && m.GetKey() != nil {

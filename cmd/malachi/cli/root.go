@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/records"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
 )
@@ -76,7 +77,7 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(records.Commands(std)...)
-	root.AddCommand(export.New(std, deps.Machine.Buckets))
+	root.AddCommand(export.New(std, deps.Machine.Buckets), subjects.New(std))
 	root.AddCommand(admin.Commands(std, deps.Machine.WithDefaults())...)
 	root.AddCommand(more...)
 	root.InitDefaultCompletionCmd()

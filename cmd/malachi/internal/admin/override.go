@@ -22,8 +22,11 @@ func newTopicOverride(std terminal.Streams) *cobra.Command {
 		Use: "override TOPIC NAME=VALUE...", Short: "Override the policy's retention or compaction for one topic",
 		Long: `Override the policy's retention or compaction for one topic, as Kafka's admin
 clients do. The names are cleanup.policy, retention.ms, retention.bytes,
-min.compaction.lag.ms and message.timestamp.type. Kafka's other topic settings
-are stored without effect. The value inherit removes an override.
+min.compaction.lag.ms and message.timestamp.type. If true,
+confluent.key.schema.validation and confluent.value.schema.validation refuse the
+records that fit no schema of the subject TOPIC-key or TOPIC-value. Kafka's
+other topic settings are stored without effect. The value inherit removes an
+override.
 
 A change can delete records, and needs confirmation or --yes.`,
 		Example: "  malachi topic override orders retention.ms=86400000 cleanup.policy=inherit",

@@ -1,9 +1,11 @@
 package export
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -28,6 +31,11 @@ The position is stored in the destination. Run the same command again to export
 newer records, or to resume after a crash: each record is written exactly once.
 A destination holds one topic, format and filter.
 
+With --decode, each field of an Avro, Protobuf or JSON Schema value gets a typed
+column, and --contains searches the value's JSON. Later files gain the columns
+of newer schemas. A record that cannot be decoded is exported as bytes, with the
+reason in the column _error.
+
 Exit code 5 means a conflict with another export, 7 an interrupt before the end,
 and 8 that the export skipped records that were trimmed, lost or damaged.`
 
@@ -35,7 +43,7 @@ type options struct {
 	buckets                   bucketurl.Opener
 	to, from, until, contains string
 	format                    flags.Choice
-	follow                    bool
+	follow, decode            bool
 	interval                  time.Duration
 	parseFilter               func(now time.Time) (client.Filter, error)
 }
@@ -49,6 +57,7 @@ func New(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
 		Long:  help,
 		Example: "  malachi export orders --to orders\n" +
 			"  malachi export orders --to s3://lake/orders --follow\n" +
+			"  malachi export orders --to typed --decode\n" +
 			"  malachi export logs --to errors --format jsonl --contains ERROR --from -24h",
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
@@ -63,6 +72,7 @@ func New(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
 	fl.BoolVar(&o.follow, "follow", false, "export new records until Ctrl-C")
 	fl.Var(flags.Duration(&o.interval, 5*time.Minute), "interval", "how often to write the buffered records")
 	fl.StringVar(&o.contains, "contains", "", "only records whose value contains this `TEXT`, even if JSON-escaped")
+	fl.BoolVar(&o.decode, "decode", false, "write a column for each field of the values' schemas")
 	o.parseFilter = flags.Filter(cmd)
 	return cmd
 }
@@ -151,10 +161,19 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	e := exporter{
 		log: commitLog{
 			store: bucketStore{bucket}, run: rand.Text(), warn: say,
-			spec: spec{Topic: topic, Format: o.format.Value, Filter: formatFilter(&cfg.Filter)},
+			spec: spec{Topic: topic, Format: o.format.Value, Filter: formatFilter(&cfg.Filter), Decode: o.decode},
 		},
 		consume: func(cfg client.ConsumeConfig) (consumer, error) { return s.Consume(topic, cfg) },
 		now:     time.Now, interval: o.interval, maxBuffer: maxBuffer,
+	}
+	if o.decode {
+		undecoded := &codec.Report{Say: say}
+		defer undecoded.Finish()
+		decoder := codec.NewDecoder(ctx, s, undecoded)
+		if decoder.Configure(&cfg); o.follow {
+			decoder.Patience = math.MaxInt64
+		}
+		e.typed = newTable(decoder, say)
 	}
 	resumed, err := e.open(ctx, cfg.From)
 	if err != nil {
@@ -174,10 +193,17 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	stop := report.watch(ctx, &e)
 	interrupted, err := e.run(ctx, cfg)
 	stop()
+	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) && e.typed.failure() != nil { // during a lookup
+		interrupted, err = true, nil
+	}
 	if err != nil {
 		return o.explainError(s, err)
 	}
-	say("exported %s in %s to %s",
+	return o.reportEnd(&e, interrupted)
+}
+
+func (o *options) reportEnd(e *exporter, interrupted bool) error {
+	e.log.warn("exported %s in %s to %s",
 		terminal.Count(e.total.records, "record"), terminal.Count(e.total.files, "file"), o.to)
 	switch {
 	case e.total.gaps > 0:

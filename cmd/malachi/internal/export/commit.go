@@ -16,10 +16,12 @@ import (
 )
 
 const (
-	// stateVersion is that of a new export. An existing one keeps its version.
+	// stateVersion is that of a new export without --decode. An existing one keeps its version.
 	stateVersion = sequenceVersion
 	// sequenceVersion is the first version whose files have the columns sequence and partition.
 	sequenceVersion = 2
+	// typedVersion is that of an export with --decode, which older exporters must not continue.
+	typedVersion = 3
 
 	commitPrefix = "_malachi/commits/"
 	stagedPrefix = "_malachi/staged/"
@@ -49,6 +51,23 @@ type spec struct {
 	Topic  string `json:"topic"`
 	Format string `json:"format"`
 	Filter string `json:"filter"`
+	Decode bool   `json:"decode,omitempty"`
+}
+
+// chooseVersion returns the version of a new export.
+func (s spec) chooseVersion() int {
+	if s.Decode {
+		return typedVersion
+	}
+	return stateVersion
+}
+
+// formatArguments returns the command line that continues the export.
+func (s spec) formatArguments() string {
+	if s.Decode {
+		s.Format += " --decode"
+	}
+	return strings.TrimSpace(s.Topic + " --format " + s.Format + " " + s.Filter)
 }
 
 // commit assigns the records between the previous commit's cursor and its own to files.
@@ -60,6 +79,8 @@ type commit struct {
 	Cursor string   `json:"cursor"`
 	Dates  []string `json:"dates,omitempty"`
 	Gaps   []gap    `json:"gaps,omitempty"`
+	// Columns are those of the values' fields, in all files so far.
+	Columns []*column `json:"columns,omitempty"`
 }
 
 // gap describes records that could not be exported.
@@ -102,6 +123,8 @@ type commitLog struct {
 	run   string // unique to this process
 	warn  func(format string, args ...any)
 	last  commit // its Number is 0 before the first commit
+	// columns are stored by the next commit.
+	columns []*column
 }
 
 // resume loads the newest commit, if there is one, and publishes its files.
@@ -160,8 +183,11 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 		return err
 	}
 	var c commit
-	switch err := json.Unmarshal(data, &c); {
-	case c.Version > stateVersion:
+	if err = json.Unmarshal(data, &c); err == nil && !areValid(c.Columns) {
+		err = storage.ErrCorrupt
+	}
+	switch {
+	case c.Version > typedVersion:
 		return fmt.Errorf("%s has version %d: upgrade malachi to continue this export: %w",
 			key, c.Version, storage.ErrNewerFormat)
 	case err != nil || c.Version < 1 || c.Number != number || c.Cursor == "":
@@ -169,7 +195,7 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 	case c.spec != l.spec:
 		return fmt.Errorf("the destination holds an export with another topic, format or filter: "+
 			"continue it with the arguments `%s`, or pass another --to: %w",
-			strings.TrimSpace(c.Topic+" --format "+c.Format+" "+c.Filter), storage.ErrConflict)
+			c.formatArguments(), storage.ErrConflict)
 	}
 	l.last = c
 	// Some stores ignore the condition of a put. Repeating the same bytes is a harmless test.
@@ -183,8 +209,8 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 // append commits and publishes the files that hold the records from the last cursor to this one.
 func (l *commitLog) append(ctx context.Context, cursor string, files []file, gaps []gap) error {
 	c := commit{
-		Version: cmp.Or(l.last.Version, stateVersion), spec: l.spec, Number: l.last.Number + 1, Run: l.run,
-		Cursor: cursor, Gaps: gaps,
+		Version: cmp.Or(l.last.Version, l.spec.chooseVersion()), spec: l.spec, Number: l.last.Number + 1, Run: l.run,
+		Cursor: cursor, Gaps: gaps, Columns: l.columns,
 	}
 	// The files are durable before the commit, so recovery never reads their records from the
 	// topic.

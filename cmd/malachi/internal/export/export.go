@@ -48,6 +48,7 @@ type exporter struct {
 	now       func() time.Time
 	interval  time.Duration
 	maxBuffer int
+	typed     *table          // nil without --decode
 	writing   context.Context // of the writes, which outlast an interrupt; may be nil
 
 	rows      map[string][]row // by date
@@ -65,6 +66,9 @@ func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, e
 	e.rows = map[string][]row{}
 	e.flushedAt = e.now()
 	if err := e.log.resume(ctx); err != nil || e.log.last.Number > 0 {
+		if e.typed != nil {
+			e.typed.restore(e.log.last.Columns)
+		}
 		return err == nil, err
 	}
 	// The first commit fixes the start, because a rerun would resolve "latest" or "-1h"
@@ -116,7 +120,7 @@ func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) 
 	cfg.IDs = true
 	cfg.OnGap = e.addTopicGap
 	cfg.OnPage = func() error {
-		if e.buffered >= e.maxBuffer || e.now().Sub(e.flushedAt) >= e.interval {
+		if e.buffered >= e.maxBuffer || e.now().Sub(e.flushedAt) >= e.interval || e.typed.failure() != nil {
 			flushErr = e.flush(writing, c.Cursor())
 		}
 		return flushErr
@@ -154,6 +158,9 @@ func (e *exporter) addRecord(record *client.Record) {
 	r.Sequence = (e.log.last.Number+1)*sequencesPerCommit + int64(e.records)
 	e.records++
 	date := r.AppendTime.Format(time.DateOnly)
+	if e.typed != nil {
+		r, size = e.typed.convert(record, &r)
+	}
 	e.rows[date] = append(e.rows[date], r)
 	e.buffered += size
 }
@@ -184,13 +191,17 @@ func (e *exporter) addGap(g gap) {
 // flush commits the buffer, which must hold exactly the records between the last commit and cursor.
 func (e *exporter) flush(ctx context.Context, cursor string) error {
 	e.flushedAt = e.now()
-	if e.buffered == 0 && cursor == e.log.last.Cursor {
-		return nil
+	if err := e.typed.failure(); err != nil || e.buffered == 0 && cursor == e.log.last.Cursor {
+		return err
+	}
+	write := writeRows
+	if e.typed != nil {
+		write, e.log.columns = e.typed.writeRows, e.typed.root.Fields
 	}
 	var files []file
 	for _, date := range slices.Sorted(maps.Keys(e.rows)) {
 		var b bytes.Buffer
-		if err := writeRows(&b, &e.log.last, e.rows[date]); err != nil {
+		if err := write(&b, &e.log.last, e.rows[date]); err != nil {
 			return fmt.Errorf("encode the records of %s: %w", date, err)
 		}
 		files = append(files, file{date: date, data: b.Bytes()})

@@ -18,6 +18,8 @@ type row struct {
 	// Sequence is the order in which the records were read, and so the order of each key.
 	Sequence  int64  `json:"sequence" parquet:"sequence"`
 	Partition *int32 `json:"partition" parquet:"partition"`
+	// cells replace all other fields in an export with --decode.
+	cells []any
 }
 
 // content is the schema of an export with state version 1. All files of an export have the same
@@ -98,10 +100,16 @@ func writeFormat[T any](w io.Writer, format string, rows []T) error {
 }
 
 func writeParquet[T any](w io.Writer, rows []T) error {
+	return parquet.Write(w, rows, parquetOptions()...)
+}
+
+func parquetOptions() []parquet.WriterOption {
 	// Page statistics would repeat whole values, uncompressed. Do not add SkipPageBounds: it writes
 	// empty bounds to the column index, so engines that use the index skip matching rows.
-	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false),
-		parquet.DefaultEncodingFor(parquet.ByteArray, &parquet.Plain)) // some readers lack the delta encodings
+	return []parquet.WriterOption{
+		parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false),
+		parquet.DefaultEncodingFor(parquet.ByteArray, &parquet.Plain), // some readers lack the delta encodings
+	}
 }
 
 func writeJSONLines[T any](w io.Writer, rows []T) error {

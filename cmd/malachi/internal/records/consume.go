@@ -45,6 +45,8 @@ value of a tombstone is shown as (tombstone). A --format template can contain:
 
   ` + strings.Join(templateHelp[:], "\n  ") + `
 
+` + decodeHelp + `
+
 Without a group, the broker applies the filters, and of --grep the literal text
 at its start. To find the newest matches, use "malachi get" or "malachi search".
 
@@ -113,7 +115,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		keep, err := f.completeFilter(&filter)
+		keep, grep, err := f.completeFilter(&filter)
 		if err != nil {
 			return err
 		}
@@ -129,6 +131,8 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		}
 		r := reader{
 			keep:   keep,
+			grep:   grep,
+			report: output.newReport(std),
 			format: format,
 			count:  f.count,
 			last:   int(f.last),
@@ -175,19 +179,20 @@ func completeTopics(cmd *cobra.Command, _ []string, word string) ([]cobra.Comple
 func (f *consumeFlags) hasFixedEnd() bool { return f.exitAtEnd || f.until != "" }
 
 // completeFilter adds the literal prefix of --grep to the broker's filter. It returns the predicate
-// for all filter flags, or nil if there are none. Only the predicate applies to a group.
-func (f *consumeFlags) completeFilter(filter *client.Filter) (func(*client.Record) bool, error) {
+// for the other filter flags and the expression, or nil if there are no such flags. Only these two
+// apply to a group.
+func (f *consumeFlags) completeFilter(filter *client.Filter) (func(*client.Record) bool, *regexp.Regexp, error) {
 	if filter.IsZero() && f.grep == "" {
-		return nil, nil
+		return nil, nil, nil
 	}
 	expression, err := regexp.Compile(f.grep)
 	if err != nil {
-		return nil, exit.Usage("--grep %q: %w", f.grep, err)
+		return nil, nil, exit.Usage("--grep %q: %w", f.grep, err)
 	}
+	match, err := filter.Matcher()
 	literal, _ := expression.LiteralPrefix()
 	filter.Contains = []byte(literal)
-	match, err := filter.Matcher()
-	return func(r *client.Record) bool { return match(r) && expression.Match(r.Value) }, err
+	return match, expression, err
 }
 
 func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, as reader) error {
@@ -239,6 +244,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	if werr := out.Flush(); werr != nil {
 		return werr // do not report a cursor past unwritten records
 	}
+	as.report.Finish()
 	damaged := 0
 	for _, r := range readers {
 		n, damaged = n+r.n, damaged+r.damaged

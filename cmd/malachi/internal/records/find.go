@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -28,7 +29,10 @@ were declared lost are skipped with a warning.
 
 If the last record is a tombstone, the exit code is 3 too, except with
 --history. The tombstone is printed only with -o json or --format, where %i is
-the ID for produce --if-last.`,
+the ID for produce --if-last.
+
+With --decode, KEY is JSON or a plain string. It is encoded with the versions of
+the subject TOPIC-key, and used as it is if that finds no record.`,
 		Example:           "  malachi get orders anna\n  malachi get orders anna --history --format '%a %v'",
 		Args:              flags.TopicAnd("key", 1),
 		ValidArgsFunction: session.CompleteTopic,
@@ -39,11 +43,17 @@ the ID for produce --if-last.`,
 		f := finder{std: std, output: output, topic: args[0]}
 		f.hideTombstones = !*history && output.template == "" && output.kind.Value == "text"
 		key := []byte(args[1])
-		n, err := f.run(cmd, func(ctx context.Context, c *client.Client) iter.Seq2[client.Record, error] {
-			if *history {
-				return c.History(ctx, f.topic, key, client.HistoryConfig{OnGap: f.reportGap})
+		n, err := f.run(cmd, func(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
+			read := func(key []byte) iter.Seq2[client.Record, error] {
+				if *history {
+					return s.History(ctx, f.topic, key, client.HistoryConfig{OnGap: f.reportGap})
+				}
+				return f.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
 			}
-			return f.search(ctx, c, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
+			if output.decode {
+				return f.readDecoded(ctx, s, key, *history, read)
+			}
+			return read(key)
 		})
 		if err == nil && n == 0 {
 			return fmt.Errorf("topic %s has no record with the key %q: %w", f.topic, key, exit.ErrNothingHere)
@@ -66,6 +76,8 @@ finds text that JSON has escaped. An empty TEXT matches every value.
 
 --from and --until refer to append times, and limit what is scanned.
 --time-from and --time-until refer to the records' own timestamps.
+
+` + decodeHelp + `
 
 The output formats are those of consume. Exit code 3 means that the topic does
 not exist or that no record matches, and 7 that the search was interrupted.`,
@@ -98,8 +110,9 @@ not exist or that no record matches, and 7 that the search was interrupted.`,
 		flags.ReportAppendTime(std.Err, "--until", *until, now)
 		f := finder{std: std, output: output, topic: args[0]}
 		cfg.Filter.Contains, cfg.Filter.UnescapeJSON = []byte(args[1]), true
-		n, err := f.run(cmd, func(ctx context.Context, c *client.Client) iter.Seq2[client.Record, error] {
-			return f.search(ctx, c, cfg)
+		n, err := f.run(cmd, func(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
+			cfg.Decode, cfg.OnUndecoded = output.decode, f.report.AddUnsearched
+			return f.search(ctx, s, cfg)
 		})
 		if err == nil && n == 0 {
 			return fmt.Errorf("no record of topic %s matches: %w", f.topic, exit.ErrNothingHere)
@@ -121,13 +134,14 @@ type finder struct {
 
 	last     client.Record // the last one found
 	out      *terminal.RecordWriter
-	progress string // how far the search has come
-	shown    bool   // the progress line is on the terminal
+	report   *codec.Report // nil without --decode
+	progress string        // how far the search has come
+	shown    bool          // the progress line is on the terminal
 }
 
 // run prints the records of find, and returns their number.
 func (f *finder) run(
-	cmd *cobra.Command, find func(context.Context, *client.Client) iter.Seq2[client.Record, error],
+	cmd *cobra.Command, find func(context.Context, *session.Session) iter.Seq2[client.Record, error],
 ) (n int, err error) {
 	format, err := f.output.recordFormat(terminal.Is(f.std.Out), false)
 	if err != nil {
@@ -143,14 +157,17 @@ func (f *finder) run(
 		return 0, err
 	}
 	f.out = terminal.NewRecordWriter(f.std.Out, terminal.ChooseBufferSize(f.std.Out, false))
+	f.report = f.output.newReport(f.std)
+	defer f.report.Finish()
 	defer f.clearProgress()
 	var line []byte
-	for r, err := range find(ctx, s.Client) {
+	for r, err := range find(ctx, s) {
 		if f.clearProgress(); err != nil {
 			_ = f.out.Flush() // the failed search is the more useful error
 			return n, f.explainFailure(ctx, s, cmd.Name(), err)
 		}
 		n++
+		f.report.Note(&r)
 		if f.last = r; r.Tombstone && f.hideTombstones {
 			continue
 		}
@@ -166,11 +183,11 @@ func (f *finder) run(
 
 func (f *finder) search(
 	ctx context.Context,
-	c *client.Client,
+	s *session.Session,
 	cfg client.SearchConfig,
 ) iter.Seq2[client.Record, error] {
 	cfg.OnGap, cfg.OnProgress = f.reportGap, f.showProgress
-	return c.Search(ctx, f.topic, cfg)
+	return s.Search(ctx, f.topic, cfg)
 }
 
 func (f *finder) reportGap(g client.Gap) {

@@ -28,6 +28,7 @@ type recordFormat func(b []byte, topic string, r *client.Record) ([]byte, error)
 type outputFlags struct {
 	template string
 	raw      bool
+	decode   bool
 	kind     *flags.Choice
 }
 
@@ -35,6 +36,7 @@ func addOutputFlags(cmd *cobra.Command) *outputFlags {
 	f := &outputFlags{kind: flags.Output(cmd, "output format", "text", "json")}
 	cmd.Flags().StringVar(&f.template, "format", "", "output `TEMPLATE`, such as '%t %k %v'")
 	cmd.Flags().BoolVar(&f.raw, "raw", false, "do not escape control characters on a terminal")
+	cmd.Flags().BoolVar(&f.decode, "decode", false, "show and search keys and values that have a schema as JSON")
 	return f
 }
 
@@ -191,6 +193,9 @@ func recordJSON(topic string, r *client.Record) ([]byte, error) {
 	var line bytes.Buffer
 	if err := json.Compact(&line, b); err != nil { // protojson's whitespace is not stable
 		return nil, fmt.Errorf("encode record: %w", err)
+	}
+	if r.Decoded != nil {
+		return addDecoded(line.Bytes(), r)
 	}
 	return line.Bytes(), nil
 }

@@ -57,8 +57,7 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	var sorting sync.WaitGroup
 	sorting.Add(len(topics))
 	for _, topic := range topics {
-		r := as
-		r.topic = topic
+		r := as.forTopic(ctx, topic)
 		r.warnIfFromIgnored(ctx, f)
 		members := 0
 		cfg := client.GroupConfig{

@@ -28,7 +28,8 @@ type input struct {
 	keySep    string
 	keyField  string
 	timeField string
-	template  client.Record // key, headers and partition of all records
+	template  client.Record  // key, headers and partition of all records
+	schemas   *schemaEncoder // may be nil
 
 	hasNullValue bool // a JSON record had "value":null
 }
@@ -76,6 +77,9 @@ func (in *input) parseLine(line []byte) (client.Record, error) {
 	default:
 		r.Time, err = textinput.TimeField(r.Value, in.timeField)
 	}
+	if err == nil {
+		err = in.schemas.encode(&r, line)
+	}
 	return r, err
 }
 
@@ -118,6 +122,13 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	}
 	var b batch.Record
 	m, err := rpc.ParseRecord(line)
+	if err != nil {
+		if plain, refusal := in.schemas.removeDecoded(line); refusal != nil {
+			return client.Record{}, refusal
+		} else if plain != nil {
+			m, err = rpc.ParseRecord(plain)
+		}
+	}
 	if err == nil {
 		b, err = rpc.RecordFrom(m, storage.Time(time.Now().UnixNano()))
 	}

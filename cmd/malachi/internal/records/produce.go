@@ -41,6 +41,7 @@ type produceFlags struct {
 	linger, timeout             time.Duration
 	partition                   int32
 	conditional                 *conditionalAppend
+	schemas                     *schemaEncoder
 }
 
 // Commands returns the produce, consume, copy and group commands.
@@ -69,6 +70,11 @@ that spans lines are refused, unless --raw is given.
 With --input csv, the first row names the columns, and each further row becomes
 a JSON object of strings. Quoted cells may contain separators and newlines.
 
+With --schema, each value is JSON, and is stored in that schema's format and
+with its ID, as Confluent's serializers do. --key-schema does the same for keys,
+which can also be plain strings. The output of consume --decode -o json needs
+these flags.
+
 --time-field accepts RFC 3339 and similar formats, and Unix times in seconds,
 milliseconds, microseconds or nanoseconds. A time without a zone is UTC.
 
@@ -94,6 +100,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 			"  malachi produce orders --file orders.jsonl --key-field customer.id\n" +
 			"  malachi produce orders --file orders.csv --input csv --key-field id\n" +
 			"  malachi produce logs --file app.jsonl --time-field time\n" +
+			"  malachi produce orders --file orders.jsonl --schema orders-value\n" +
 			"  echo paid | malachi produce orders --key anna --if-last ID\n" +
 			"  malachi produce orders --key anna --tombstone\n" +
 			"  tail -F app.log | malachi produce logs --on-error skip",
@@ -130,7 +137,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 	fl.BoolVar(&f.tombstone, "tombstone", false, "mark --key as deleted, instead of reading input")
 	fl.Int32Var(&f.partition, "partition", 0,
 		"write to the Kafka partition with this `NUMBER` (default: the topic's partitioner chooses)")
-	f.conditional = addConditionFlags(cmd)
+	f.conditional, f.schemas = addConditionFlags(cmd), addSchemaFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := f.validateState(fl.Changed); err != nil {
 			return err
@@ -190,13 +197,13 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	expand := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace // shells do not expand these escapes
 	in := &input{format: f.format.Value, raw: f.raw, keySep: expand(f.keySep), keyField: f.keyField, template: r}
-	in.unquoted, in.timeField = f.quote.Value == "none", f.timeField
+	in.unquoted, in.timeField, in.schemas = f.quote.Value == "none", f.timeField, f.schemas
 	if separator := expand(f.separator); len(separator) > 1 || strings.ContainsAny(separator, "\" \r\n\x00") {
 		return nil, exit.Usage(`--separator %q: want one character, such as ; or | or \t`, f.separator)
 	} else if separator != "" {
 		in.separator = separator[0]
 	}
-	return in, nil
+	return in, f.schemas.validate(cmd.Flags().Changed, len(keyed) > 0 || in.format == "json")
 }
 
 func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produceFlags, in *input) error {
@@ -233,6 +240,9 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	if err := s.Check(ctx, topic, f.timeout); isRetriableRefusal(err) {
 		terminal.Say(std.Err, "malachi: trying for up to %v: %s", f.timeout, exit.Message(err))
 	} else if err != nil {
+		return err
+	}
+	if err := f.schemas.load(ctx, s); err != nil {
 		return err
 	}
 	j := &job{
@@ -288,6 +298,7 @@ type job struct {
 	firstSkipped error
 	failures     int
 	first        error // with its line
+	isFirstValid bool  // first is about another line of its batch
 	atEnd        bool  // all input was taken
 }
 
@@ -472,11 +483,32 @@ func (j *job) fail(line int, err error) {
 	if errors.Is(err, client.ErrOutcomeUnknown) {
 		j.unknown++
 	}
-	if j.first == nil {
-		j.first = fmt.Errorf("line %d: %w", line, exit.Explain(j.session.Server, err))
+	refusal, _ := errors.AsType[*client.Error](err)
+	if other := refusal != nil && refusal.OtherRecord; j.first == nil || j.isFirstValid && !other {
+		j.first = fmt.Errorf("line %d: %w", line, j.explainRefusal(refusal, err))
+		j.isFirstValid = other
 	}
 	j.mu.Unlock()
 	j.stop(errStopped)
+}
+
+// explainRefusal drops the position of a record in its batch, which the line replaces. refusal is
+// the *client.Error in err, or nil.
+func (j *job) explainRefusal(refusal *client.Error, err error) error {
+	if refusal == nil || refusal.Metadata["subject"] == "" {
+		return exit.Explain(j.session.Server, err)
+	}
+	short := *refusal
+	if _, after, found := strings.Cut(short.Message, "record "+short.Metadata["record_index"]+": "); found {
+		short.Message = after
+	}
+	err = exit.Explain(j.session.Server, &short)
+	if subject := short.Metadata["subject"]; short.Metadata["schema_id"] == "" && strings.HasSuffix(subject, "-key") {
+		return fmt.Errorf("%w: add --key-schema %s", err, subject)
+	} else if short.Metadata["schema_id"] == "" {
+		return fmt.Errorf("%w: add --schema %s", err, subject)
+	}
+	return err
 }
 
 // errStopped ends the reading after a failure.

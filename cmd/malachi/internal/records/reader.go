@@ -1,14 +1,17 @@
 package records
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"regexp"
 	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
@@ -25,7 +28,9 @@ type reader struct {
 	config  client.ConsumeConfig
 	count   int64                     // maximum number of records; 0 means no limit
 	last    int                       // start this many records before the end; 0 uses config.From
-	keep    func(*client.Record) bool // nil: all
+	keep    func(*client.Record) bool // applies to the stored record; nil: all
+	grep    *regexp.Regexp            // applies to the decoded value; may be nil
+	report  *codec.Report             // nil without --decode
 	format  recordFormat
 	write   func(r *client.Record, line []byte) error
 	flush   func() error
@@ -33,7 +38,8 @@ type reader struct {
 
 	topic    string
 	consumer *client.Consumer
-	n        int64 // records that were written
+	decoder  *codec.Decoder // nil without --decode
+	n        int64          // records that were written
 	damaged  int
 	saved    string // the cursor that was saved last, at savedAt
 	savedAt  time.Time
@@ -70,8 +76,7 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 func readTopics(ctx context.Context, topics []string, as reader, from *cursorFile) ([]*reader, error) {
 	var readers []*reader
 	for _, topic := range topics {
-		r := as
-		r.topic = topic
+		r := as.forTopic(ctx, topic)
 		r.config.From = from.startPosition(topic, as.config.From)
 		r.config.OnGap = func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g)) }
 		if r.last > 0 && r.config.From == client.Earliest() { // a saved cursor takes precedence
@@ -79,7 +84,7 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 				return nil, err
 			}
 		}
-		if r.cursors != nil && !r.config.Filter.IsZero() {
+		if !r.config.Filter.IsZero() {
 			r.config.OnPage = r.saveScanProgress
 		}
 		var err error
@@ -93,6 +98,16 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 		all.Go(func() error { return from.explainBadCursor(r.topic, r.read(reading)) })
 	}
 	return readers, all.Wait()
+}
+
+// forTopic returns a copy that shares no decoder with other goroutines.
+func (r *reader) forTopic(ctx context.Context, topic string) reader {
+	own := *r
+	if own.topic = topic; r.report != nil {
+		own.decoder = codec.NewDecoder(ctx, r.session, r.report)
+		own.decoder.Configure(&own.config)
+	}
+	return own
 }
 
 // seekLast limits the reader to the records of --last.
@@ -150,7 +165,7 @@ func (r *reader) readUntilIdle(ctx context.Context, quiet *time.Timer) error {
 			quiet.Stop()
 		}
 	}
-	return nil
+	return r.decoder.Err()
 }
 
 // writeItem filters, formats and writes what an iteration has yielded, with or
@@ -165,6 +180,9 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 	if failure != nil || r.keep != nil && !r.keep(&r.record) {
 		return false, failure
 	}
+	if err := r.decoder.Decode(&r.record); err != nil || r.grep != nil && !r.grep.Match(r.record.Value) {
+		return false, err
+	}
 	if r.line, err = r.format(r.line[:0], r.topic, &r.record); err != nil {
 		return false, err
 	}
@@ -177,14 +195,14 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 
 // saveScanProgress saves a cursor that the broker's filter has advanced.
 func (r *reader) saveScanProgress() error {
-	if time.Since(r.savedAt) < saveEvery || r.consumer.Cursor() == r.saved {
-		return nil
+	if r.cursors == nil || time.Since(r.savedAt) < saveEvery || r.consumer.Cursor() == r.saved {
+		return r.decoder.Err()
 	}
 	return r.saveCursor()
 }
 
 func (r *reader) saveCursor() error {
-	if err := r.flush(); err != nil {
+	if err := cmp.Or(r.decoder.Err(), r.flush()); err != nil {
 		return err
 	}
 	r.saved, r.savedAt = r.consumer.Cursor(), time.Now()
@@ -201,7 +219,8 @@ func explainReadError(ctx context.Context, s *session.Session, op string, err er
 
 // reportCursor prints and saves the cursor after the last written record.
 func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several bool, failure error) error {
-	if r.consumer.Cursor() == "" || r.n == 0 && failure != nil && ctx.Err() == nil {
+	// After a failed lookup of a schema, the cursor is past a record that was not written.
+	if r.consumer.Cursor() == "" || r.n == 0 && failure != nil && ctx.Err() == nil || r.decoder.Err() != nil {
 		return nil
 	}
 	at := serverCursor(ctx, r.session.Client, r.topic, r.consumer)

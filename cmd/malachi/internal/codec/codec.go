@@ -1,0 +1,52 @@
+// Package codec converts keys and values between JSON and the wire format of a schema registry, with
+// the schemas that the brokers serve. It starts no goroutines.
+package codec
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/formats"
+)
+
+// ParseSubject parses SUBJECT[@VERSION]. The version 0 means the latest. A subject that ends like a
+// version needs one after it.
+func ParseSubject(text string) (subject string, version int32, _ error) {
+	subject = text
+	if before, after, found := strings.CutLast(text, "@"); found && after == "latest" {
+		subject = before
+	} else if found && strings.Trim(after, "-0123456789") == "" {
+		n, err := strconv.ParseInt(after, 10, 32)
+		if subject, version = before, int32(n); err != nil || n < 1 {
+			return "", 0, exit.Usage("%q: want a version of at least 1 after the @, or latest", text)
+		}
+	}
+	if subject == "" {
+		return "", 0, exit.Usage("%q: want SUBJECT or SUBJECT@VERSION", text)
+	}
+	return subject, version, nil
+}
+
+// fetchSchema also returns the version, if a subject names the schema.
+func fetchSchema(ctx context.Context, s *session.Session, name *v1.SchemaName) (schema.Compiled, int32, error) {
+	res, err := session.Invoke(ctx, s, session.CallTimeout, "get schema", s.Schemas().GetSchema,
+		&v1.GetSchemaRequest{Schema: name})
+	if err != nil {
+		return schema.Compiled{}, 0, err
+	}
+	source := schema.Source{Type: schema.Type(res.GetType()), Text: res.GetText()}
+	for _, r := range res.GetReferences() {
+		source.References = append(source.References, schema.Reference{Name: r.GetName(), Text: r.GetText()})
+	}
+	compiled, err := formats.Compile(&source)
+	if err != nil {
+		return schema.Compiled{}, 0, fmt.Errorf("compile the schema: %w", err)
+	}
+	return schema.Compiled{Schema: compiled, ID: schema.ID(res.GetId()), Type: source.Type}, res.GetVersion(), nil
+}

@@ -1,0 +1,172 @@
+package codec
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema"
+)
+
+const (
+	// failureTTL is how long a schema that was not found is not asked for again.
+	failureTTL = 30 * time.Second
+	// registryPatience is how long a lookup is repeated while the brokers cannot reach the registry.
+	registryPatience = 5 * time.Second
+	retryDelay       = 500 * time.Millisecond
+)
+
+// Decoder turns keys and values into JSON. It is for one goroutine. The methods Decode and Err do
+// nothing if it is nil.
+type Decoder struct {
+	// Patience is how long a lookup is repeated while no broker responds.
+	Patience time.Duration
+
+	inner  schema.Decoder
+	report *Report
+	now    func() time.Time
+	// failedAt is the time of the oldest failure that inner remembers, or zero.
+	failedAt time.Time
+	// isRegistryDown means that lookups are not repeated, until inner forgets its failures.
+	isRegistryDown bool
+	err            error
+
+	key, value []byte
+	headers    []batch.RecordHeader
+}
+
+// NewDecoder returns a decoder that asks the session's brokers for schemas, until ctx ends.
+func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decoder {
+	return NewDecoderWith(ctx, report, func(name schema.Name) (schema.Compiled, error) {
+		wanted := &v1.SchemaName{Id: int32(name.ID)}
+		if name.ID == 0 {
+			wanted.Guid = name.GUID[:]
+		}
+		compiled, _, err := fetchSchema(ctx, s, wanted)
+		return compiled, err
+	})
+}
+
+// NewDecoderWith is NewDecoder for another source of schemas.
+func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name) (schema.Compiled, error)) *Decoder {
+	d := &Decoder{Patience: 2 * time.Minute, report: report, now: time.Now}
+	d.inner.Find = func(name schema.Name) (schema.Compiled, error) {
+		for began := d.now(); d.err == nil; {
+			compiled, err := fetch(name)
+			if err == nil {
+				return compiled, nil
+			}
+			if reason := d.judgeFailure(ctx, err, d.now().Sub(began)); reason != nil {
+				if d.failedAt.IsZero() {
+					d.failedAt = d.now()
+				}
+				return schema.Compiled{}, reason
+			}
+			_ = pause.For(ctx, retryDelay) // the next call reports a cancellation
+		}
+		return schema.Compiled{}, d.err
+	}
+	return d
+}
+
+// judgeFailure returns why a schema is not available, or nil to ask again. It stops the decoder
+// if no schema would be: the records must not be passed on as bytes then.
+func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Duration) error {
+	e, isCall := errors.AsType[*client.Error](err)
+	switch {
+	case ctx.Err() != nil:
+		d.err = context.Cause(ctx)
+	case !isCall:
+		return err
+	case e.Code == connect.CodeUnimplemented, e.Is(client.ErrUnauthenticated):
+		d.err = err
+	case e.Reason == v1.Reason_REASON_UNSPECIFIED, e.Reason == v1.Reason_SHUTTING_DOWN, e.Is(client.ErrOverloaded):
+		if !e.Temporary() || waited >= d.Patience {
+			d.err = err
+		}
+	case !e.Temporary():
+		return errors.New(e.Message)
+	case d.isRegistryDown || waited >= registryPatience: // INV-Y5
+		d.isRegistryDown = true
+		return errors.New(e.Message)
+	}
+	return d.err
+}
+
+// Err returns the failure that has stopped the decoder, such as an interrupt or an outage of all
+// brokers. The caller must not save its position then, because a filter may have missed records.
+func (d *Decoder) Err() error {
+	if d == nil {
+		return nil
+	}
+	return d.err
+}
+
+// Configure makes a consumer's filter search decoded values.
+func (d *Decoder) Configure(cfg *client.ConsumeConfig) {
+	cfg.OnUndecoded = d.report.AddUnsearched
+	cfg.Decode = func(r *client.Record) []byte {
+		text, _ := d.decodePart(&d.value, r.Value, r, schema.ValueHeader)
+		return text
+	}
+}
+
+// Decode replaces the key and the value by JSON that is valid until the next call, and sets
+// r.Decoded. A part that cannot be decoded stays, and is reported (INV-Y5). It returns Err.
+func (d *Decoder) Decode(r *client.Record) error {
+	if d == nil {
+		return nil
+	}
+	var uses client.Decoded
+	if r.Key != nil {
+		r.Key, uses.Key = d.decodePart(&d.key, r.Key, r, schema.KeyHeader)
+	}
+	if !r.Tombstone {
+		r.Value, uses.Value = d.decodePart(&d.value, r.Value, r, schema.ValueHeader)
+	}
+	if d.err == nil && uses != (client.Decoded{}) {
+		r.Decoded = &uses
+		d.report.Note(r)
+	}
+	return d.err
+}
+
+// ResolveValue returns the payload and the schema of a value that has not been decoded yet.
+func (d *Decoder) ResolveValue(r *client.Record) ([]byte, schema.Compiled, error) {
+	return d.inner.Resolve(r.Value, d.prepare(r, schema.ValueHeader), schema.ValueHeader)
+}
+
+func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, header string) ([]byte, *client.SchemaUse) {
+	headers := d.prepare(r, header)
+	text, s, err := d.inner.AppendJSON((*buffer)[:0], data, headers, header)
+	if *buffer = text; errors.Is(err, schema.ErrNoFrame) {
+		return data, nil
+	}
+	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type)}
+	if err != nil {
+		text, use.Error = data, exit.Message(err)
+	}
+	return text, use
+}
+
+// prepare forgets old failures, and returns the headers that can name a schema.
+func (d *Decoder) prepare(r *client.Record, header string) []batch.RecordHeader {
+	if !d.failedAt.IsZero() && d.now().Sub(d.failedAt) > failureTTL {
+		d.inner, d.failedAt, d.isRegistryDown = schema.Decoder{Find: d.inner.Find}, time.Time{}, false
+	}
+	d.headers = d.headers[:0]
+	for _, h := range r.Headers {
+		if h.Key == header {
+			d.headers = append(d.headers, batch.RecordHeader{Key: []byte(header), Value: h.Value})
+		}
+	}
+	return d.headers
+}

@@ -1,0 +1,166 @@
+package export
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json/jsontext"
+	"math"
+	"math/big"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/malachilog/malachi/storage/schema/shape"
+)
+
+// A cell is the value of a column in one row: nil, bool, int64, uint64, float64, string, []byte,
+// time.Time, decimal or []any. A record has its cells by column, and lacks those that were added
+// later. A map has its keys and values alternately.
+
+// decimal is a number with exactly the digits after the point that its column has.
+type decimal struct {
+	text     string
+	unscaled *big.Int
+}
+
+// cellOverhead is the approximate memory of a cell, in bytes.
+const cellOverhead = 32
+
+var timeLayouts = map[shape.Kind]string{
+	shape.Date: time.DateOnly, shape.Time: "15:04:05.999999999", shape.Timestamp: time.RFC3339Nano,
+	shape.LocalTimestamp: "2006-01-02T15:04:05.999999999",
+}
+
+// cellReader turns the JSON of one value into cells. The JSON is valid, so it has no syntax errors.
+type cellReader struct {
+	in   *jsontext.Decoder
+	size int // of the cells, in memory or as JSON Lines
+	// isIncomplete means that a part of the value has no column, or does not fit its column.
+	isIncomplete bool
+}
+
+func newJSONDecoder(text []byte) *jsontext.Decoder {
+	return jsontext.NewDecoder(bytes.NewBuffer(text), jsontext.AllowDuplicateNames(true))
+}
+
+// read consumes one value. b may be nil.
+func (r *cellReader) read(b *binding) any {
+	switch next := r.in.PeekKind(); {
+	case next == 'n':
+		_ = r.in.SkipValue()
+		return nil
+	case b == nil || r.size > maxBuffer:
+	case b.kind == shape.Record && next == '{':
+		return r.readRecord(b)
+	case b.kind == shape.List && next == '[', b.kind == shape.Map && next == '{':
+		return r.readItems(b)
+	case b.kind == shape.JSON:
+		text, _ := r.in.ReadValue()
+		r.size += 2 * len(text)
+		return string(text)
+	case next != '{' && next != '[':
+		token, _ := r.in.ReadToken()
+		text := token.String()
+		cell := parseScalar(b, text, next)
+		r.size, r.isIncomplete = r.size+len(text), r.isIncomplete || cell == nil
+		return cell
+	}
+	r.isIncomplete = true
+	_ = r.in.SkipValue()
+	return nil
+}
+
+func (r *cellReader) hasMore() bool {
+	next := r.in.PeekKind()
+	return next != '}' && next != ']' && next != 0
+}
+
+func (r *cellReader) readRecord(b *binding) []any {
+	cells := make([]any, len(b.column.Fields))
+	for _, c := range b.column.Fields {
+		r.size += cellOverhead + len(c.Name)
+	}
+	for _, field := range b.defaults {
+		cells[field.index] = field.absent
+	}
+	for _, _ = r.in.ReadToken(); r.hasMore(); {
+		name, _ := r.in.ReadToken()
+		field := b.fields[name.String()]
+		if cell := r.read(field); field != nil {
+			cells[field.index] = cell
+		}
+	}
+	_, _ = r.in.ReadToken()
+	return cells
+}
+
+func (r *cellReader) readItems(b *binding) []any {
+	cells := []any{}
+	for _, _ = r.in.ReadToken(); r.hasMore(); {
+		if r.size += cellOverhead; b.kind == shape.Map {
+			token, _ := r.in.ReadToken()
+			key := token.String()
+			cells, r.size = append(cells, key), r.size+cellOverhead+len(key)
+		}
+		cells = append(cells, r.read(b.items))
+	}
+	_, _ = r.in.ReadToken()
+	return cells
+}
+
+// parseScalar returns nil if the column cannot hold the value. text has no quotes.
+func parseScalar(b *binding, text string, of jsontext.Kind) any {
+	switch to := b.column.Kind; {
+	case to == shape.Boolean && (of == 't' || of == 'f'):
+		return of == 't'
+	case of == 't' || of == 'f':
+	case to == shape.String || to == shape.Bytes:
+		return parseText(b, text)
+	case to == shape.Integer || to == shape.Unsigned || to == shape.Double:
+		return parseNumber(to, text)
+	case to == shape.Decimal:
+		whole, fraction, _ := strings.Cut(text, ".")
+		unscaled, ok := new(big.Int).SetString(whole+fraction, 10)
+		if ok && len(fraction) == b.column.Scale && len(strings.TrimLeft(whole+fraction, "-0")) <= decimalDigits {
+			return decimal{text, unscaled}
+		}
+	case timeLayouts[to] != "":
+		if at, err := time.Parse(timeLayouts[to], text); err == nil {
+			return at.UTC()
+		}
+	}
+	return nil
+}
+
+func parseText(b *binding, text string) any {
+	if b.kind == shape.Bytes {
+		data, err := base64.StdEncoding.DecodeString(text)
+		if text = string(data); err != nil || b.column.Kind == shape.String && !utf8.Valid(data) {
+			return nil
+		}
+	}
+	if b.column.Kind == shape.Bytes {
+		return []byte(text)
+	}
+	return text
+}
+
+func parseNumber(to shape.Kind, text string) any {
+	if n, err := strconv.ParseInt(text, 10, 64); err == nil && to == shape.Integer {
+		return n
+	}
+	if n, err := strconv.ParseUint(text, 10, 64); err == nil && to == shape.Unsigned {
+		return n
+	}
+	const exact = 1 << 53
+	switch f, err := strconv.ParseFloat(text, 64); {
+	case err != nil:
+	case to == shape.Integer && f == math.Trunc(f) && math.Abs(f) < exact: // such as 1.0
+		return int64(f)
+	case to != shape.Double:
+	case math.Abs(f) < exact || strings.Trim(text, "-0123456789") != "" || strconv.FormatFloat(f, 'f', -1, 64) == text:
+		return f // it is not an integer that was rounded
+	}
+	return nil
+}

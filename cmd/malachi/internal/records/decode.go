@@ -1,0 +1,152 @@
+package records
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"encoding/json/jsontext"
+	"fmt"
+	"iter"
+	"slices"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+)
+
+const decodeHelp = `--decode turns Avro, Protobuf and JSON Schema records into JSON, which is then
+also what is searched. --key and --key-prefix still match the stored bytes. A
+record that cannot be decoded keeps its bytes, with a warning. With -o json,
+keySchema and valueSchema name the schemas, and any error.`
+
+// newReport returns nil without --decode.
+func (f *outputFlags) newReport(std terminal.Streams) *codec.Report {
+	if !f.decode {
+		return nil
+	}
+	return &codec.Report{Say: func(format string, args ...any) {
+		if terminal.Is(std.Err) {
+			fmt.Fprint(std.Err, terminal.ClearLine) // of the progress
+		}
+		terminal.Say(std.Err, "malachi: "+format, args...)
+	}}
+}
+
+// schemaUse is a malachi.v1.SchemaUse. The API and older versions of produce refuse a record with
+// one, so that its JSON is never stored as plain text by mistake.
+type schemaUse struct {
+	ID    int32  `json:"id,omitempty"`
+	Type  string `json:"type,omitempty"`
+	Error string `json:"error,omitempty"`
+}
+
+// addDecoded rewrites the JSON form of a decoded record. The JSON of its key and value is embedded
+// as it is, because protojson would round 64-bit integers.
+func addDecoded(line []byte, r *client.Record) ([]byte, error) {
+	out, in := []byte{'{'}, jsontext.NewDecoder(bytes.NewBuffer(line))
+	_, _ = in.ReadToken() // the brace
+	for in.PeekKind() == '"' {
+		member, err := in.ReadToken()
+		if err != nil {
+			return nil, fmt.Errorf("encode record: %w", err)
+		}
+		name := member.String()
+		value, err := in.ReadValue()
+		if err != nil {
+			return nil, fmt.Errorf("encode record: %w", err)
+		}
+		var use *client.SchemaUse
+		var text []byte
+		if name == "key" {
+			use, text = r.Decoded.Key, r.Key
+		} else if name == "value" {
+			use, text = r.Decoded.Value, r.Value
+		}
+		if use.IsJSON() {
+			value = slices.Concat([]byte(`{"json":`), text, []byte("}"))
+		}
+		if out = fmt.Appendf(out, "%q:%s,", name, []byte(value)); use != nil {
+			about, _ := json.Marshal(schemaUse(*use)) // it has only numbers and strings
+			out = fmt.Appendf(out, `"%sSchema":%s,`, name, about)
+		}
+	}
+	out[len(out)-1] = '}' // a record has a time
+	return out, nil
+}
+
+// readDecoded is get --decode. Each schema gives a key other bytes, and read looks up one such form.
+func (f *finder) readDecoded(
+	ctx context.Context,
+	s *session.Session,
+	key []byte,
+	history bool,
+	read func([]byte) iter.Seq2[client.Record, error],
+) iter.Seq2[client.Record, error] {
+	return func(yield func(client.Record, error) bool) {
+		prefixed, bare, err := codec.EncodeKeys(ctx, s, f.topic, key)
+		if err != nil {
+			yield(client.Record{}, err)
+			return
+		}
+		decoder := codec.NewDecoder(ctx, s, nil)
+		emit := func(r client.Record) bool {
+			err := decoder.Decode(&r)
+			return yield(r, err) && err == nil
+		}
+		for _, keys := range [][][]byte{prefixed, bare} {
+			var last *client.Record
+			for r, err := range mergeByArrival(keys, read) {
+				if last = &r; err != nil {
+					yield(r, err)
+					return
+				} else if history && !emit(r) {
+					return
+				}
+			}
+			if last != nil && !history {
+				emit(*last)
+			}
+			if last != nil {
+				return
+			}
+		}
+	}
+}
+
+// mergeByArrival yields the records of several keys, oldest first. An error ends it.
+func mergeByArrival(keys [][]byte, read func([]byte) iter.Seq2[client.Record, error]) iter.Seq2[client.Record, error] {
+	type head struct {
+		record client.Record
+		next   func() (client.Record, error, bool)
+	}
+	return func(yield func(client.Record, error) bool) {
+		var heads []head
+		advance := func(next func() (client.Record, error, bool)) bool {
+			r, err, more := next()
+			if err != nil {
+				yield(r, err)
+			} else if more {
+				heads = append(heads, head{r, next})
+			}
+			return err == nil
+		}
+		for _, key := range keys {
+			next, stop := iter.Pull2(read(key))
+			defer stop()
+			if !advance(next) {
+				return
+			}
+		}
+		for len(heads) > 0 {
+			slices.SortStableFunc(
+				heads,
+				func(a, b head) int { return a.record.AppendTime.Compare(b.record.AppendTime) },
+			)
+			first := heads[0]
+			if heads = heads[1:]; !yield(first.record, nil) || !advance(first.next) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,121 @@
+package records
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/storage/schema"
+)
+
+// schemaEncoder gives the records of produce their schemas. Its methods for lines accept nil.
+type schemaEncoder struct {
+	keySubject, valueSubject, message string
+	key, value                        *codec.Encoder // set by load; nil without their flag
+}
+
+func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
+	e, fl := new(schemaEncoder), cmd.Flags()
+	fl.StringVar(&e.valueSubject, "schema", "", "encode JSON values with the schema of this `SUBJECT[@VERSION]`")
+	fl.StringVar(&e.keySubject, "key-schema", "", "encode keys with the schema of this `SUBJECT[@VERSION]`")
+	fl.StringVar(&e.message, "message", "", "`NAME` of the values' Protobuf message (default: the schema's first)")
+	return e
+}
+
+func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) error {
+	switch {
+	case given("schema") && e.valueSubject == "", given("key-schema") && e.keySubject == "":
+		return exit.Usage("--schema or --key-schema is empty: name a subject, such as orders-value")
+	case given("message") && e.valueSubject == "":
+		return exit.Usage("--message names a Protobuf message, and needs --schema; records are read from stdin")
+	case e.keySubject != "" && !hasKeys:
+		return exit.Usage("--key-schema needs keys: add --key, --key-sep or --key-field")
+	}
+	return nil
+}
+
+// load fetches the schemas, before any input is read.
+func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error) {
+	open := func(text string) (*codec.Encoder, error) {
+		if text == "" {
+			return nil, nil
+		}
+		subject, version, err := codec.ParseSubject(text)
+		if err != nil {
+			return nil, err
+		}
+		return codec.OpenEncoder(ctx, s, subject, version)
+	}
+	if e.key, err = open(e.keySubject); err != nil {
+		return err
+	}
+	if e.value, err = open(e.valueSubject); err != nil || e.message == "" {
+		return err
+	}
+	if e.value.Message = e.message; e.value.Type != schema.Protobuf {
+		return exit.Usage("--message needs a Protobuf schema, but %s has the type %s", e.valueSubject, e.value.Type)
+	}
+	return nil
+}
+
+// encode replaces the JSON of a line's record. It returns errBlank for a line to ignore.
+func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
+	if e == nil {
+		return nil
+	}
+	if e.value != nil && !r.Tombstone {
+		if len(bytes.TrimSpace(line)) == 0 {
+			return errBlank
+		}
+		if r.Value, err = e.value.Encode(r.Value); err != nil {
+			return exit.Usage("the value %w", err)
+		}
+		removeHeader(r, schema.ValueHeader)
+	}
+	if e.key != nil && r.Key != nil {
+		if r.Key, err = e.key.EncodeKey(r.Key); err != nil {
+			return exit.Usage("the key %w", err)
+		}
+		removeHeader(r, schema.KeyHeader)
+	}
+	return nil
+}
+
+// removeHeader removes the name of an earlier schema, which would prevail over the new prefix.
+func removeHeader(r *client.Record, name string) {
+	if isNamed := func(h client.Header) bool { return h.Key == name }; slices.ContainsFunc(r.Headers, isNamed) {
+		r.Headers = slices.DeleteFunc(slices.Clone(r.Headers), isNamed)
+	}
+}
+
+// removeDecoded undoes addDecoded, and leaves the JSON of a key or value as text. It returns nil if
+// the line is not a decoded record, and an error if that JSON would be stored without a schema.
+func (e *schemaEncoder) removeDecoded(line []byte) ([]byte, error) {
+	var members map[string]json.RawMessage
+	if json.Unmarshal(line, &members) != nil || members["keySchema"] == nil && members["valueSchema"] == nil {
+		return nil, nil
+	}
+	for _, part := range []struct {
+		name, flag string
+		isEncoded  bool
+	}{{"value", "--schema", e != nil && e.value != nil}, {"key", "--key-schema", e != nil && e.key != nil}} {
+		var payload struct{ JSON json.RawMessage }
+		if members[part.name+"Schema"] != nil && json.Unmarshal(members[part.name], &payload) == nil &&
+			payload.JSON != nil {
+			if !part.isEncoded {
+				return nil, exit.Usage("its %s was decoded, and would be stored as plain JSON: "+
+					"add %s SUBJECT, or consume without --decode", part.name, part.flag)
+			}
+			members[part.name], _ = json.Marshal(map[string]string{"text": string(payload.JSON)}) // cannot fail
+		}
+		delete(members, part.name+"Schema")
+	}
+	return json.Marshal(members)
+}

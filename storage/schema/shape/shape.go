@@ -1,0 +1,116 @@
+// Package shape describes the JSON that a schema decodes to, in terms that are the same for all
+// formats, so that an export can give each field a typed column. It does no I/O.
+package shape
+
+import "slices"
+
+// Describer is implemented by the schemas of all formats.
+type Describer interface {
+	// NameMessage returns the Protobuf message of a payload, and "" for the other formats.
+	NameMessage(payload []byte) string
+	// Describe returns the type of that message's records, in time linear in the schema.
+	Describe(message string) *Type
+}
+
+// Kind is a class of values. Exports store these names.
+type Kind string
+
+// The kinds. Any value can also be null, and numbers can be quoted.
+const (
+	Null     Kind = "null"
+	Boolean  Kind = "boolean"
+	Integer  Kind = "integer"  // of 64 bits
+	Unsigned Kind = "unsigned" // of 64 bits
+	Double   Kind = "double"   // also NaN, Infinity or -Infinity
+	Decimal  Kind = "decimal"
+	String   Kind = "string"
+	Bytes    Kind = "bytes" // in base64
+
+	// These four are text, as in RFC 3339.
+	Date           Kind = "date"
+	Time           Kind = "time"
+	Timestamp      Kind = "timestamp"
+	LocalTimestamp Kind = "local_timestamp"
+
+	Record Kind = "record"
+	List   Kind = "list"
+	Map    Kind = "map"
+	Union  Kind = "union"
+	// JSON is any value.
+	JSON Kind = "json"
+)
+
+// Type describes a value. Types are shared, and can form cycles.
+type Type struct {
+	Kind Kind
+	// Precision and Scale are those of a Decimal.
+	Precision, Scale int
+	// Fields are those of a Record.
+	Fields []Field
+	// Items is the type of the values in a List or a Map.
+	Items *Type
+	// Branches are those of a Union.
+	Branches []*Type
+}
+
+// Field is a member of a Record.
+type Field struct {
+	Name string
+	Type *Type
+	// Absent is the JSON that a missing member stands for; "" means null.
+	Absent string
+}
+
+// ListAlternatives returns the types that a value of t can have, other than Null and Union.
+func (t *Type) ListAlternatives() (list []*Type) {
+	seen := map[*Type]bool{}
+	var visit func(*Type)
+	visit = func(t *Type) {
+		if seen[t] {
+			return
+		}
+		if seen[t] = true; t.Kind != Union && t.Kind != Null {
+			list = append(list, t)
+		}
+		for _, branch := range t.Branches {
+			visit(branch)
+		}
+	}
+	visit(t)
+	return list
+}
+
+// Merge returns one type for the result of ListAlternatives. Records get the fields of all, and
+// alternatives that have nothing in common become JSON.
+func Merge(alternatives []*Type) *Type {
+	if len(alternatives) == 1 {
+		return alternatives[0]
+	}
+	hasOther := func(is func(*Type) bool) bool {
+		return slices.ContainsFunc(alternatives, func(t *Type) bool { return !is(t) })
+	}
+	switch {
+	case len(alternatives) == 0:
+		return &Type{Kind: JSON}
+	case !hasOther(func(t *Type) bool { return t.Kind == alternatives[0].Kind && t.Scale == alternatives[0].Scale }):
+	case !hasOther(func(t *Type) bool { return t.Kind == Integer || t.Kind == Double }):
+		return &Type{Kind: Double}
+	default:
+		return &Type{Kind: JSON}
+	}
+	merged := &Type{Kind: alternatives[0].Kind, Scale: alternatives[0].Scale, Items: &Type{Kind: Union}}
+	byName := map[string]*Type{}
+	for _, t := range alternatives {
+		if merged.Precision = max(merged.Precision, t.Precision); t.Items != nil {
+			merged.Items.Branches = append(merged.Items.Branches, t.Items)
+		}
+		for _, f := range t.Fields {
+			if byName[f.Name] == nil {
+				byName[f.Name] = &Type{Kind: Union}
+				merged.Fields = append(merged.Fields, Field{Name: f.Name, Type: byName[f.Name]})
+			}
+			byName[f.Name].Branches = append(byName[f.Name].Branches, f.Type)
+		}
+	}
+	return merged
+}
