@@ -34,6 +34,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/journal"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/avro"
+	"github.com/malachilog/malachi/storage/schema/jsonschema"
+	"github.com/malachilog/malachi/storage/schema/protobuf"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -220,6 +225,10 @@ func limitsPage(*testing.T) string {
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
 		storage.LimitFilter, storage.LimitFilterHeaders,
 		storage.LimitTransactionTopics, storage.LimitTransactionalID, transaction.LimitRecord,
+		schema.LimitBytes, schema.LimitReferences, schema.LimitNesting, schema.LimitDepth, schema.LimitSteps,
+		schema.LimitJSON, registry.LimitSubject, registry.LimitVersions, avro.LimitName, protobuf.LimitName,
+		jsonschema.LimitNumber, jsonschema.LimitExponent, jsonschema.LimitPatternBytes, jsonschema.LimitPatternSize,
+		jsonschema.LimitApplied,
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		topicconfig.LimitLabels, topicconfig.LimitLabelKey, topicconfig.LimitLabelValue,
 	} {

@@ -40,6 +40,7 @@ func (r *run) checkEnd() {
 			}
 		}
 	}
+	r.checkSchemas()
 	r.checkCompaction()
 	r.checkExpiry()
 	r.checkSources()

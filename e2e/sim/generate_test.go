@@ -48,6 +48,8 @@ var themes = map[string]theme{
 		adopt, misdirect`},
 	"recoveries": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, resume, recreate, split, erase,
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
+	"schemas": {"t0 t1 t2", `schema, schema, schema, schema, check, split-shard, split-shard, cancel-split, restore,
+		restore TARGET unflushed, recover, recover-several, move-bucket, sweep, power-loss, kill, cut, bucket`},
 	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit POLICY 196608 CONSENT, evict, flush,
 		erase, erase-at-limit, trim, sweep, check, corrupt-objects, lose-objects, corrupt-replica, bucket,
 		bucket-outage, move-bucket, restore, adopt`},

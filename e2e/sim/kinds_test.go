@@ -52,6 +52,8 @@ var kinds = []kind{
 	{"pipe TOPIC 2|100", 2, (*run).pipe, ""},
 	{"kafka-offsets PARTITIONED", 2, (*run).commitInTransactions, "kafka/AddOffsetsToTxn kafka/TxnOffsetCommit"},
 
+	{"schema TOPIC register|register|race|delete|purge", 4, (*run).changeSchemas, ""},
+
 	{"check TOPIC", always, (*run).checkStep, ""},
 	{"check-rewritten TOPIC", 2, (*run).checkRewritten, ""},
 	{"copy-nulls 0|2|3", 1, (*run).copyNulls, ""},

@@ -48,6 +48,7 @@ func (r *run) compare(t *model.Topic, read model.Read) {
 
 func (r *run) checkStep(s step) string {
 	r.checkTopic(r.model.Topic(s[1]))
+	r.checkSchemas()
 	return ""
 }
 

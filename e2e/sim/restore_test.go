@@ -299,6 +299,7 @@ func (r *run) prepareTarget(history string) (check func()) {
 // checkSurvivors adopts the settings after a restore or a recovery, with which no topic may keep
 // less, and finds out which records have survived.
 func (r *run) checkSurvivors() {
+	r.checkSchemas()
 	topics := call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics()
 	if len(topics) != len(r.model.Topics) || slices.ContainsFunc(topics, func(got *v1.Topic) bool {
 		t := r.model.Topic(got.Name)

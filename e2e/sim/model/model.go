@@ -29,6 +29,7 @@ func Violate(kind, format string, args ...any) error {
 type Cluster struct {
 	Policies map[string]Policy
 	Topics   []*Topic
+	Registry Registry
 
 	now     func() time.Time
 	written int

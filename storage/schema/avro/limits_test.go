@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -42,6 +43,7 @@ func repeated(n int, value func(int) string) string {
 
 // INV-Y6.
 func TestCostlyInputIsRefusedCheaply(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	type call func(schema.Schema, *schema.Budget) error
 	decode := func(payload string) call {
 		return func(s schema.Schema, b *schema.Budget) error {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -46,6 +47,7 @@ func expectLimit(t *testing.T, name, want string, run func() error) {
 
 // INV-Y6.
 func TestCostlyRecordIsRefusedCheaply(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	const steps, twice = "decode_steps", `"allOf":[{"items":{"$ref":"#"}},{"items":{"$ref":"#"}}]`
 	deep, numbers := nested(22, "[", "", "]"), "["+repeated(20_000, "%d")+"]"
 	members, long := "{"+repeated(20_000, `"%d":1`)+"}", `"`+strings.Repeat("a", 1<<20)+`"`
@@ -82,6 +84,7 @@ func TestCostlyRecordIsRefusedCheaply(t *testing.T) {
 
 // INV-Y6.
 func TestCostlySchemaIsRefusedCheaply(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	const steps = "decode_steps"
 	long, many := strings.Repeat("n", 100_000), `{"allOf":[`+repeated(3000, `{}`)+`]}`
 	var inner, spellings []string
@@ -120,6 +123,7 @@ func TestCostlySchemaIsRefusedCheaply(t *testing.T) {
 
 // INV-Y6.
 func TestCostlyComparisonIsRefusedCheaply(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	const steps, both = "decode_steps", `{"properties":{"a":NEXT,"b":NEXT}}`
 	union := func(n int, branch string) string { return `{"anyOf":[` + repeated(n, branch) + `]}` }
 	for name, c := range map[string]struct{ reader, writer, limit string }{

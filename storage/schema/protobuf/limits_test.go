@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -53,6 +54,7 @@ func checkCost(t *testing.T, name, limit string, maxMiB uint64, call func() erro
 
 // INV-Y6.
 func TestCompilingIsBounded(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	deep := &descriptorpb.DescriptorProto{Name: new("M")}
 	for range 200 {
 		deep = &descriptorpb.DescriptorProto{Name: new("M"), NestedType: []*descriptorpb.DescriptorProto{deep}}
@@ -104,6 +106,7 @@ func TestCompilingIsBounded(t *testing.T) {
 
 // INV-Y6.
 func TestRecordsAreBounded(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	all, edition := compile(t, readSchema(t, "all")), compile(t, readSchema(t, "edition"))
 	longName := compile(t, proto3+`message M { repeated E e = 1; } enum E { `+strings.Repeat("A", 500)+` = 0; }`)
 	inAny := func(body string) string { return sized(9, sized(1, "test.All")+sized(2, body)) }
@@ -162,6 +165,7 @@ func TestRecordsAreBounded(t *testing.T) {
 
 // INV-Y6: messages in different packages can have the same name, so each is compared with many.
 func TestComparingIsBounded(t *testing.T) {
+	inv.Covers(t, "INV-Y6")
 	var references []schema.Reference
 	for i := range 99 {
 		text := proto3 + fmt.Sprintf("package p%d; message R {", i) + repeat(100, "bool f%[1]d=%[2]d;") + "}"

@@ -9,9 +9,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/avro"
+	"google.golang.org/protobuf/proto"
 )
 
 // record returns a schema with required fields, which reads the records of those that have them
@@ -273,9 +275,14 @@ func (s *simulation) step() {
 			Mode: new(pick(s.rng, 0, 0, 0, ReadWrite, ReadOnly, Import)),
 		})
 	}
-	if next != nil {
-		s.Table, s.past = next, append(s.past, next)
+	if next == nil || next == s.Table {
+		return
 	}
+	stored, err := s.ApplyEdit(s.PlanEdit(next, 0)) // as every replica does
+	if s.expect(err, nil); !proto.Equal(NewTable().PlanEdit(stored, 0), NewTable().PlanEdit(next, 0)) {
+		s.t.Fatal("an edit gives another table than its command")
+	}
+	s.Table, s.past = stored, append(s.past, stored)
 }
 
 func (s *simulation) prepare(subject string) {
@@ -362,8 +369,8 @@ func (s *simulation) checkTable() {
 	}
 }
 
-// INV-Y1 and INV-Y3.
 func TestSimulation(t *testing.T) {
+	inv.Covers(t, "INV-Y1", "INV-Y3")
 	added := 0
 	for seed := range uint64(20) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {

@@ -38,7 +38,7 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 
 {{/* Validation that the schema cannot express. */}}
 {{- define "malachi.check" -}}
-{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "gossip_keys" }}
+{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "gossip_keys" "schema_registry_user" "schema_registry_password" }}
   {{- if hasKey $.Values.config $key }}
     {{- fail (printf "config.%s: the chart sets this itself, from ports, secrets, storage and replicas: remove it" $key) }}
   {{- end }}
@@ -53,9 +53,9 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
     {{- fail "config.bucket, config.allowed_buckets: URLs must not contain credentials: put them in a secret and set secrets.bucket, secrets.gcs or secrets.azure" }}
   {{- end }}
 {{- end }}
-{{- range $name := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AZURE_STORAGE_KEY" "AZURE_CLIENT_SECRET" }}
+{{- range $name := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AZURE_STORAGE_KEY" "AZURE_CLIENT_SECRET" "MALACHI_SCHEMA_REGISTRY_PASSWORD" }}
   {{- if hasKey $.Values.env $name }}
-    {{- fail (printf "env.%s: the value would be visible in the pod spec: use a workload identity, or put a key in a secret and set secrets.bucket or secrets.azure" $name) }}
+    {{- fail (printf "env.%s: the value would be visible in the pod spec: use a workload identity, or put a key in a secret and set secrets.bucket, secrets.azure or secrets.schemaRegistry" $name) }}
   {{- end }}
 {{- end }}
 {{- range .Values.config.admin_keys }}
