@@ -236,6 +236,7 @@ func wrapProduceError(err error, started bool) error {
 	case reason == v1.Reason_TOPIC_NOT_FOUND, reason == v1.Reason_INVALID_TOPIC_NAME:
 		out.OutcomeUnknown = false // a deleted topic took the earlier chunks with it
 		return out
+	case reason == v1.Reason_INVALID_RECORD: // the topic requires a schema
 	case !rpc.Retryable(err):
 		out.Reason, out.Retry = v1.Reason_UNAVAILABLE, time.Second
 	}

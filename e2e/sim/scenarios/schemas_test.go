@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/schemaclient"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/e2e/sim/world"
 )
 
 const valueSubject = topic + "-value"
@@ -141,9 +142,13 @@ func TestEveryReaderDecodesAndLosesNoRecord(t *testing.T) {
 			f.t.Errorf("the schemas are %v, and the report is %v", uses, pages[0].GetDecoding())
 		}
 		f.requireTexts(f.readLastDecoded(nil, 2), want...)
-		f.requireTexts(call(f, f.Client.Groups().Poll, &v1.PollRequest{
-			Topic: topic, Group: "g", Decode: true, Encoding: v1.Encoding_TEXT, WaitMs: 3000,
-		}).GetPage().GetRecords(), want...)
+		poll := &v1.PollRequest{Topic: topic, Group: "g", Decode: true, Encoding: v1.Encoding_TEXT, WaitMs: 1000}
+		f.until("the member gets records", func() bool {
+			res := call(f, f.Client.Groups().Poll, poll)
+			records, poll.Member, poll.Cursor = res.GetPage().GetRecords(), res.GetMember(), res.GetPage().GetCursor()
+			return len(records) > 0
+		})
+		f.requireTexts(records, want...)
 		stream, err := f.fetcher().Subscribe(f.within(callTimeout), &v1.SubscribeRequest{Topic: topic, Decode: true})
 		f.must(err)
 		first, err := stream.Receive()
@@ -321,13 +326,13 @@ func TestValidationCoversEveryRoute(t *testing.T) {
 	})
 }
 
-// loseAndRestore returns a new cluster that has run prepare and a restore, and that command's output.
-func (f *fixture) loseAndRestore(prepare func(*fixture)) (*fixture, string) {
+// restoreElsewhere returns a new cluster that has run prepare and a restore, and that command's result.
+func (f *fixture) restoreElsewhere(prepare func(*fixture)) (*fixture, world.Result) {
 	from, cluster := f.Cluster.Bucket.URL, f.Client.Cluster()
 	f.PowerLoss(f.Running()...)
 	next := f.newCluster(setup{bucket: true})
 	prepare(next)
-	return next, next.run("restore", "--yes", "--from", from, "--cluster", cluster)
+	return next, next.RunCommand(f.within(world.Patience), "restore", "--yes", "--from", from, "--cluster", cluster)
 }
 
 func TestUploadedRecordsDecodeAfterARestore(t *testing.T) {
@@ -356,7 +361,8 @@ func TestUploadedRecordsDecodeAfterARestore(t *testing.T) {
 			objects, err := f.Cluster.Bucket.Objects(f.ctx)
 			return err == nil && strings.Count(fmt.Sprint(objects), ".schemas:") == 2
 		})
-		next, _ := f.loseAndRestore(func(*fixture) {})
+		next, result := f.restoreElsewhere(func(*fixture) {})
+		f.must(result.Err())
 		next.requireOrders(0, 1, 2, 3, 4, 5, 6, 7)
 		if v, err := next.registry().GetVersion(f.ctx, valueSubject, 8, false); err != nil || v.ID != ids[7] {
 			f.t.Errorf("the last version is %v: %v", v, err)
@@ -372,7 +378,7 @@ func TestRestoreKeepsTheTargetsSubjectsAndReportsConflicts(t *testing.T) {
 		f.importSchema("imported", 7, orderSchema("source's 7"))
 		f.run("tiering", "flush")
 		var own int32
-		next, output := f.loseAndRestore(func(next *fixture) {
+		next, result := f.restoreElsewhere(func(next *fixture) {
 			own = next.register(valueSubject, orderSchema("target"))
 			next.importSchema("own", 7, orderSchema("target's 7"))
 		})
@@ -382,8 +388,8 @@ func TestRestoreKeepsTheTargetsSubjectsAndReportsConflicts(t *testing.T) {
 		seven, err := next.registry().GetSchema(f.ctx, 7)
 		f.must(err)
 		if latest.ID != own || !strings.Contains(seven.Text, "target's 7") ||
-			!strings.Contains(output, "restore those into another cluster: [7]") {
-			f.t.Errorf("the latest version is %v, schema 7 is %v, and the output is:\n%s", latest, seven, output)
+			result.ExitCode != 7 || !strings.Contains(result.Stderr, "restore those into another cluster: [7]") {
+			f.t.Errorf("the latest version is %v, schema 7 is %v, and the result is %+v", latest, seven, result)
 		}
 	})
 }
