@@ -30,6 +30,7 @@ import (
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
@@ -228,7 +229,7 @@ func limitsPage(*testing.T) string {
 		schema.LimitBytes, schema.LimitReferences, schema.LimitNesting, schema.LimitDepth, schema.LimitSteps,
 		schema.LimitJSON, registry.LimitSubject, registry.LimitVersions, avro.LimitName, protobuf.LimitName,
 		jsonschema.LimitNumber, jsonschema.LimitExponent, jsonschema.LimitPatternBytes, jsonschema.LimitPatternSize,
-		jsonschema.LimitApplied,
+		jsonschema.LimitApplied, rest.LimitRequest, rest.LimitListed,
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		topicconfig.LimitLabels, topicconfig.LimitLabelKey, topicconfig.LimitLabelValue,
 	} {
