@@ -6,10 +6,11 @@ import pytest
 from fake import FakeBroker, Refusal, Serve
 from protobuf.wkt import Timestamp
 
-from malachi import AsyncClient, Client, Consumer, Filter, Gap, MalachiError
+from malachi import AsyncClient, Client, Consumer, Filter, Gap, GroupConsumer, MalachiError, SchemaUse
 from malachi._records import to_payload as data
 from malachi.v1.common_pb import Header
 from malachi.v1.fetch_pb import (
+    DecodeReport,
     FetchedRecord,
     FetchRequest,
     FetchResponse,
@@ -140,3 +141,30 @@ def test_bad_keys_and_filters_are_refused(serve: Serve) -> None:
         for function, arguments in calls:
             with pytest.raises(MalachiError, match="INVALID_ARGUMENT"):
                 function(**arguments)
+
+
+def test_decode_gives_each_record_its_schemas_and_fails_if_ignored(
+    serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    records = [FetchedRecord(key=data(b"k"), value_schema=SchemaUse(id=8, type="AVRO"))]
+    report = DecodeReport(failed=1, reason="unknown")
+    broker = serve_pages(
+        serve,
+        ReadLastResponse(records=records, scanned_bytes=1, decoding=DecodeReport()),
+        FetchResponse(records=records, scanned_bytes=1, decoding=report, cursor="1"),
+        FetchResponse(scanned_bytes=1, cursor="2"),
+    )
+    with Client(broker.url) as client:
+        record = client.get("t", "k", decode=True)
+        assert record
+        assert (record.key_schema, record.value_schema) == (None, SchemaUse(id=8, type="AVRO"))
+        consumer = iter(Consumer(client, "t", decode=True, filter=Filter(contains="x")))
+        assert next(consumer).value_schema == record.value_schema
+        with pytest.raises(MalachiError, match="ignored decode"):
+            next(consumer)
+        with pytest.raises(MalachiError, match="needs the stored bytes"):
+            GroupConsumer(client, "t", "g", decode=True).handle(print, dead_letter_topic="d")
+    bodies = {call.method: call.body for call in broker.calls}
+    assert ReadLastRequest.from_binary(bodies["ReadLast"]).decode
+    assert FetchRequest.from_binary(bodies["Fetch"]).decode
+    assert "can miss records that cannot be decoded: unknown" in caplog.text

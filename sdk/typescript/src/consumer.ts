@@ -145,10 +145,10 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   }
 
   async #request(cursor: string, end: string, options: CallOptions): Promise<FetchResponse> {
-    const { maxRecords = 0, maxBytes = 0, failOnGap = false } = this.#options;
+    const { maxRecords = 0, maxBytes = 0, failOnGap = false, decode = false } = this.#options;
     const waitMs = end ? 0 : pollWaitMs;
     const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "", filter: this.#matcher?.message };
-    const request = { ...position, maxRecords, maxBytes, failOnGap, waitMs, encoding: Encoding.DATA };
+    const request = { ...position, maxRecords, maxBytes, failOnGap, decode, waitMs, encoding: Encoding.DATA };
     const attemptMs = this.#connection.requestTimeoutMs + waitMs;
     return (await this.#connection.unary(this.#fetchMethod, request, { ...options, attemptMs })).message;
   }

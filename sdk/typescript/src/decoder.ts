@@ -2,10 +2,10 @@
  * Decodes the records of a page with the `DATA` encoding. This is the consumer's hot path: the
  * generated code would allocate twice as many objects, and do so before the next page is requested.
  */
-import type { DescMessage, DescMethodUnary } from "@bufbuild/protobuf";
+import { type DescMessage, type DescMethodUnary, fromBinary } from "@bufbuild/protobuf";
 import { BinaryReader } from "@bufbuild/protobuf/wire";
-import { type FetchResponse, FetchResponseSchema, ReadLastResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
-import type { ConsumerRecord, EncodedPage } from "./types.js";
+import { FetchResponseSchema, ReadLastResponseSchema, SchemaUseSchema } from "./gen/malachi/v1/fetch_pb.js";
+import type { ConsumerRecord, EncodedPage, RecordSchema } from "./types.js";
 
 /** Field numbers in proto/malachi/v1. The tests encode the input with the generated code. */
 const field = {
@@ -18,6 +18,8 @@ const field = {
   id: 6,
   tombstone: 8,
   partition: 9,
+  keySchema: 11,
+  valueSchema: 12,
   data: 1,
   null: 3,
 } as const;
@@ -51,7 +53,7 @@ function hideRecords<T extends DescMessage>(schema: T): T {
   };
 }
 
-export function hasRecords({ $unknown = [] }: FetchResponse): boolean {
+export function hasRecords({ $unknown = [] }: EncodedPage): boolean {
   return $unknown.some(({ no }) => no === field.records);
 }
 
@@ -73,6 +75,7 @@ function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecor
   let value: Uint8Array = empty;
   let [time, appendTime, id, tombstone] = [0, 0, "", false];
   let partition: number | undefined;
+  let schemas: Pick<ConsumerRecord, "keySchema" | "valueSchema"> | undefined;
   let encodedTime: Uint8Array | undefined;
   for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
     const tag = reader.uint32();
@@ -88,12 +91,20 @@ function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecor
     else if (tag >>> 3 === field.id) id = reader.string();
     else if (tag >>> 3 === field.tombstone) tombstone = reader.bool();
     else if (tag >>> 3 === field.partition) partition = reader.int32();
+    else if (tag >>> 3 === field.keySchema) schemas = { ...schemas, keySchema: readSchema(reader) };
+    else if (tag >>> 3 === field.valueSchema) schemas = { ...schemas, valueSchema: readSchema(reader) };
     else skip(reader, tag);
   }
   let record: ConsumerRecord = { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
   if (encodedTime) exactTimes.set(record.time, { encoded: encodedTime, ms: time });
   if (partition !== undefined) record = { ...record, partition };
+  if (schemas) record = { ...record, ...schemas };
   return tombstone ? { ...record, tombstone } : record;
+}
+
+function readSchema(reader: BinaryReader): RecordSchema {
+  const { id, type, error } = fromBinary(SchemaUseSchema, reader.bytes());
+  return { id, type, error };
 }
 
 function readHeader(reader: BinaryReader): ConsumerRecord["headers"][number] {

@@ -31,6 +31,7 @@ export class Matcher {
   readonly message: FilterMessage;
   readonly #matches: (record: ConsumerRecord) => boolean;
   readonly #hasTimes: boolean;
+  #hasWarned = false;
 
   constructor(filter: Filter) {
     checkShape(filter);
@@ -68,6 +69,10 @@ export class Matcher {
 
   /** Like {@link openPage}, but it applies the filter if the broker is too old to have done so. */
   openPage(page: EncodedPage, options: PageOptions, logger: Logger): ConsumerRecord[] {
+    if (page.decoding?.failed && this.message.contains && !this.#hasWarned) {
+      this.#hasWarned = true;
+      logger.warn(`the search can miss records that cannot be decoded: ${page.decoding.reason}`);
+    }
     if (page.scannedBytes !== undefined) return openPage(page, options, logger);
     return openPage(page, options, logger, this.#hasTimes).filter(this.#matches);
   }

@@ -169,6 +169,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   async handle(handler: Handler, options: HandleOptions = {}): Promise<void> {
     if (this.#config.manual) throw invalid('handle commits by itself: remove commit: "manual", or use a loop');
     const retrier = new Retrier(this.#client, this.#group, handler, options, this.#options.signal);
+    if (options.deadLetterTopic) this.#checkDeadLetters();
     // Per range, the ID of the last announced record for which the handler succeeded.
     const succeeded = new Map<string, string>();
     try {
@@ -213,6 +214,10 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
+  #checkDeadLetters(): void {
+    if (this.#options.decode) throw invalid("a dead letter needs the stored bytes: remove decode, or the dead letters");
+  }
+
   /** Returns false if it has ended the membership, because only the group knows where to continue. */
   async #transactPage(membership: Membership, fill: (out: Output) => unknown): Promise<boolean> {
     const { state } = membership;
@@ -222,8 +227,10 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     const run = async (): Promise<void> => {
       await fill({
         add: (topic, record) => draft.add(topic, record),
-        addDeadLetter: (topic, record, cause) =>
-          draft.add(topic, makeDeadLetter(this.#group, record, 1, cause, this.#connection.logger)),
+        addDeadLetter: (topic, record, cause) => {
+          this.#checkDeadLetters();
+          draft.add(topic, makeDeadLetter(this.#group, record, 1, cause, this.#connection.logger));
+        },
       });
       handler.returned = true;
     };
@@ -395,10 +402,17 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   };
 
   async #startPoll(loop: Loop, request: Request): Promise<void> {
-    const { maxRecords = 500, maxBytes = 0, failOnGap = false, exitAtEnd = false, signal } = this.#options;
+    const {
+      maxRecords = 500,
+      maxBytes = 0,
+      failOnGap = false,
+      decode = false,
+      exitAtEnd = false,
+      signal,
+    } = this.#options;
     const { membership, interrupt } = loop;
     const page = { maxRecords, maxBytes, failOnGap, encoding: Encoding.DATA, waitMs: exitAtEnd ? 0 : pollWaitMs };
-    const fields = { ...this.#join, ...page, end: loop.end, wantAtTail: exitAtEnd };
+    const fields = { ...this.#join, ...page, decode, end: loop.end, wantAtTail: exitAtEnd };
     loop.poll?.abort.abort();
     loop.poll = undefined;
     if (!request.member) {

@@ -14,6 +14,7 @@ export { CompactionService } from "./gen/malachi/v1/compaction_pb.js";
 export { FetchService } from "./gen/malachi/v1/fetch_pb.js";
 export { GroupService } from "./gen/malachi/v1/group_pb.js";
 export { ProduceService } from "./gen/malachi/v1/produce_pb.js";
+export { SchemaService } from "./gen/malachi/v1/schema_pb.js";
 export { TransactionService } from "./gen/malachi/v1/transaction_pb.js";
 export { type BatchOptions, GroupConsumer, type GroupOptions, type Output, type ProcessHandler } from "./group.js";
 export type { HandleOptions, Handler } from "./handler.js";
@@ -23,5 +24,5 @@ export { type EnqueueOptions, Producer, type ProducerOptions } from "./producer.
 export { type PageOptions, text } from "./records.js";
 export type { Tracer } from "./tracer.js";
 export { NamedProducer, transact, type Write } from "./transaction.js";
-export type { ConsumerRecord, Header } from "./types.js";
+export type { ConsumerRecord, Header, RecordSchema } from "./types.js";
 export type { Abortable } from "./wait.js";

@@ -9,7 +9,7 @@ import { checkPageOptions, type PageOptions } from "./records.js";
 import type { ConsumerRecord } from "./types.js";
 import type { Abortable } from "./wait.js";
 
-export type GetOptions = Pick<PageOptions, "failOnGap" | "onGap"> & Abortable;
+export type GetOptions = Pick<PageOptions, "failOnGap" | "onGap" | "decode"> & Abortable;
 
 /** The page size for a broker that ignores filters. */
 const maxCount = 1000;
@@ -22,11 +22,11 @@ export async function findLast(
   key: Uint8Array,
   options: GetOptions,
 ): Promise<ConsumerRecord | undefined> {
-  const { signal, failOnGap } = checkPageOptions(options);
+  const { signal, failOnGap, decode = false } = checkPageOptions(options);
   const matcher = new Matcher({ key });
   if (connection.needsDiscovery) await connection.unary(FetchService.method.getCursor, { topic }, { signal });
   for (let before = "", count = 1; ;) {
-    const request = { topic, before, count, filter: matcher.message, encoding: Encoding.DATA };
+    const request = { topic, before, count, decode, filter: matcher.message, encoding: Encoding.DATA };
     const { message: page } = await connection.unary(readLast, request, { signal });
     const lost = page.gaps.find(({ kind }) => kind === Gap_Kind.LOST);
     if (lost && failOnGap) {

@@ -7,6 +7,16 @@ export interface Header {
   null?: boolean | undefined;
 }
 
+/** The schema that a key or value names. */
+export interface RecordSchema {
+  /** 0 if it is named by a GUID that is not known. */
+  readonly id: number;
+  /** AVRO, PROTOBUF or JSON; empty if the schema is not known. */
+  readonly type: string;
+  /** Why the record has the stored bytes instead of JSON; empty if they were decoded. */
+  readonly error: string;
+}
+
 /** A stored record. Its arrays are views that keep their page in memory. */
 export interface ConsumerRecord {
   readonly key: Uint8Array | undefined;
@@ -23,6 +33,10 @@ export interface ConsumerRecord {
   readonly tombstone?: boolean;
   /** The Kafka partition that holds the record, unless the topic is elastic. Producers ignore it. */
   readonly partition?: number;
+  /** With `decode`: set if the key names a schema. */
+  readonly keySchema?: RecordSchema | undefined;
+  /** With `decode`: set if the value names a schema. */
+  readonly valueSchema?: RecordSchema | undefined;
 }
 
 /** A response of a method from `withEncodedRecords`. */

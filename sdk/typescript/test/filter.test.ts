@@ -8,7 +8,7 @@ import {
   ReadLastRequestSchema,
   ReadLastResponseSchema,
 } from "../src/gen/malachi/v1/fetch_pb.js";
-import { Client, Code, Consumer, type Filter, Gap_Kind, Reason, text } from "../src/index.js";
+import { Client, Code, Consumer, type Filter, Gap_Kind, GroupConsumer, Reason, text } from "../src/index.js";
 import { fakeFetch, refuse, reply } from "./fake.js";
 
 const data = (value: string) => ({ form: { case: "data", value: new TextEncoder().encode(value) } }) as const;
@@ -111,4 +111,32 @@ test("get reports a trimmed partition", async () => {
   await client.get("t", "k");
   await assert.rejects(client.get("t", "k", { failOnGap: true }), { reason: Reason.DATA_TRIMMED });
   assert.deepEqual(warnings, ["malachi: a newer record of the key may have been trimmed from range r"]);
+});
+
+test("decode gives each record its schemas, and fails if the broker ignores it", async () => {
+  const [keySchema, valueSchema] = [
+    { id: 7, type: "", error: "unknown" },
+    { id: 8, type: "AVRO", error: "" },
+  ];
+  const found = { records: [{ ...keyed("k", "a"), keySchema, valueSchema }], scannedBytes: 1n };
+  const decoding = { failed: 1, reason: "unknown" };
+  const { client, bodies, warnings } = serve(
+    last({ ...found, decoding }),
+    page({ ...found, decoding, cursor: "1" }),
+    page({ scannedBytes: 1n, cursor: "2" }),
+  );
+  const record = await client.get("t", "k", { decode: true });
+  assert.deepEqual([record?.keySchema, record?.valueSchema], [keySchema, valueSchema]);
+  const pages = new Consumer(client, "t", { decode: true, filter: { contains: "x" } }).pages();
+  assert.equal((await pages.next()).value?.records[0]?.valueSchema?.id, 8);
+  await assert.rejects(pages.next(), { code: Code.Unimplemented });
+  assert.ok(fromBinary(ReadLastRequestSchema, bodies("ReadLast")[0] ?? Buffer.of()).decode);
+  assert.ok(fromBinary(FetchRequestSchema, bodies("Fetch")[0] ?? Buffer.of()).decode);
+  assert.match(warnings.join(), /can miss records that cannot be decoded: unknown/);
+
+  const member = new GroupConsumer(client, "t", "g", { decode: true });
+  await assert.rejects(
+    member.handle(() => undefined, { deadLetterTopic: "d" }),
+    /needs the stored bytes/,
+  );
 });

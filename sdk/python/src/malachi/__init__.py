@@ -13,6 +13,7 @@ from ._producer import AsyncProducer, Producer
 from ._records import NULL, Record
 from ._transaction import AsyncNamedProducer, NamedProducer, Output
 from .v1.common_pb import Gap, Reason
+from .v1.fetch_pb import SchemaUse
 
 __all__ = [
     "NULL",
@@ -37,5 +38,6 @@ __all__ = [
     "Producer",
     "Reason",
     "Record",
+    "SchemaUse",
     "Start",
 ]

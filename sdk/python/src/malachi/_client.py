@@ -16,6 +16,7 @@ from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
 from .v1.compaction_connect import CompactionServiceClient, CompactionServiceClientSync
 from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
 from .v1.group_connect import GroupServiceClient, GroupServiceClientSync
+from .v1.schema_connect import SchemaServiceClient, SchemaServiceClientSync
 from .v1.transaction_connect import TransactionServiceClient, TransactionServiceClientSync
 
 # The interceptor makes every call. Without this placeholder, a generated client would create an
@@ -32,6 +33,7 @@ class _HistoryOptions(TypedDict, total=False):
     max_bytes: int
     fail_on_gap: bool
     on_gap: OnGap
+    decode: bool
     cancel: Cancel | None
 
 
@@ -44,10 +46,18 @@ class Client(SyncClientBase):
         self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.schemas = SchemaServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.transactions = TransactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
     def get(
-        self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
+        self,
+        topic: str,
+        key: Data,
+        *,
+        fail_on_gap: bool = False,
+        on_gap: OnGap = None,
+        decode: bool = False,
+        cancel: Cancel | None = None,
     ) -> Record | None:
         """Return the last record of a key, or None if the topic retains none.
 
@@ -55,7 +65,7 @@ class Client(SyncClientBase):
         For a deleted key, it returns the tombstone, whose ID `produce_if` needs to create it again.
         The other arguments are as in `BaseConsumer`.
         """
-        return run(find_last(self._connection, topic, key, fail_on_gap, on_gap, cancel))
+        return run(find_last(self._connection, topic, key, fail_on_gap, on_gap, decode, cancel))
 
     def history(self, topic: str, key: Data, **options: Unpack[_HistoryOptions]) -> Consumer:
         """Return a consumer of a key's records, oldest first, with `exit_at_end`."""
@@ -109,13 +119,21 @@ class AsyncClient(AsyncClientBase):
         self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.schemas = SchemaServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.transactions = TransactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
 
     async def get(
-        self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
+        self,
+        topic: str,
+        key: Data,
+        *,
+        fail_on_gap: bool = False,
+        on_gap: OnGap = None,
+        decode: bool = False,
+        cancel: Cancel | None = None,
     ) -> Record | None:
         """`Client.get` for asyncio."""
-        return await find_last(self._connection, topic, key, fail_on_gap, on_gap, cancel)
+        return await find_last(self._connection, topic, key, fail_on_gap, on_gap, decode, cancel)
 
     def history(self, topic: str, key: Data, **options: Unpack[_HistoryOptions]) -> AsyncConsumer:
         """`Client.history` for `async for`."""

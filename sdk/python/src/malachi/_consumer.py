@@ -77,6 +77,8 @@ class BaseConsumer:
         max_bytes: Maximum payload bytes per page.
         fail_on_gap: Raise DATA_TRIMMED or DATA_LOST instead of skipping a gap.
         on_gap: Called when records no longer exist. By default, LOST and COMPACTED are logged.
+        decode: Have the broker turn keys and values that have a schema into JSON text, which a
+            filter's `contains` then searches. A filter's key still matches the stored bytes.
         cancel: Setting it makes the loop raise an error with the code CANCELED.
 
     Attributes:
@@ -99,6 +101,7 @@ class BaseConsumer:
         max_bytes: int = 1 << 20,
         fail_on_gap: bool = False,
         on_gap: Callable[[Gap], object] | None = None,
+        decode: bool = False,
         cancel: Cancel | None = None,
     ) -> None:
         check_type("cursor", cursor, str | None, "a string")
@@ -120,6 +123,7 @@ class BaseConsumer:
             max_bytes=max_bytes,
             fail_on_gap=fail_on_gap,
             encoding=Encoding.DATA,
+            decode=decode,
             want_at_tail=exit_at_end,
             wait_ms=0 if exit_at_end else POLL_WAIT_MS,
         )
@@ -142,7 +146,7 @@ class BaseConsumer:
             self.cursor = finished.cursor
         while True:
             page = await self._fetch()
-            records = await open_page(self._connection.runtime, page, self._on_gap, self._filter)
+            records = await open_page(self._connection.runtime, page, self._on_gap, self._request.decode, self._filter)
             # If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
             if records or (self._filter and page.cursor != self.cursor):
                 return Page(records, page.cursor)

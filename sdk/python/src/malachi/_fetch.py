@@ -38,9 +38,14 @@ async def get_cursor(
 
 
 async def open_page(
-    runtime: Runtime, page: FetchResponse | ReadLastResponse, on_gap: OnGap, filter: Filter | None = None
+    runtime: Runtime, page: FetchResponse | ReadLastResponse, on_gap: OnGap, decode: bool, filter: Filter | None = None
 ) -> list[Record]:
     """Report the gaps of a page with the DATA encoding, and return its matching records."""
+    if decode and page.decoding is None and (page.records or page.has_field("scanned_bytes")):
+        raise MalachiError(Code.UNIMPLEMENTED, "the broker has ignored decode: upgrade it to 0.5.0 or later")
+    if filter and filter._contains and page.decoding and page.decoding.failed and not filter._has_warned:
+        filter._has_warned = True
+        logger.warning("the search can miss records that cannot be decoded: %s", page.decoding.reason)
     for gap in page.gaps:
         if on_gap:
             await runtime.resolve(on_gap(gap))
@@ -57,7 +62,7 @@ async def open_page(
 
 
 async def find_last(
-    connection: Connection, topic: str, key: Data, fail_on_gap: bool, on_gap: OnGap, cancel: Cancel | None
+    connection: Connection, topic: str, key: Data, fail_on_gap: bool, on_gap: OnGap, decode: bool, cancel: Cancel | None
 ) -> Record | None:
     """Search backwards until the key is found or the start of the topic is reached."""
     check_type("topic", topic, str, "a string")
@@ -65,7 +70,7 @@ async def find_last(
     by_key = filter_by_key(key)
     if connection.needs_discovery:
         await get_cursor(connection, topic, None, cancel)
-    request = ReadLastRequest(topic=topic, count=1, filter=by_key._wire, encoding=Encoding.DATA)
+    request = ReadLastRequest(topic=topic, count=1, filter=by_key._wire, encoding=Encoding.DATA, decode=decode)
     while True:
         page = await connection.call(_READ_LAST, request, cancel=cancel)
         if fail_on_gap and (lost := [gap.range for gap in page.gaps if gap.kind == Gap.Kind.LOST]):
@@ -74,7 +79,7 @@ async def find_last(
         if fail_on_gap and any(gap.kind == Gap.Kind.TRIMMED for gap in page.gaps):
             message = "the key's last record may have been trimmed: omit fail_on_gap to get an older one"
             raise MalachiError(Code.DATA_LOSS, message, reason=Reason.DATA_TRIMMED)
-        if records := await open_page(connection.runtime, page, on_gap, by_key):
+        if records := await open_page(connection.runtime, page, on_gap, decode, by_key):
             return records[-1]
         if not page.has_older:
             return None

@@ -35,6 +35,7 @@ class Filter:
         self._key = _optional_bytes("key", key)
         self._prefix = _optional_bytes("key_prefix", key_prefix)
         self._contains = _optional_bytes("contains", contains)
+        self._has_warned = False  # about records that a search could not decode
         self._headers: list[tuple[str, bytes | None]] = []
         check_type("headers", headers, Iterable, "a dict or a list of pairs")
         for header in headers.items() if isinstance(headers, Mapping) else headers:

@@ -81,6 +81,7 @@ class BaseGroupConsumer:
         max_bytes: int = 1 << 20,
         fail_on_gap: bool = False,
         on_gap: Callable[[Gap], object] | None = None,
+        decode: bool = False,
         cancel: Cancel | None = None,
     ) -> None:
         check_type("group", group, str, "a string")
@@ -113,6 +114,7 @@ class BaseGroupConsumer:
             fail_on_gap=fail_on_gap,
             want_at_tail=exit_at_end,
             encoding=Encoding.DATA,
+            decode=decode,
         )
         self._closed = self._stopping = self._in_with = False
         self._end = ""  # with exit_at_end, where the latest loop ends
@@ -238,7 +240,7 @@ class BaseGroupConsumer:
             return
         page = response.page or FetchResponse(cursor=request.cursor)
         self._idle_polls = self._idle_polls + 1 if page.cursor == request.cursor else 0
-        records = await open_page(self._runtime, page, self._on_gap)
+        records = await open_page(self._runtime, page, self._on_gap, self._template.decode)
         last = self._exit_at_end and bool(page.at_tail) and not (response.assignment and response.assignment.coming)
         accepted = Page(page.cursor, records, locate_records(page), bool(page.gaps), response.split_pending, last)
         with current.lock:

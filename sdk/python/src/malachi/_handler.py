@@ -12,7 +12,7 @@ from ._errors import MalachiError, check_count, check_range, check_type, invalid
 from ._grouploop import BaseGroupConsumer
 from ._member import Precaution, Shape, Slice
 from ._producer import BaseProducer
-from ._records import Record, encode_dead_letter, logger
+from ._records import NO_DECODED_LETTERS, Record, encode_dead_letter, logger
 from ._runtime import NotAwaitedError
 from ._wait import Throttle, raise_if_canceled
 from .v1.produce_pb import GetRoutesRequest
@@ -42,6 +42,8 @@ class Handling:
             raise invalid('handle commits automatically: remove commit="manual"')
         if dead_letter_topic == member._topic:
             raise invalid("dead_letter_topic is the topic that the member reads: use another")
+        if dead_letter_topic and member._template.decode:
+            raise invalid(NO_DECODED_LETTERS)
         self._member = member
         self._handler = handler
         self._max_attempts = max_attempts

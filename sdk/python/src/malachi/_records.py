@@ -12,7 +12,7 @@ from protobuf.wkt import Timestamp
 from ._errors import MalachiError, check_count, check_type, invalid
 from .v1 import common_pb
 from .v1.common_pb import Header, Payload, Reason
-from .v1.fetch_pb import FetchedRecord
+from .v1.fetch_pb import FetchedRecord, SchemaUse
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
@@ -22,6 +22,7 @@ _FRAMING_BYTES = 40
 _MAX_BYTES, _MAX_HEADERS = 1 << 20, 64
 _DEAD_LETTER_PREFIX = "malachi-dead-letter-"
 _MAX_ERROR_BYTES = 1024
+NO_DECODED_LETTERS = "a dead letter needs the stored bytes: remove decode, or the dead letters"
 
 logger = logging.getLogger("malachi")
 
@@ -81,6 +82,16 @@ class Record:
     def partition(self) -> int | None:
         """The Kafka partition that holds the record, or None if the topic is elastic."""
         return self._wire.partition if self._wire.has_field("partition") else None
+
+    @property
+    def key_schema(self) -> SchemaUse | None:
+        """With `decode`, the key's schema. The key is JSON unless that has an `error`."""
+        return self._wire.key_schema
+
+    @property
+    def value_schema(self) -> SchemaUse | None:
+        """Like `key_schema`, for the value."""
+        return self._wire.value_schema
 
     def __repr__(self) -> str:
         content = "tombstone=True" if self.tombstone else f"value={self.value!r}"
@@ -158,6 +169,8 @@ def encode_dead_letter(
     topic: str, group: str, record: Record, attempts: int, cause: Exception | str
 ) -> tuple[common_pb.Record, int]:
     """Like `encode_record`. It adds headers about the failure, or logs them if there is no room."""
+    if any(schema and not schema.error for schema in (record.key_schema, record.value_schema)):
+        raise invalid(NO_DECODED_LETTERS)
     reason = cause if isinstance(cause, str) else f"{type(cause).__name__}: {cause}"
     values = {
         "topic": topic,
