@@ -133,7 +133,7 @@ func violations(all []pkg) (out []string) {
 	// To the Terraform provider.
 	known := []string{
 		"client", "storage", "storage/partition", "services/transport", "services/controlplane/metadata",
-		"services/access",
+		"services/access", "storage/schema", "storage/schema/formats", "storage/schema/registry",
 	}
 	for _, p := range all {
 		from := strings.TrimPrefix(p.ImportPath, module+"/")

@@ -271,7 +271,7 @@ func callIfReachable[Resp any](
 	if c.offlineReason = silent; !c.warnedOffline {
 		c.warnedOffline = true
 		diags.AddWarning("planned without a broker: "+silent,
-			"Name conflicts, policy validity and data loss were not checked. The apply needs a broker.")
+			"Name conflicts, policies, schemas and data loss were not checked. The apply needs a broker.")
 	}
 	return resp, false, nil
 }

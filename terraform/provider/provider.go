@@ -91,6 +91,7 @@ func (malachi) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		func() resource.Resource { return &topic{} }, func() resource.Resource { return &policy{} },
 		func() resource.Resource { return &group{} }, func() resource.Resource { return &user{} },
+		func() resource.Resource { return &subject{} },
 	}
 }
 

@@ -77,6 +77,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				"Patterns of transactional IDs to use, as a Kafka producer or a named native one. "+
 					"Needs feature level 19.",
 			),
+			"subject": grantSet(access.Subject, "Patterns of schema subjects to change. Needs feature level 20."),
 			"cluster": schema.StringAttribute{
 				Optional: true, Validators: parsedBy(parseRole),
 				Description: "Role on the whole cluster: `view`, `operate` or `admin`.",
@@ -147,10 +148,12 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 		text, _ := element.(types.String) // empty if it is unknown
 		planned.Claims = append(planned.Claims, text.ValueString())
 	}
-	var transactions types.Set
-	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("transaction"), &transactions)...)
-	if len(transactions.Elements()) > 0 {
-		planned.Grants = access.Grants{{Action: access.Transaction}}
+	for _, action := range []access.Action{access.Transaction, access.Subject} {
+		var patterns types.Set
+		resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root(action.String()), &patterns)...)
+		if len(patterns.Elements()) > 0 {
+			planned.Grants = append(planned.Grants, access.Grant{Action: action})
+		}
 	}
 	if planned.Level() > usersLevel {
 		u.cluster.requireLevel(ctx, planned.Level(), &resp.Diagnostics)

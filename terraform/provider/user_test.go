@@ -66,6 +66,7 @@ resource "malachi_user" "shop" {
   ranges     = 64
 
   transaction = ["billing-*"]
+  subject     = ["shop.*"]
 }
 data "malachi_cluster" "this" {}
 output "mode" {
@@ -80,7 +81,7 @@ output "mode" {
 		Grants: &v1.Grants{
 			Write: []string{"audit", "shop.*"}, Consume: []string{"shop.orders/billing"}, Manage: []string{"shop.*"},
 			Group: []string{"billing"}, Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,
-			Transaction: []string{"billing-*"},
+			Transaction: []string{"billing-*"}, Subject: []string{"shop.*"},
 		},
 		Keys: []*v1.ApiKey{
 			{

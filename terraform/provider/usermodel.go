@@ -23,6 +23,7 @@ type userModel struct {
 	Consume     []string     `tfsdk:"consume"`
 	Group       []string     `tfsdk:"group"`
 	Transaction []string     `tfsdk:"transaction"`
+	Subject     []string     `tfsdk:"subject"`
 	Manage      []string     `tfsdk:"manage"`
 	Policy      []string     `tfsdk:"policy"`
 	Cluster     types.String `tfsdk:"cluster"`
@@ -90,7 +91,7 @@ func (m userModel) toAPI() (*v1.User, error) {
 		Name: m.Name, Oidc: m.OIDC,
 		Grants: &v1.Grants{
 			Write: m.Write, Read: m.Read, Consume: m.Consume, Manage: m.Manage, Policy: m.Policy, Cluster: role,
-			Group: m.Group, Transaction: m.Transaction,
+			Group: m.Group, Transaction: m.Transaction, Subject: m.Subject,
 		},
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: write, ReadBytesPerSecond: read, OpenCalls: uint32(m.OpenCalls.ValueInt64()),
@@ -115,6 +116,7 @@ func (m userModel) refreshedFrom(u *v1.User) userModel {
 		Consume:     refreshList(m.Consume, g.GetConsume()),
 		Group:       refreshList(m.Group, g.GetGroup()),
 		Transaction: refreshList(m.Transaction, g.GetTransaction()),
+		Subject:     refreshList(m.Subject, g.GetSubject()),
 		Manage:      refreshList(m.Manage, g.GetManage()),
 		Policy:      refreshList(m.Policy, g.GetPolicy()),
 		OIDC:        refreshList(m.OIDC, u.GetOidc()),
