@@ -5,7 +5,7 @@ const broker = process.env.MALACHI_SERVER ?? "http://127.0.0.1:4040";
 export default defineConfig({
   base: "./", // so that a proxy can serve the broker under a path
   resolve: { dedupe: ["@bufbuild/protobuf"] },
-  server: { proxy: { "/malachi.v1.": broker }, fs: { allow: [".."] } },
+  server: { proxy: { "/malachi.v1.": broker, "/registry/": broker }, fs: { allow: [".."] } },
   build: {
     outDir: "../gen/console/dist",
     emptyOutDir: true,

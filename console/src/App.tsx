@@ -2,6 +2,7 @@ import { AccessMode } from "@malachilog/client/v1/access_pb";
 import { useQuery } from "@tanstack/react-query";
 import {
   Activity,
+  Braces,
   GitCommitHorizontal,
   KeyRound,
   Layers,
@@ -22,12 +23,15 @@ import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
 import { visible } from "./lib/format";
 import { useHashPath } from "./lib/location";
-import { groupOfPath } from "./lib/paths";
+import { nameOfPath } from "./lib/paths";
 import { toggleTheme } from "./lib/theme";
 import { Overview } from "./overview/Overview";
 import { HealthLink } from "./overview/Verdict";
 import { Policies } from "./policies/Policies";
 import { Policy } from "./policies/Policy";
+import { SchemaById } from "./schemas/Schema";
+import { Subject } from "./schemas/Subject";
+import { Subjects } from "./schemas/Subjects";
 import { Topic } from "./topics/Topic";
 import { Topics } from "./topics/Topics";
 import { Transactions } from "./transactions/Transactions";
@@ -78,6 +82,7 @@ function Shell({ error }: { error: Error | null }): ReactNode {
           {caller.can("view") && item("/", "Overview", Activity)}
           {item("/topics", "Topics", Layers)}
           {caller.canSeeAnyGroup && item("/groups", "Consumer groups", Users)}
+          {item("/schemas", "Schemas", Braces)}
           {caller.can("view") && item("/transactions", "Transactions", GitCommitHorizontal)}
           {caller.canSeePolicies && item("/policies", "Policies", SlidersHorizontal)}
           {item("/access", "Access", KeyRound)}
@@ -120,7 +125,10 @@ function Routes(): ReactNode {
       <Route path="/topics" component={Topics} />
       <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
       <Route path="/groups" component={Groups} />
-      <Route path="/groups/:topic/:group">{({ topic }) => <Group topic={topic} group={groupOfPath(path)} />}</Route>
+      <Route path="/groups/:topic/:group">{({ topic }) => <Group topic={topic} group={nameOfPath(path)} />}</Route>
+      <Route path="/schemas" component={Subjects} />
+      <Route path="/schemas/subjects/:subject">{() => <Subject name={nameOfPath(path)} />}</Route>
+      <Route path="/schemas/ids/:id">{({ id }) => <SchemaById id={id} />}</Route>
       <Route path="/transactions" component={Transactions} />
       <Route path="/policies" component={Policies} />
       <Route path="/policies/:name">{({ name }) => <Policy name={name} />}</Route>

@@ -26,6 +26,7 @@ test("an empty cluster leads to the first record, by keyboard", async ({ ui, pag
     await page.keyboard.type(text);
     await page.keyboard.press("Tab");
   }
+  await expect(ui.dialog.getByRole("button", { name: "Produce" })).toBeEnabled(); // once it knows of no schema
   await ui.dialog.getByRole("button", { name: "Produce" }).press("Enter");
   await ui.button("Done").press("Enter");
   await expect(ui.records).toHaveText([/annhello5 B$/]);

@@ -280,6 +280,7 @@ test("a user with few grants is offered only those", async ({ ui, page, cluster 
   await expect(page.getByRole("navigation", { name: "Main" }).getByRole("link")).toHaveText([
     "Topics",
     "Consumer groups",
+    "Schemas",
     "Access",
   ]);
   await expect(ui.rows("topics")).toHaveText([/^shop\.orders/]);

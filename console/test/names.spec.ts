@@ -3,7 +3,7 @@ import { AccessMode, WhoAmIResponseSchema } from "@malachilog/client/v1/access_p
 import { expect, test } from "@playwright/test";
 import { Caller } from "../src/api/caller";
 import { visibleName } from "../src/lib/format";
-import { groupOfPath, groupPath } from "../src/lib/paths";
+import { nameOfPath, groupPath } from "../src/lib/paths";
 import { parsePatterns, printPatterns } from "../src/lib/patterns";
 import { parsePosition } from "../src/records/position";
 
@@ -13,9 +13,9 @@ test("any group name survives a URL and the form for grants", () => {
   for (const name of names) {
     const { hash } = new URL(`#${groupPath("orders", name)}`, "http://localhost/");
     expect(hash).not.toContain("?");
-    expect(groupOfPath(hash.slice(1))).toBe(name);
+    expect(nameOfPath(hash.slice(1))).toBe(name);
   }
-  expect(groupOfPath("/groups/orders/100%")).toBe("100%");
+  expect(nameOfPath("/groups/orders/100%")).toBe("100%");
   expect(parsePatterns(printPatterns(names))).toEqual(names);
   expect(parsePatterns(" a b,c ")).toEqual(["a", "b", "c"]);
   expect(visibleName(" a  b c\n\u202e")).toBe("␠a␠ b c␊\\u202e");

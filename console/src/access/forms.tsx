@@ -27,6 +27,7 @@ const hints = {
   consume: "TOPIC/GROUP; includes read",
   group: "Kafka groups; also needs consume",
   transaction: "Transactional IDs and named producers",
+  subject: "Schema subjects to change",
   manage: "Topics, without their records",
   policy: "Policies for managed topics",
 };

@@ -3,7 +3,7 @@ import type { ReactNode } from "react";
 import { visibleName } from "../lib/format";
 import { Badge } from "../ui/elements";
 
-export const actions = ["write", "read", "consume", "group", "transaction", "manage", "policy"] as const;
+export const actions = ["write", "read", "consume", "group", "transaction", "subject", "manage", "policy"] as const;
 
 export function listGrants(grants: Grants | undefined): string[] {
   const role = grants?.cluster ? [`cluster ${ClusterRole[grants.cluster].toLowerCase()}`] : [];

@@ -7,13 +7,18 @@ import {
 import { createContext, use } from "react";
 
 type Role = "view" | "operate" | "admin";
-type NamedAction = "write" | "read" | "consume" | "manage" | "policy";
+type NamedAction = "write" | "read" | "consume" | "manage" | "policy" | "subject";
 
 const roles = { view: ClusterRole.VIEW, operate: ClusterRole.OPERATE, admin: ClusterRole.ADMIN };
 
 function matches(pattern: string | undefined, name: string | undefined): boolean {
   if (pattern === undefined || name === undefined) return true;
   return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
+}
+
+/** Writes a name as grants have it. */
+function escapeName(name: string): string {
+  return name.replace(/[%*,"\p{Z}\p{C}]/gu, (c) => (c === "*" ? "%2A" : encodeURIComponent(c)));
 }
 
 /** Decides which actions to offer. The broker enforces the grants; this only mirrors them. */
@@ -29,7 +34,7 @@ export class Caller {
   }
 
   get mustSignIn(): boolean {
-    const useful: (Role | NamedAction)[] = ["view", "read", "write", "manage"];
+    const useful: (Role | NamedAction)[] = ["view", "read", "write", "manage", "subject"];
     return !this.signedIn && !useful.some((action) => this.can(action));
   }
 
@@ -61,6 +66,7 @@ export class Caller {
     if (mode !== AccessMode.ENFORCE || this.isAdmin) return true;
     if (!grants) return false;
     if (action === "view" || action === "operate" || action === "admin") return grants.cluster >= roles[action];
+    if (action === "subject") return grants.subject.some((pattern) => matches(pattern, name && escapeName(name)));
     return [...grants[action], ...(action === "read" ? grants.consume : [])].some((pattern) => {
       const [topics, groups] = pattern.split(/\/(.*)/s); // a group's name can have slashes
       return matches(topics, name) && matches(groups, group);

@@ -9,6 +9,7 @@ import {
   GroupService,
   type Logger,
   MalachiError,
+  SchemaService,
   TransactionService,
 } from "@malachilog/client";
 import { isRefusal, refreshSession } from "./oidc";
@@ -36,11 +37,15 @@ function sessionCredential(): Credential | undefined {
   let isFirst = true;
   return async () => {
     // A token that another client has obtained may have expired too, and the SDK asks only once.
-    // Clients share a renewal, because an issuer may accept each refresh token only once.
-    if (!isFirst) await (renewal ??= renew().finally(() => (renewal = undefined)));
+    if (!isFirst) await renewOnce();
     isFirst = false;
     return loadSession()?.token ?? "";
   };
+}
+
+/** Callers share a renewal, because an issuer may accept each refresh token only once. */
+function renewOnce(): Promise<void> {
+  return (renewal ??= renew().finally(() => (renewal = undefined)));
 }
 
 async function renew(): Promise<void> {
@@ -55,6 +60,19 @@ async function renew(): Promise<void> {
     if (isRefusal(cause)) throw new MalachiError(Code.Unauthenticated, "the issuer has ended the session");
     throw new RenewalPostponed(`Your sign-in could not be renewed: ${(cause as Error).message}`, { cause });
   }
+}
+
+/** Calls a route of the broker that is not an RPC. It renews a rejected sign-in once. */
+export async function fetchSignedIn(path: string, init: RequestInit): Promise<Response> {
+  const send = (): Promise<Response> => {
+    const [headers, session] = [new Headers(init.headers), loadSession()];
+    if (session) headers.set("Authorization", `Bearer ${session.token}`);
+    return fetch(serverUrl + path, { ...init, headers });
+  };
+  const response = await send();
+  if (response.status !== 401 || !loadSession()?.refreshToken) return response;
+  await renewOnce();
+  return send();
 }
 
 /** Gives up after a few seconds, so that the page can show the failure. */
@@ -72,6 +90,7 @@ export const admin = client.service(AdminService);
 export const compaction = client.service(CompactionService);
 export const fetcher = client.service(FetchService);
 export const groups = client.service(GroupService);
+export const schemas = client.service(SchemaService);
 export const transactions = client.service(TransactionService);
 
 /** Options for a change, which may take longer than a query. */

@@ -7,13 +7,13 @@ import { fetcher, groups, slow } from "../api/client";
 import { formatTime, visibleName } from "../lib/format";
 import { preview } from "../records/payload";
 import {
-  decodeRecord,
+  convertRecord,
   positionOf,
   readAt,
   readBetween,
   recordsPath,
   referenceOf,
-  type StoredRecord,
+  type ShownRecord,
 } from "../records/read";
 import { ActionForm, DialogButton } from "../ui/Dialog";
 import { Known } from "../ui/elements";
@@ -33,7 +33,7 @@ async function readNext(
   { topic, cursor }: DescribeGroupResponse,
   { slice, offset, expired, lag = 0n, kafkaPartition, kafkaOffset = 0n }: GroupPositionInfo,
   signal: AbortSignal,
-): Promise<{ record?: StoredRecord | undefined }> {
+): Promise<{ record?: ShownRecord | undefined }> {
   if (kafkaPartition !== undefined) {
     return { record: await readAt(topic, `${kafkaPartition}@${kafkaOffset < 0n ? 0n : kafkaOffset}`, signal) };
   }
@@ -41,7 +41,7 @@ async function readNext(
     const delivered = [{ slice, offset: offset + expired + ahead }];
     const end = (await fetcher.getCursor({ topic, cursor, delivered }, { signal })).cursor;
     for await (const { records } of readBetween({ topic, cursor, end, maxRecords: 1 }, signal)) {
-      if (records[0]) return { record: decodeRecord(records[0]) };
+      if (records[0]) return { record: convertRecord(records[0]) };
     }
   }
   return {};
@@ -65,7 +65,7 @@ export function NextRecord({
   });
   // Without a commit, auto.offset.reset decides where the consumers start.
   const canSkip = (position.kafkaOffset ?? -1n) >= 0n && caller.canChangeGroup(group.topic, group.group);
-  const link = (r: StoredRecord): ReactNode => {
+  const link = (r: ShownRecord): ReactNode => {
     const at = group.kafka ? positionOf(r) : undefined;
     return (
       <>
@@ -91,12 +91,12 @@ export function NextRecord({
   return <Loaded query={query}>{({ record }) => <Known value={record} format={link} />}</Loaded>;
 }
 
-function summarize(r: StoredRecord): string {
+function summarize(r: ShownRecord): string {
   return preview(r.value, 100).trim() || (r.tombstone ? "(tombstone)" : "(blank value)");
 }
 
 /** Moves one partition of a Kafka group to the offset after a record. */
-function SkipRecord({ described, record }: { described: DescribeGroupResponse; record: StoredRecord }): ReactNode {
+function SkipRecord({ described, record }: { described: DescribeGroupResponse; record: ShownRecord }): ReactNode {
   const { topic, group, members } = described;
   const next = `${record.partition ?? 0}@${(record.offset ?? 0n) + 1n}`;
   return (

@@ -3,8 +3,15 @@ export function groupPath(topic: string, group: string): string {
   return `/groups/${topic}/${encodeURIComponent(group)}`;
 }
 
-/** The inverse of groupPath. The router decodes only some characters, so its parameter would be ambiguous. */
-export function groupOfPath(path: string): string {
+export function subjectPath(subject: string, version?: number): string {
+  return `/schemas/subjects/${encodeURIComponent(subject)}${version ? `?version=${version}` : ""}`;
+}
+
+/**
+ * The inverse of groupPath and subjectPath. The router decodes only some characters, so its
+ * parameter would be ambiguous.
+ */
+export function nameOfPath(path: string): string {
   const encoded = path.split("/")[3] ?? "";
   try {
     return decodeURIComponent(encoded);

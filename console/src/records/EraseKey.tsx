@@ -6,14 +6,17 @@ import { visible } from "../lib/format";
 import { useParam } from "../lib/location";
 import { ActionForm } from "../ui/Dialog";
 import { Facts, Notice, TextField } from "../ui/elements";
-import { exactKeyHint, parseExactKey } from "./filter";
+import { encodeKey, useLatestSchema } from "./encode";
+import { exactKeyHint } from "./filter";
 import { producedEvent } from "./Produce";
+import { SubjectField, UncheckedSchema } from "./SubjectField";
 
 export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): ReactNode {
   const caller = useCaller();
   const filtered = useParam("key"); // of the record list
-  const erase = async (typed: string): Promise<ReactNode> => {
-    const key = { form: { case: "data", value: parseExactKey(typed) } } as const;
+  const keySchema = useLatestSchema(`${topic}-key`);
+  const erase = async (typed: string, subject: string): Promise<ReactNode> => {
+    const key = { form: { case: "data", value: await encodeKey(subject, typed) } } as const;
     // Expired records can still need the erasure, so a failed search is only a warning.
     const last = caller.can("read", topic)
       ? await fetcher.readLast({ topic, filter: { key }, count: 1, maxValueBytes: 1 }).catch(() => undefined)
@@ -31,7 +34,12 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
     );
   };
   return (
-    <ActionForm submit="Erase key" confirm={topic} action={(field) => erase(field("key"))}>
+    <ActionForm
+      submit="Erase key"
+      confirm={topic}
+      disabled={keySchema.isPending}
+      action={(field) => erase(field("key"), field("keySubject"))}
+    >
       <p>
         This removes all records of a key from the brokers and the bucket, and cannot be undone. It leaves a tombstone,
         which holds the key.
@@ -43,6 +51,16 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
         defaultValue={filtered.endsWith("*") ? "" : filtered}
         hint={exactKeyHint}
       />
+      <UncheckedSchema error={keySchema.error} />
+      {keySchema.data && (
+        <>
+          <SubjectField part="Key" initial={`${topic}-key`} />
+          <Notice tone="warn">
+            A key that was written with another version of its schema has other bytes. Erase each of those in hex, as
+            its record shows it.
+          </Notice>
+        </>
+      )}
     </ActionForm>
   );
 }

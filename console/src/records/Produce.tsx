@@ -1,11 +1,14 @@
-import { type ConsumerRecord, Producer, type ProducerRecord } from "@malachilog/client";
+import { Producer, type ProducerRecord } from "@malachilog/client";
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
-import { ActionForm } from "../ui/Dialog";
+import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
-import { exactKeyHint, parseExactKey } from "./filter";
+import { encodeJson, encodeKey, useLatestSchema } from "./encode";
+import { exactKeyHint } from "./filter";
+import type { StoredRecord } from "./read";
+import { SubjectField, UncheckedSchema } from "./SubjectField";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
@@ -28,7 +31,7 @@ async function produce(topic: string, record: ProducerRecord): Promise<ReactNode
   );
 }
 
-export function ProduceAgain({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
+export function ProduceAgain({ topic, record }: { topic: string; record: StoredRecord }): ReactNode {
   const { key, value, headers, tombstone, partition } = record;
   const [target, setTarget] = useState(topic);
   // The number of a partition means nothing in another topic, so there the user must enter it.
@@ -67,18 +70,38 @@ export function ProduceAgain({ topic, record }: { topic: string; record: Consume
   );
 }
 
+/** Returns the record that the form describes. A key or value without a subject stays as typed. */
+async function buildRecord(field: Fields, tombstone: boolean): Promise<ProducerRecord> {
+  const [key, keySubject, value, valueSubject] = [
+    field("key"),
+    field("keySubject"),
+    field("value"),
+    field("valueSubject"),
+  ];
+  return {
+    headers: parsePairs(field("headers")).map(([key, value]) => ({ key, value })),
+    key: key && (tombstone || keySubject) ? await encodeKey(keySubject, key) : key || undefined,
+    value: valueSubject
+      ? (await encodeJson("value", valueSubject, value, { message: field("message").trim() })).data
+      : value,
+    tombstone,
+    toPartition: field("partition") === "" ? undefined : Number(field("partition")),
+  };
+}
+
 export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
   const [tombstone, setTombstone] = useState(false);
+  const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
+  const [chosen, setChosen] = useState<boolean>();
+  const encodes = chosen ?? Boolean(keySchema.data ?? valueSchema.data);
+  const isPending = keySchema.isPending || valueSchema.isPending;
+  const valueHint = encodes ? "JSON, if it has a subject" : "Stored exactly as typed, in UTF-8";
   return (
     <ActionForm
       submit="Produce"
       confirm={tombstone ? name : undefined}
-      action={(field) => {
-        const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
-        const key = tombstone ? parseExactKey(field("key")) : field("key") || undefined;
-        const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
-        return produce(name, { key, value: field("value"), headers, tombstone, toPartition });
-      }}
+      disabled={isPending}
+      action={async (field) => produce(name, await buildRecord(field, tombstone))}
     >
       <TextField
         label="Key"
@@ -86,7 +109,7 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
         required={tombstone}
         hint={tombstone ? exactKeyHint : "Optional. Records with the same key keep their order."}
       />
-      <Field label="Value" hint={tombstone ? "A tombstone has no value." : "Stored exactly as typed, in UTF-8"}>
+      <Field label="Value" hint={tombstone ? "A tombstone has no value." : valueHint}>
         {(control) => <textarea name="value" rows={7} spellCheck={false} disabled={tombstone} {...control} />}
       </Field>
       <Field label="Headers" hint="One NAME=VALUE per line">
@@ -101,6 +124,17 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
           max={kafkaPartitions - 1}
           hint={tombstone ? "By default, each one that holds the key" : "By default, the topic's partitioner chooses."}
         />
+      )}
+      <UncheckedSchema error={keySchema.error ?? valueSchema.error} />
+      <Checkbox label="Encode JSON with a schema" checked={encodes} onChange={(e) => setChosen(e.target.checked)} />
+      {encodes && !isPending && (
+        <div className="columns">
+          <SubjectField part="Key" initial={keySchema.data ? `${name}-key` : ""} />
+          {!tombstone && <SubjectField part="Value" initial={valueSchema.data ? `${name}-value` : ""} />}
+          {!tombstone && (valueSchema.data?.type ?? "PROTOBUF") === "PROTOBUF" && (
+            <TextField label="Protobuf message" name="message" hint="The value's full name; by default, the first" />
+          )}
+        </div>
       )}
       <Checkbox
         label="Tombstone, which marks a deletion"

@@ -1,3 +1,4 @@
+import type { RecordSchema } from "@malachilog/client";
 import { useQuery } from "@tanstack/react-query";
 import { ChevronDown, ChevronUp, Download } from "lucide-react";
 import { type ReactNode, useMemo, useState } from "react";
@@ -6,41 +7,62 @@ import { useCaller } from "../api/caller";
 import { download } from "../lib/download";
 import { formatBytes, formatTime, visible } from "../lib/format";
 import { setParams } from "../lib/location";
+import { SchemaLink } from "../schemas/Schema";
 import { Dialog } from "../ui/Dialog";
 import { Choice, Code, Empty, Facts, Notice } from "../ui/elements";
-import { Loaded } from "../ui/Loaded";
+import { Failure, Loaded } from "../ui/Loaded";
 import { CopyButton } from "./CopyButton";
+import { useLatestSchema } from "./encode";
 import { toJsonLine } from "./export";
-import { printKey } from "./filter";
+import { printHexKey, printKey } from "./filter";
+import { Highlighted } from "./Highlighted";
 import { decodeReadable, decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
 import { ProduceAgain } from "./Produce";
-import { findRecord, positionOf, recordsPath, referenceOf, type StoredRecord } from "./read";
+import {
+  asStored,
+  findRecord,
+  isDecoded,
+  positionOf,
+  readStored,
+  recordsPath,
+  referenceOf,
+  type ShownRecord,
+  type StoredRecord,
+} from "./read";
 import { formatZone } from "./time";
 
 /** More than this would make the layout slow. */
 const shownBytes = 32 << 10;
 
-type View = "JSON" | "Text" | "Hex";
+type View = "JSON" | "Text" | "Hex" | "Stored bytes";
 
-export function openRecord(record: StoredRecord): void {
+const readOnce = { staleTime: "static", refetchInterval: false, gcTime: 0 } as const;
+
+export function openRecord(record: ShownRecord): void {
   setParams({ record: referenceOf(record) });
 }
 
 /** Shows the record that the URL names. It reads the record unless it is one of the rows. */
-export function RecordDialog(props: { topic: string; reference: string; rows: readonly StoredRecord[] }): ReactNode {
+export function RecordDialog(props: { topic: string; reference: string; rows: readonly ShownRecord[] }): ReactNode {
   const { topic, reference, rows } = props;
   const caller = useCaller();
   const [producing, setProducing] = useState(false);
   const index = rows.findIndex((row) => referenceOf(row) === reference || positionOf(row) === reference);
-  const query = useQuery<StoredRecord | null>({
+  const query = useQuery<ShownRecord | null>({
     queryKey: ["record", topic, reference],
     queryFn: ({ signal }) => findRecord(topic, reference, signal),
     initialData: () => rows[index],
-    staleTime: "static",
-    refetchInterval: false,
-    gcTime: 0,
+    ...readOnce,
   });
-  const step = (label: string, icon: ReactNode, to: StoredRecord | undefined): ReactNode =>
+  const shown = query.data ?? undefined;
+  const reread = useQuery({
+    queryKey: ["stored record", topic, reference],
+    queryFn: ({ signal }) => readStored(topic, shown ? [shown] : [], signal),
+    enabled: shown !== undefined && !asStored(shown),
+    ...readOnce,
+  });
+  const stored = shown && (asStored(shown) ?? reread.data?.[0]);
+  const step = (label: string, icon: ReactNode, to: ShownRecord | undefined): ReactNode =>
     index >= 0 && (
       <button className="icon" aria-label={label} title={label} disabled={!to} onClick={() => to && openRecord(to)}>
         {icon}
@@ -53,18 +75,19 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
         {(record) =>
           !record ? (
             <Empty title="This record was not found">It has expired or was deleted, or the link is incomplete.</Empty>
-          ) : producing ? (
-            <ProduceAgain topic={topic} record={record} />
+          ) : producing && stored ? (
+            <ProduceAgain topic={topic} record={stored} />
           ) : (
             <div className="form">
               <div className="row">
                 {step("Previous record", <ChevronUp />, rows[index - 1])}
                 {step("Next record", <ChevronDown />, rows[index + 1])}
                 <CopyButton label="Copy link" text={link} />
-                <CopyButton label="Copy record" text={() => toJsonLine(record)} />
-                {caller.can("write") && <button onClick={() => setProducing(true)}>Produce again</button>}
+                {stored && <CopyButton label="Copy record" text={() => toJsonLine(stored)} />}
+                {stored && caller.can("write") && <button onClick={() => setProducing(true)}>Produce again</button>}
               </div>
-              <Contents key={reference} topic={topic} record={record} />
+              {reread.error && <Failure error={reread.error} onRetry={() => void reread.refetch()} />}
+              <Contents key={reference} topic={topic} record={record} stored={stored} />
             </div>
           )
         }
@@ -73,7 +96,11 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
   );
 }
 
-function Contents({ topic, record }: { topic: string; record: StoredRecord }): ReactNode {
+/** `stored` is undefined until the bytes of a decoded record have been read. */
+function Contents(props: { topic: string; record: ShownRecord; stored: StoredRecord | undefined }): ReactNode {
+  const { topic, record, stored } = props;
+  // The list would encode a key in any other form with the topic's key schema.
+  const print = useLatestSchema(`${topic}-key`).data || record.keySchema ? printHexKey : printKey;
   const mono = (bytes: Uint8Array): ReactNode => <span className="mono">{preview(bytes, 1024)}</span>;
   const zoned = (time: Date): string => `${formatTime(time, 23)} ${formatZone(time)}`;
   return (
@@ -81,10 +108,21 @@ function Contents({ topic, record }: { topic: string; record: StoredRecord }): R
       <Facts
         rows={[
           ["Key", record.key ? mono(record.key) : <span className="unknown">none</span>],
+          ["Key schema", record.keySchema && <SchemaFact schema={record.keySchema} />],
+          [
+            "Stored key",
+            isDecoded(record.keySchema) && stored?.key && (
+              <span className="mono">
+                {printHexKey(stored.key.subarray(0, 256))}
+                {stored.key.length > 256 && "…"}
+              </span>
+            ),
+          ],
           [
             "History",
-            record.key && <Link href={recordsPath(topic, { key: printKey(record.key) })}>Records with this key</Link>,
+            stored?.key && <Link href={recordsPath(topic, { key: print(stored.key) })}>Records with this key</Link>,
           ],
+          ["Value schema", record.valueSchema && <SchemaFact schema={record.valueSchema} />],
           ["Kafka partition", record.partition?.toString()],
           ["Kafka offset", record.offset?.toString()],
           ["Appended", zoned(record.appendTime)],
@@ -110,58 +148,68 @@ function Contents({ topic, record }: { topic: string; record: StoredRecord }): R
             : "This record has a null value."}
         </Notice>
       ) : (
-        <Value bytes={record.value} />
+        <Value
+          bytes={record.value}
+          decoded={isDecoded(record.valueSchema)}
+          stored={isDecoded(record.valueSchema) ? stored?.value : record.value}
+        />
       )}
     </>
   );
 }
 
-function Value({ bytes }: { bytes: Uint8Array }): ReactNode {
+function SchemaFact({ schema: { id, type, error } }: { schema: RecordSchema }): ReactNode {
+  return (
+    <>
+      {type && <SchemaLink id={id} type={type} />}
+      {error && <div>Not decoded: {visible(error)}</div>}
+    </>
+  );
+}
+
+/** Shows `bytes`. If they are decoded, the size, the hex view and the download are of the stored ones. */
+function Value(props: { bytes: Uint8Array; decoded: boolean; stored: Uint8Array | undefined }): ReactNode {
+  const { bytes, decoded, stored } = props;
   const text = useMemo(() => decodeText(bytes), [bytes]);
-  const views = useMemo((): View[] => (isJson(text) ? ["JSON", "Text", "Hex"] : ["Text", "Hex"]), [text]);
+  const views = useMemo((): View[] => {
+    if (decoded) return stored ? ["JSON", "Stored bytes"] : ["JSON"];
+    return isJson(text) ? ["JSON", "Text", "Hex"] : ["Text", "Hex"];
+  }, [text, decoded, stored]);
   const [view, setView] = useState(() =>
     (text ?? decodeReadable(bytes.subarray(0, shownBytes))) === undefined ? "Hex" : views[0],
   );
+  const isHex = view === "Hex" || view === "Stored bytes";
   const [content, complete] = useMemo((): [ReactNode, boolean] => {
-    if (view === "JSON") {
+    if (view === "JSON" || !stored) {
       const { tokens, complete } = indentJson(text ?? "", shownBytes);
-      return [
-        tokens.map(([kind, part], i) =>
-          kind ? (
-            <span key={i} className={`json-${kind}`}>
-              {part}
-            </span>
-          ) : (
-            part
-          ),
-        ),
-        complete,
-      ];
+      return [<Highlighted tokens={tokens} />, complete];
     }
-    const start = bytes.subarray(0, shownBytes);
-    return [
-      view === "Hex" ? hexDump(start) : visible(lenient.decode(start), { keepLines: true }),
-      bytes.length <= shownBytes,
-    ];
-  }, [bytes, text, view]);
+    const start = stored.subarray(0, shownBytes);
+    return [isHex ? hexDump(start) : visible(lenient.decode(start), { keepLines: true }), stored.length <= shownBytes];
+  }, [stored, text, view, isHex]);
   return (
-    <section aria-label="Value" className={`value ${view ?? ""}`}>
+    <section aria-label="Value" className={isHex ? "value Hex" : "value"}>
       <div className="row">
         <h3>
-          Value <small>{formatBytes(bytes.length)}</small>
+          Value <small>{stored && formatBytes(stored.length)}</small>
         </h3>
         <Choice label="View" options={views} value={view} onChange={setView} />
-        {text !== undefined && <CopyButton label="Copy value" text={() => text} />}
+        {text !== undefined && <CopyButton label={decoded ? "Copy JSON" : "Copy value"} text={() => text} />}
         <button
           className="icon"
           aria-label="Download the value"
           title="Download the value"
-          onClick={() => download("value.bin", [bytes.slice()])}
+          disabled={!stored}
+          onClick={() => stored && download("value.bin", [stored.slice()])}
         >
           <Download />
         </button>
       </div>
-      {!complete && <Notice>Only the beginning is shown. Download the value to see all of it.</Notice>}
+      {!complete && (
+        <Notice>
+          Only the beginning is shown. {decoded && !isHex ? "Copy the JSON" : "Download the value"} to see all of it.
+        </Notice>
+      )}
       <Code>{content}</Code>
     </section>
   );

@@ -1,18 +1,21 @@
+import { useMutation } from "@tanstack/react-query";
 import { useVirtualizer } from "@tanstack/react-virtual";
 import { type CSSProperties, memo, type ReactNode, useEffect, useMemo, useRef, useState } from "react";
 import { download } from "../lib/download";
-import { formatBytes, formatTime, plural } from "../lib/format";
+import { formatBytes, formatTime, plural, visible } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
+import { formatType, SchemaLink } from "../schemas/Schema";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
+import type { KeyLookup } from "./encode";
 import { toJsonLine } from "./export";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
 import { compileSearch } from "./filter";
 import { preview } from "./payload";
 import { parsePosition } from "./position";
 import { producedEvent } from "./Produce";
-import { positionOf } from "./read";
+import { isDecoded, positionOf, readStored } from "./read";
 import { openRecord, RecordDialog } from "./RecordDialog";
 import { formatZone, parseTime } from "./time";
 import { Toolbar } from "./Toolbar";
@@ -66,16 +69,28 @@ export function Records({ topic }: { topic: string }): ReactNode {
   useEffect(() => {
     if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
   }, [isTopicEmpty]);
-  const save = (): void => download(`${topic}.jsonl`, (forwards ? rows : rows.toReversed()).map(toJsonLine));
+  const save = useMutation({
+    mutationFn: async () => {
+      const stored = await readStored(topic, forwards ? rows : rows.toReversed(), AbortSignal.timeout(300_000));
+      download(`${topic}.jsonl`, stored.map(toJsonLine));
+    },
+  });
   // Older records would not adjoin the list once a tail has dropped some.
   const canLoad = !state.complete && !live && (forwards || state.droppedOlder === 0);
   let order = !forwards ? "newest first" : search?.filter.key ? "oldest first" : "oldest first in each range";
   if (position) order = `by offset in partition ${parseInt(position)}`;
   return (
     <Card>
-      <Toolbar query={query} live={live} onReload={reload} onDownload={rows.length > 0 ? save : undefined} />
+      <Toolbar
+        query={query}
+        live={live}
+        onReload={reload}
+        onDownload={rows.length > 0 && !save.isPending ? () => save.mutate() : undefined}
+      />
       {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
-      <Losses state={state} />
+      {save.error && <Failure error={save.error} onRetry={() => save.mutate()} />}
+      {state.lookup && <LookupNotice topic={topic} lookup={state.lookup} />}
+      <Losses state={state} isSearch={search?.filter.contains !== undefined} />
       {rows.length > 0 ? (
         <RecordList rows={rows} onScrollAway={() => live && setParams({ live: "" })} live={live} />
       ) : isTopicEmpty ? (
@@ -131,12 +146,29 @@ function NoRows({ query, state, live }: { query: Query; state: FeedState; live: 
   );
 }
 
-function Losses({ state }: { state: FeedState }): ReactNode {
+function LookupNotice({ topic, lookup: { encoded, problem } }: { topic: string; lookup: KeyLookup }): ReactNode {
+  return encoded ? (
+    <Notice>
+      The key was encoded with <SchemaLink id={encoded.id} />, the latest of {topic}-key. To find a key that was written
+      in another way, enter its bytes in hex.
+    </Notice>
+  ) : (
+    <Notice tone="warn">
+      The key is compared as plain text, because it could not be encoded with {topic}-key: {visible(problem ?? "")}
+    </Notice>
+  );
+}
+
+function Losses({ state, isSearch }: { state: FeedState; isSearch: boolean }): ReactNode {
   const notes = [
     state.droppedOlder > 0 && `Dropped ${plural(state.droppedOlder, "older row")} from this page to limit its memory.`,
     state.droppedNewer > 0 && `Dropped ${plural(state.droppedNewer, "newer row")} from this page to limit its memory.`,
     state.skippedAhead && "The tail could not keep up and skipped records. Use the CLI to read them all.",
     state.gaps > 0 && "Some records no longer exist: they have expired, were compacted or were declared lost.",
+    isSearch &&
+      state.undecoded > 0 &&
+      `${plural(state.undecoded, "record")} could not be decoded, so the search may have missed matches. ` +
+        `The first reason: ${visible(state.undecodedReason ?? "")}`,
   ].filter(Boolean);
   // Not a live region: it changes with every page of a fast tail.
   return (
@@ -181,7 +213,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
         <span>Key</span>
         <span>Value</span>
         {positionWidth > 0 && <span className="detail">Offset</span>}
-        <span>Size</span>
+        <span>{props.rows.some((row) => isDecoded(row.valueSchema)) ? "Format" : "Size"}</span>
       </div>
       <ol aria-label="Records" style={{ height: list.getTotalSize() }}>
         {list.getVirtualItems().map(({ index, start }) => {
@@ -212,9 +244,16 @@ const RecordRow = memo(function RecordRow({ row, withPosition }: { row: Row; wit
         <span className="detail">{time.slice(19)}</span>
       </span>
       <span className={row.key ? "key" : "unknown"}>{row.key ? preview(row.key, 100) : "none"}</span>
-      <span>{row.tombstone ? <Badge tone="warn">tombstone</Badge> : preview(row.value)}</span>
+      <span>
+        {row.valueSchema?.error && <Badge>not decoded</Badge>}
+        {row.tombstone ? <Badge tone="warn">tombstone</Badge> : preview(row.value)}
+      </span>
       {withPosition && <span className="muted detail">{positionOf(row)}</span>}
-      <span className="muted">{!row.tombstone && formatBytes(row.value.length)}</span>
+      <span className="muted">
+        {isDecoded(row.valueSchema)
+          ? formatType(row.valueSchema.type)
+          : !row.tombstone && formatBytes(row.value.length)}
+      </span>
     </button>
   );
 });

@@ -1,10 +1,12 @@
+import { create } from "@bufbuild/protobuf";
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 import { type ConsumerRecord, FetchService, MalachiError } from "@malachilog/client";
-import { Encoding } from "@malachilog/client/v1/common_pb";
-import type { FetchResponse, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
+import { Encoding, PayloadSchema } from "@malachilog/client/v1/common_pb";
+import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
+import { type KeyLookup, prepareLookup } from "./encode";
 import type { Search } from "./filter";
-import { decodeRecord, getCursor, readBetween, sleep, type StoredRecord } from "./read";
+import { convertRecord, getCursor, readBetween, sleep, type ShownRecord } from "./read";
 
 /** What the page keeps in memory. */
 export const maxRows = 5000;
@@ -13,7 +15,7 @@ const maxBytes = 32 << 20;
 const [wantedRows, wantedBytes] = [100, 8 << 20];
 /** The page size once the browser has had to discard records that do not match. */
 const siftedRecords = 1000;
-const tailPage = { maxRecords: 2000, maxBytes: 2 << 20, waitMs: 2000, encoding: Encoding.DATA };
+const tailPage = { maxRecords: 2000, maxBytes: 2 << 20, waitMs: 2000, encoding: Encoding.DATA, decode: true };
 /** The tail reads at most this often while it keeps up, which also limits rendering. */
 const tailIntervalMs = 200;
 /** After this long with only full pages, the tail skips to the end of the topic. */
@@ -30,7 +32,7 @@ export interface Query {
   search: Search | undefined;
 }
 
-export interface Row extends StoredRecord {
+export interface Row extends ShownRecord {
   /** Unique in a feed. IDs are not: some producers' retries can store a record twice. */
   serial: number;
   bytes: number;
@@ -53,6 +55,11 @@ export interface FeedState {
   skippedAhead: boolean;
   /** Places where records no longer exist. */
   gaps: number;
+  /** Records that were read or searched but could not be decoded, and the reason for the first. */
+  undecoded: number;
+  undecodedReason?: string | undefined;
+  /** Set if the topic's key schema matters to the search. */
+  lookup?: KeyLookup | undefined;
 }
 
 export const initialState: FeedState = {
@@ -64,6 +71,7 @@ export const initialState: FeedState = {
   droppedNewer: 0,
   skippedAhead: false,
   gaps: 0,
+  undecoded: 0,
 };
 
 /** A bounded window on a topic's records, which grows on request, and at the newer end while live. */
@@ -72,6 +80,7 @@ export class Feed {
   readonly #query: Query;
   readonly #signal: AbortSignal;
   readonly #onChange: (state: FeedState) => void;
+  #filter: Filter | undefined;
   #serial = 0;
   #pageRecords = wantedRows;
   /** The cursors before the oldest and after the newest record that was read. */
@@ -118,6 +127,7 @@ export class Feed {
     const { forwards, search } = this.#query;
     const dropped = forwards ? "droppedOlder" : "droppedNewer";
     const found: Row[] = [];
+    this.#filter ??= await this.#prepareFilter(signal);
     for (;;) {
       try {
         for await (const matches of forwards ? this.#readNewer(signal) : this.#readOlder(signal)) {
@@ -137,12 +147,22 @@ export class Feed {
     }
   }
 
+  /** A filter matches stored keys, so a key that has a schema is encoded first. */
+  async #prepareFilter(signal: AbortSignal): Promise<Filter | undefined> {
+    const { topic, search } = this.#query;
+    if (search?.keyText === undefined) return search?.filter;
+    const lookup = await prepareLookup(topic, search.keyText, signal);
+    this.#update({ lookup });
+    if (!lookup?.encoded) return search.filter;
+    return { ...search.filter, key: create(PayloadSchema, { form: { case: "data", value: lookup.encoded.data } }) };
+  }
+
   async *#readOlder(signal: AbortSignal): AsyncGenerator<Row[], void> {
-    const { topic, time, search } = this.#query;
+    const { topic, time } = this.#query;
     if (time) this.#start ??= await getCursor(topic, time.getTime() + 1000, signal); // includes that second
     while (!this.state.complete) {
-      const request = { topic, before: this.#start, count: this.#pageRecords, filter: search?.filter };
-      const page = await fetcher.readLast({ ...request, encoding: Encoding.DATA }, { signal });
+      const request = { topic, before: this.#start, count: this.#pageRecords, filter: this.#filter };
+      const page = await fetcher.readLast({ ...request, encoding: Encoding.DATA, decode: true }, { signal });
       [this.#start, this.#end] = [page.startCursor, this.#end ?? page.cursor];
       const reached = page.scannedTo ?? page.records[0]?.appendTime;
       const scannedTo = reached ? timestampDate(reached) : this.state.scannedTo;
@@ -152,14 +172,14 @@ export class Feed {
   }
 
   async *#readNewer(signal: AbortSignal): AsyncGenerator<Row[], void> {
-    const { topic, time, position, search } = this.#query;
+    const { topic, time, position } = this.#query;
     this.#end ??= position ?? (await getCursor(topic, time?.getTime() ?? "earliest", signal));
     const end = await getCursor(topic, "latest", signal);
-    const request = { topic, cursor: this.#end, end, maxRecords: this.#pageRecords, filter: search?.filter };
+    const request = { topic, cursor: this.#end, end, maxRecords: this.#pageRecords, filter: this.#filter };
     for await (const page of readBetween(request, signal)) {
       this.#end = page.cursor;
       this.state = { ...this.state, complete: page.atTail === true };
-      yield position ? this.#select(page) : this.#select(page, sortByTime(page.records.map(decodeRecord)));
+      yield position ? this.#select(page) : this.#select(page, sortByTime(page.records.map(convertRecord)));
     }
   }
 
@@ -169,15 +189,15 @@ export class Feed {
       // The list must not have a hole.
       this.#update({ rows: [], droppedNewer: 0, droppedOlder: this.state.rows.length + this.state.droppedNewer });
     }
-    const { topic, search } = this.#query;
+    const { topic } = this.#query;
     const patient = patientClient.service(FetchService);
     for (let behindSince: number | undefined; ;) {
       const page: FetchResponse = await patient.fetch(
-        { ...tailPage, topic, cursor: this.#end, filter: search?.filter },
+        { ...tailPage, topic, cursor: this.#end, filter: this.#filter },
         { signal },
       );
       this.#end = page.cursor;
-      const records = sortByTime(page.records.map(decodeRecord));
+      const records = sortByTime(page.records.map(convertRecord));
       const all = [...this.#select(page, records).reverse(), ...this.state.rows];
       const rows = fit(all);
       this.#update({ rows, droppedOlder: this.state.droppedOlder + all.length - rows.length, error: undefined });
@@ -207,12 +227,14 @@ export class Feed {
   }
 
   /** Accounts for a page, and returns its matches. */
-  #select(page: FetchResponse | ReadLastResponse, records = page.records.map(decodeRecord)): Row[] {
+  #select(page: FetchResponse | ReadLastResponse, records = page.records.map(convertRecord)): Row[] {
     const matches = records.filter((r) => this.#query.search?.matches(r, page.scannedBytes !== undefined) ?? true);
     const sifted = matches.length < records.length;
     if (sifted) this.#pageRecords = siftedRecords;
     const scannedBytes = this.state.scannedBytes + Number(page.scannedBytes ?? valueBytesOf(records));
-    this.state = { ...this.state, scannedBytes, gaps: this.state.gaps + page.gaps.length };
+    const undecoded = this.state.undecoded + (page.decoding?.failed ?? 0);
+    const undecodedReason = this.state.undecodedReason || page.decoding?.reason;
+    this.state = { ...this.state, scannedBytes, gaps: this.state.gaps + page.gaps.length, undecoded, undecodedReason };
     return matches.map((r) => toRow(r, this.#serial++, sifted));
   }
 
@@ -223,7 +245,7 @@ export class Feed {
 }
 
 /** A record's arrays are views of its page, so a few matches would keep whole pages in memory. */
-function toRow(record: StoredRecord, serial: number, copy: boolean): Row {
+function toRow(record: ShownRecord, serial: number, copy: boolean): Row {
   const { key, value, headers } = record;
   const bytes = headers.reduce(
     (sum, h) => sum + h.key.length + h.value.length + 100,
@@ -235,7 +257,7 @@ function toRow(record: StoredRecord, serial: number, copy: boolean): Row {
 }
 
 /** A fetched page has no order between keys. The sort is stable, so it keeps the order of each key. */
-function sortByTime(records: StoredRecord[]): StoredRecord[] {
+function sortByTime(records: ShownRecord[]): ShownRecord[] {
   return records.sort((a, b) => a.appendTime.getTime() - b.appendTime.getTime());
 }
 

@@ -16,6 +16,8 @@ export interface Conditions {
 
 export interface Search {
   filter: Filter;
+  /** The whole key as typed, unless it is in hex. The topic's key schema may have to encode it. */
+  keyText: string | undefined;
   /** Checks what the broker has not. One of version 0.3.0 or earlier checks nothing. */
   matches: (record: ConsumerRecord, brokerFiltered: boolean) => boolean;
 }
@@ -27,7 +29,15 @@ const encode = (text: string): Uint8Array => new TextEncoder().encode(text);
 /** Returns the condition that selects exactly this key. */
 export function printKey(key: Uint8Array): string {
   const text = decodeText(key);
-  return text && text === visible(text) && !text.endsWith("*") && !hexKey.test(text) ? text : `0x ${toHex(key)}`.trim();
+  return text && text === visible(text) && !text.endsWith("*") && !hexKey.test(text) ? text : printHexKey(key);
+}
+
+export function printHexKey(key: Uint8Array): string {
+  return `0x ${toHex(key)}`.trim();
+}
+
+export function isHexKey(text: string): boolean {
+  return hexKey.test(text);
 }
 
 export const exactKeyHint = "The whole key, as text or in hex, such as 0x ff 00";
@@ -62,6 +72,10 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
   const [typed, unescaped] = [compile(parts), compile(parts.map(unescapeJson))];
   const hasText = (stored: string): boolean =>
     typed.test(stored) || [typed, unescaped].some((pattern) => pattern.test(unescapeJson(stored)));
+  const hasKeyAndHeader = (r: ConsumerRecord): boolean =>
+    (!key || equals(r.key, key)) &&
+    (!prefix || equals(r.key?.subarray(0, prefix.length), prefix)) &&
+    (!header || r.headers.some((h) => h.key === name && (!value || equals(h.value, value))));
 
   const payload = (value: Uint8Array | undefined) => value && ({ form: { case: "data", value } } as const);
   return {
@@ -71,12 +85,11 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
       headers: header ? [{ key: name, value: payload(value) }] : [],
       ...(rarest && { contains: payload(encode(rarest)), unescapeJson: true }),
     }),
+    keyText: key && !isHexKey(typedKey) ? typedKey : undefined,
+    // A broker that decodes keys also filters, so only stored keys are compared here.
     matches: (r, brokerFiltered) =>
-      (brokerFiltered && rarest === text) ||
-      ((!key || equals(r.key, key)) &&
-        (!prefix || equals(r.key?.subarray(0, prefix.length), prefix)) &&
-        (!header || r.headers.some((h) => h.key === name && (!value || equals(h.value, value)))) &&
-        (!text || hasText(lenient.decode(r.value)))),
+      (brokerFiltered || hasKeyAndHeader(r)) &&
+      (!text || (brokerFiltered && rarest === text) || hasText(lenient.decode(r.value))),
   };
 }
 

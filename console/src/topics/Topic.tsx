@@ -18,6 +18,7 @@ import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
 import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic, ResizeTopic } from "./forms";
 import { useTopicStats } from "./stats";
+import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
   const caller = useCaller();
@@ -155,11 +156,13 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
           rows={[
             changeable("Policy", policy, <BindTopic topic={topic} />),
             ...Object.entries(topic.overrides)
+              .filter(([name]) => !isValidationOverride(name))
               .toSorted()
               .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
             ["Keeps", topic.keeps],
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
+            changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],
             ["Partitioner", topic.partitioner || undefined],
             ["Created", topic.createTime && formatTime(topic.createTime)],

@@ -1,0 +1,211 @@
+import { Consumer, type ProducerRecord, SchemaService } from "@malachilog/client";
+import { expect } from "@playwright/test";
+import { readFileSync } from "node:fs";
+import type { Cluster } from "./cluster";
+import { test } from "./fixtures";
+
+const record = (...fields: object[]): string => JSON.stringify({ type: "record", name: "Order", fields });
+const orderFields = [
+  { name: "id", type: "long" },
+  { name: "customer", type: "string" },
+];
+/** The first integer that a double cannot hold. */
+const big = 9007199254740993n;
+/** The default keeps the test fast. */
+const orders = Number(process.env.ORDERS ?? 3000);
+
+async function register(cluster: Cluster, subject: string, schema: string, rest = {}): Promise<number> {
+  let id = 0;
+  await expect(async () => {
+    const response = await fetch(`${cluster.url}registry/subjects/${encodeURIComponent(subject)}/versions`, {
+      method: "POST",
+      headers: { Authorization: `Bearer ${cluster.adminKey}`, "Content-Type": "application/json" },
+      body: JSON.stringify({ schema, ...rest }),
+    });
+    expect(response.status).toBe(200);
+    ({ id } = (await response.json()) as { id: number });
+  }).toPass();
+  return id;
+}
+
+/** Writes an Avro record of positive longs and strings, in the registry's wire format. */
+function encodeAvro(id: number, ...fields: (bigint | string)[]): Buffer {
+  const varint = (n: bigint): number[] => (n < 128n ? [Number(n)] : [Number(n & 127n) | 128, ...varint(n >> 7n)]);
+  const bytes = fields.flatMap((f) =>
+    typeof f === "string" ? [...varint(BigInt(f.length * 2)), ...Buffer.from(f)] : varint(f * 2n),
+  );
+  const framed = Buffer.from([0, 0, 0, 0, 0, ...bytes]);
+  framed.writeInt32BE(id, 1);
+  return framed;
+}
+
+async function addOrders(cluster: Cluster, topic: string, count: number) {
+  await cluster.addTopic(topic);
+  const keyId = await register(cluster, `${topic}-key`, '"string"');
+  const valueId = await register(cluster, `${topic}-value`, record(...orderFields));
+  const order = (i: number) => ({
+    key: encodeAvro(keyId, `o-${i}`),
+    value: encodeAvro(valueId, big + BigInt(i), `c${i}`),
+  });
+  await cluster.produce(
+    topic,
+    Array.from({ length: count }, (_, i): ProducerRecord => order(i)),
+  );
+  return { keyId, valueId, order };
+}
+
+async function readAll(cluster: Cluster, topic: string): Promise<{ key: Buffer; value: Buffer }[]> {
+  const all = [];
+  for await (const { key, value } of new Consumer(cluster.client, topic, { exitAtEnd: true })) {
+    all.push({ key: Buffer.from(key ?? []), value: Buffer.from(value) });
+  }
+  return all;
+}
+
+test("Avro records are shown and found as JSON, and reused as bytes", async ({ ui, page, cluster }) => {
+  const topic = "avro.orders";
+  const { keyId, valueId, order } = await addOrders(cluster, topic, orders);
+  await cluster.produce(topic, [{ value: encodeAvro(7, "lost") }]);
+  const downloaded = async () =>
+    readFileSync(await ui.download(), "utf8")
+      .trim()
+      .split("\n")
+      .map((line) => {
+        const { value } = JSON.parse(line) as { value: { data?: string; text?: string } };
+        return value.data ? Buffer.from(value.data, "base64") : Buffer.from(value.text ?? "");
+      });
+  await ui.open(`/topics/${topic}`, await cluster.addUser("avro", { read: [topic], write: [topic] }));
+  await expect(ui.records.nth(1)).toContainText(`"o-${orders - 1}"{"id":${big + BigInt(orders - 1)},`);
+  await ui.inspect("decoded-records");
+  expect((await downloaded()).slice(0, 99)).toEqual(Array.from({ length: 99 }, (_, i) => order(orders - 99 + i).value));
+  await ui.records.filter({ hasText: "not decoded" }).click();
+  await expect(ui.fact("Value schema")).toContainText("Not decoded: schema 7");
+  await ui.button("Close").click();
+
+  await page.getByLabel("Search values").fill(`"id": ${big}`);
+  await expect(page.getByText("back to the start")).toBeVisible();
+  await expect(ui.records).toHaveText([/"customer":"c0"/]);
+  await expect(page.getByText("1 record could not be decoded")).toBeVisible();
+  expect(await downloaded()).toEqual([order(0).value]);
+  await ui.records.click();
+  await expect(ui.dialog.locator("pre")).toContainText(`"id": ${big},`);
+  await expect(ui.fact("Key schema")).toHaveText(`Avro schema ${keyId}`);
+  await expect(ui.fact("Stored key")).toContainText("06 6f 2d 30");
+  await ui.inspect("decoded-record");
+  await ui.button("Stored bytes").click();
+  await expect(ui.dialog.locator("pre")).toContainText("82 80 80 80");
+  await ui.button("Produce again").click();
+  await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  await ui.button("Done").click();
+  expect((await readAll(cluster, topic)).at(-1)).toEqual(order(0));
+
+  // The browser checks a text with spaces itself, and must not compare the decoded key.
+  await page.getByLabel("Key or prefix*").fill("o-0");
+  await expect(page.getByText(`encoded with schema ${keyId}`)).toBeVisible();
+  await expect(ui.records).toHaveCount(2);
+  await ui.records.first().click();
+  await page.getByRole("link", { name: "Records with this key" }).click();
+  await expect(page.getByLabel("Key or prefix*")).toHaveValue(/^0x 00 .* 06 6f 2d 30$/);
+  await expect(ui.records).toHaveCount(2);
+  await ui.button("Live tail").click();
+  await cluster.produce(topic, [order(1), { ...order(2), key: order(0).key }]);
+  await expect(ui.records).toHaveText([/"c2"/, /"c0"/, /"c0"/]);
+
+  await ui.records.first().click();
+  await page.getByRole("link", { name: `Avro schema ${valueId}` }).click();
+  await expect(page.getByRole("region", { name: "Definition" })).toContainText('"name": "customer"');
+  await ui.inspect("schema");
+  await page.getByRole("link", { name: `${topic}-value, version 1` }).click();
+  await expect(ui.fact("Compatibility")).toHaveText("BACKWARD");
+  await expect(ui.button("New version")).toBeHidden();
+  await ui.go("/schemas");
+  await expect(ui.rows("subjects")).toHaveText([`${topic}-keyAvro1${keyId}`, `${topic}-valueAvro1${valueId}`]);
+});
+
+test("the forms encode JSON, and a topic can require it", async ({ ui, page, cluster }) => {
+  const topic = "avro.typed";
+  const { order } = await addOrders(cluster, topic, 0);
+  const submit = ui.dialog.getByRole("button", { name: "Produce" });
+  const value = ui.dialog.getByLabel("Value", { exact: true });
+  await ui.open(`/topics/${topic}/details`);
+  await ui.fact("Schema validation").getByRole("button").click();
+  await ui.dialog.getByLabel("Values").selectOption("on");
+  await ui.button("Save").click();
+  await expect(ui.fact("Schema validation")).toContainText("Keys: off, from the policyValues: on");
+
+  await ui.button("Produce").click();
+  await expect(ui.dialog.getByLabel("Value subject")).toHaveValue(`${topic}-value`);
+  await ui.dialog.getByLabel("Key", { exact: true }).fill("o-0");
+  await value.fill(`{"id": ${big}, "customer": 5}`);
+  await submit.click();
+  await expect(ui.dialog.getByRole("alert")).toContainText(/value: .*customer/);
+  await ui.inspect("produce-refused");
+  await value.fill(`{"id": ${big}, "customer": "c0"}`);
+  await submit.click();
+  await ui.button("Done").click();
+  expect(await readAll(cluster, topic)).toEqual([order(0)]);
+
+  const erased = page.waitForRequest(/EraseKey$/);
+  await ui.button("Erase key").click();
+  await ui.dialog.getByLabel("Key", { exact: true }).fill('"o-0"');
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  await page.route(/EraseKey$/, (route) => route.abort());
+  await ui.dialog.getByRole("button", { name: "Erase key" }).click();
+  expect((await erased).postDataBuffer()?.includes(order(0).key)).toBe(true);
+});
+
+test("versions are checked, registered and compared with only the subject grant", async ({ ui, page, cluster }) => {
+  const subject = "team/<b>50% off?";
+  await register(cluster, "team/money", '{"type":"fixed","name":"Money","size":8}');
+  await register(cluster, "other", '"int"');
+  await ui.open("/schemas", await cluster.addUser("modeler", { subject: ["team/*"] }));
+  await expect(ui.rows("subjects")).toHaveText([/^team\/money/]);
+  await ui.button("Register schema").click();
+  const schema = ui.dialog.getByLabel("Schema", { exact: true });
+  await ui.dialog.getByLabel("Subject").fill(subject);
+  await schema.fill(record(...orderFields));
+  await ui.button("Register").click();
+  await expect(page.getByRole("heading", { level: 1 })).toHaveText(subject);
+  await expect(ui.fact("Mode")).toHaveText("READWRITE");
+
+  await ui.button("New version").click();
+  await expect(schema).toHaveValue(/"name": "customer"/);
+  await schema.fill(record(...orderFields, { name: "total", type: "Money" }));
+  await ui.dialog.getByLabel("References").fill("Money=team/money@1");
+  await ui.button("Check compatibility").click();
+  await expect(ui.dialog.getByRole("alert")).toContainText(/not compatible.*version 1.*total/);
+  await ui.inspect("schema-incompatible");
+  await schema.fill(record(...orderFields.slice(0, 1), { name: "total", type: ["null", "Money"], default: null }));
+  await expect(ui.dialog.getByRole("alert")).toBeHidden();
+  await ui.button("Check compatibility").click();
+  await expect(ui.dialog.getByText("The schema is compatible.")).toBeVisible();
+  await ui.button("Register").click();
+  await expect(ui.fact("References")).toHaveText("Money: team/money, version 1");
+  await page.getByLabel("Compare with").selectOption("1");
+  await expect(page.locator("del")).toHaveText([/"customer"/, /"string"/]);
+  await expect(page.locator("ins").last()).toHaveText("+ reference Money=team/money@1");
+  await ui.inspect("schema-diff");
+  await ui.go("/schemas");
+  await expect(ui.rows("subjects")).toHaveCount(2);
+  await ui.inspect("subjects");
+
+  await ui.go("/schemas/subjects/other");
+  await expect(page.getByRole("alert")).toContainText("may not see");
+  const { id } = await cluster.client.service(SchemaService).getSchema({ schema: { subject: "other" } });
+  await ui.go(`/schemas/ids/${id}`);
+  await expect(page.getByRole("alert")).toContainText("no grant");
+});
+
+test("a broker without a registry still shows, finds and takes records", async ({ ui, page, cluster }) => {
+  await cluster.addTopic("avro.none");
+  await page.route(/SchemaService|\/registry\//, (route) => route.fulfill({ status: 404, body: "404 page not found" }));
+  await ui.open("/topics/avro.none?key=k");
+  await ui.button("Produce").click();
+  await ui.dialog.getByLabel("Key").fill("k");
+  await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  await ui.button("Done").click();
+  await expect(ui.records).toHaveCount(1);
+  await expect(page.locator(".notice")).toHaveCount(0);
+  await ui.go("/schemas");
+  await expect(page.getByRole("alert")).toContainText("no schema registry");
+});
