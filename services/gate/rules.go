@@ -146,6 +146,7 @@ var rules = map[string]*rule{
 	"GET /schemas":                                            seeSubjects,
 	"GET /schemas/types":                                      seeSubjects,
 	"GET /schemas/guids/{guid}":                               seeSubjects,
+	"GET /schemas/guids/{guid}/ids":                           seeSubjects,
 	"GET /schemas/ids/{id}":                                   seeSubjects,
 	"GET /schemas/ids/{id}/schema":                            seeSubjects,
 	"GET /schemas/ids/{id}/subjects":                          seeSubjects,

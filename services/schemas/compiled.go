@@ -35,6 +35,7 @@ type compiledCache struct {
 
 type compiledEntry struct {
 	schema schema.Schema
+	form   *schema.Form // in place of schema
 	err    error
 	bytes  int
 }
@@ -63,8 +64,27 @@ func (s *Service) Compile(ctx context.Context, source *schema.Source) (schema.Sc
 	return found.Schema, err
 }
 
+// Describe is formats.Describe, as Compile is formats.Compile.
+func (s *Service) Describe(ctx context.Context, source *schema.Source) (*schema.Form, error) {
+	key := DigestSource(source)
+	e := s.compiled.load(ctx, &Known{
+		Digest:     sha256.Sum256(append([]byte("form"), key[:]...)),
+		ReadSource: func() (*schema.Source, error) { return source, nil },
+	}, func(e *compiledEntry, source *schema.Source) { e.form, e.err = formats.Describe(source) })
+	return e.form, e.err
+}
+
 func (s *Service) compile(ctx context.Context, k *Known) (schema.Compiled, error) {
-	c := s.compiled
+	e := s.compiled.load(ctx, k, func(e *compiledEntry, source *schema.Source) {
+		e.schema, e.err = formats.Compile(source)
+	})
+	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type}, e.err
+}
+
+// A filler sets the result of an entry.
+type filler func(*compiledEntry, *schema.Source)
+
+func (c *compiledCache) load(ctx context.Context, k *Known, fill filler) *compiledEntry {
 	e := c.get(k.Digest)
 	if e == nil {
 		ticket := admission.From(ctx)
@@ -74,27 +94,30 @@ func (s *Service) compile(ctx context.Context, k *Known) (schema.Compiled, error
 			case slots <- struct{}{}:
 				defer func() { <-slots }()
 			case <-ctx.Done():
-				return schema.Compiled{}, fmt.Errorf("too many schemas are being compiled: %w", storage.ErrOverloaded)
+				return &compiledEntry{err: fmt.Errorf("too many schemas are being compiled: %w", storage.ErrOverloaded)}
 			}
 		}
 		if e = c.get(k.Digest); e == nil {
-			e = compileEntry(k)
+			e = compileEntry(k, fill)
 			c.put(k.Digest, e)
 			ticket.ChargeWork(e.bytes * compileCost)
 		}
 	}
-	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type}, e.err
+	return e
 }
 
-func compileEntry(k *Known) *compiledEntry {
+func compileEntry(k *Known, fill filler) *compiledEntry {
 	source, err := k.ReadSource()
 	e := &compiledEntry{err: err, bytes: minEntryBytes}
 	if err == nil {
-		e.schema, e.err = formats.Compile(source)
+		fill(e, source)
 		e.bytes += len(source.Text)
 		for _, r := range source.References {
 			e.bytes += len(r.Text)
 		}
+	}
+	if e.form != nil {
+		e.bytes += len(e.form.Descriptor) / 50 // it repeats the full name of each field's type
 	}
 	return e
 }

@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -66,8 +67,21 @@ func (d *described) countBytes() int {
 	return size
 }
 
-func (c *call) formatText(_ context.Context, _ *registry.Table, e *registry.Entry) (string, error) {
-	return e.ReadText()
+// formatText applies the parameter format.
+func (c *call) formatText(ctx context.Context, t *registry.Table, e *registry.Entry) (string, error) {
+	if e.Type != schema.Protobuf || c.query.Get("format") != "serialized" {
+		return e.ReadText()
+	}
+	source, err := t.ReadSource(e)
+	if err != nil {
+		return "", err
+	}
+	c.chargeSource(source)
+	form, err := c.Schemas.Describe(ctx, source)
+	if err != nil {
+		return "", err
+	}
+	return cmp.Or(form.Descriptor, source.Text), nil
 }
 
 // onlyText reduces the answer of a handler to the text of its schema.
@@ -127,6 +141,14 @@ func (c *call) getSchema(ctx context.Context) (any, error) {
 		return nil, err
 	}
 	return c.describe(ctx, t, registry.Use{Version: registry.Version{ID: id}})
+}
+
+func (c *call) listIDs(ctx context.Context) (any, error) {
+	_, id, err := c.findNamed(ctx, true)
+	return []struct {
+		Context string    `json:"context"`
+		ID      schema.ID `json:"id"`
+	}{{".", id}}, err
 }
 
 // selects applies the parameters deleted and deletedOnly, which Python writes as deleted_only.
@@ -200,6 +222,7 @@ func (c *call) listSchemas(ctx context.Context) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	c.query.Del("format") // it could compile the whole registry
 	var uses []registry.Use
 	for _, s := range c.selectSubjects(ctx, t) {
 		versions := c.selectVersions(s)

@@ -48,20 +48,6 @@ func (c *call) resolve(ctx context.Context, d *registry.Draft) (*registry.Table,
 	return t, content, err
 }
 
-// findContent returns the newest visible version of the subject that has a content, or nil.
-func (c *call) findContent(
-	ctx context.Context, t *registry.Table, content *registry.Content, withDeleted bool,
-) (*registry.Version, error) {
-	s := newSight(t)
-	for _, v := range slices.Backward(t.FindSubject(c.subject).Versions) {
-		e, _ := t.FindEntry(schema.Name{ID: v.ID})
-		if (withDeleted || !v.Deleted) && e.Digest == content.Digest && s.hasVersion(ctx, c.subject, v.Number) {
-			return &v, nil
-		}
-	}
-	return nil, nil
-}
-
 func (c *call) lookUp(ctx context.Context) (any, error) {
 	d, err := c.decodeDraft()
 	if err != nil {

@@ -3,6 +3,7 @@
 //   - rest.go has the routes, and request.go and errors.go what they share.
 //   - visible.go decides what a caller may read. The gate's rules cover the rest.
 //   - read.go, register.go, delete.go and settings.go have the handlers.
+//   - find.go finds a schema by its content.
 //
 // Every answer comes from a linearizable read, except a schema that is found by its ID. The package
 // starts no goroutines.
@@ -64,6 +65,7 @@ var handlers = map[string]handler{
 
 	"GET /schemas":                   (*call).listSchemas,
 	"GET /schemas/guids/{guid}":      (*call).getSchema,
+	"GET /schemas/guids/{guid}/ids":  (*call).listIDs,
 	"GET /schemas/ids/{id}":          (*call).getSchema,
 	"GET /schemas/ids/{id}/schema":   onlyText((*call).getSchema),
 	"GET /schemas/ids/{id}/subjects": (*call).listSubjectsOfSchema,
@@ -186,13 +188,14 @@ func (c *call) compiler(ctx context.Context) registry.Compiler {
 	}
 }
 
-// chargeSource counts the work of decompressing and hashing a source.
-func (c *call) chargeSource(source *schema.Source) {
+// chargeSource counts the work of decompressing and hashing a source, and returns its size.
+func (c *call) chargeSource(source *schema.Source) int {
 	size := len(source.Text)
 	for _, r := range source.References {
 		size += len(r.Text)
 	}
 	c.ticket.ChargeWork(size)
+	return size
 }
 
 // charged counts the compatibility checks of a schema against the caller's rate.

@@ -117,14 +117,15 @@ func TestRegisteredSchemaIsFoundByEveryName(t *testing.T) {
 	whole := fmt.Sprintf(`"id":%d,"guid":%q,"schemaType":"AVRO","schema":"\"int\""}`, first.ID, first.GUID)
 	f.expect("POST /subjects/a%2Fb", intSchema, `{"subject":"a/b","version":1,`+whole)
 	for request, want := range map[string]any{
-		"GET /registry":                    `{}`,
-		"GET /contexts":                    `["."]`,
-		"GET /registry/schemas/types":      `["JSON","PROTOBUF","AVRO"]`,
-		byID + "?subject=c":                "{" + whole,
-		"GET /schemas/guids/" + first.GUID: "{" + whole,
-		byID + "/schema":                   `"int"`,
-		byID + "/subjects":                 `["a/b","c"]`,
-		byID + "/versions?offset=1":        `[{"subject":"c","version":1}]`,
+		"GET /registry":                             `{}`,
+		"GET /contexts":                             `["."]`,
+		"GET /registry/schemas/types":               `["JSON","PROTOBUF","AVRO"]`,
+		byID + "?subject=c":                         "{" + whole,
+		"GET /schemas/guids/" + first.GUID:          "{" + whole,
+		"GET /schemas/guids/" + first.GUID + "/ids": fmt.Sprintf(`[{"context":".","id":%d}]`, first.ID),
+		byID + "/schema":                            `"int"`,
+		byID + "/subjects":                          `["a/b","c"]`,
+		byID + "/versions?offset=1":                 `[{"subject":"c","version":1}]`,
 
 		"GET /subjects/?limit=1":                       `["a/b"]`,
 		"GET /subjects?offset=9&limit=-1":              `[]`,

@@ -20,20 +20,28 @@ var LimitName = storage.Limit{Name: "avro_name_bytes", Subject: "Avro name or na
 // that is used, because registries have many schemas that a strict parser refuses. Errors:
 // storage.ErrInvalid, *storage.LimitError.
 func Compile(source *schema.Source) (schema.Schema, error) {
-	if err := source.Check(); err != nil {
+	_, root, err := parseSource(source)
+	if err != nil {
 		return nil, err
 	}
-	p := parser{named: map[string]*node{}, definitions: map[*node]any{}}
+	return root, nil
+}
+
+func parseSource(source *schema.Source) (*parser, *node, error) {
+	if err := source.Check(); err != nil {
+		return nil, nil, err
+	}
+	p := &parser{named: map[string]*node{}, definitions: map[*node]any{}}
 	for _, r := range source.References {
 		if _, err := p.parseText(r.Text); err != nil {
-			return nil, fmt.Errorf("reference %.200s: %w", r.Name, err)
+			return nil, nil, fmt.Errorf("reference %.200s: %w", r.Name, err)
 		}
 	}
 	root, err := p.parseText(source.Text)
 	if err != nil {
-		return nil, fmt.Errorf("the Avro schema is not valid: %w", err)
+		return nil, nil, fmt.Errorf("the Avro schema is not valid: %w", err)
 	}
-	return root, nil
+	return p, root, nil
 }
 
 // parser has one table of names for a schema and its references.
@@ -43,6 +51,7 @@ type parser struct {
 	definitions map[*node]any
 	// expected has the types that were used before their definition.
 	expected []*node
+	tree     any // of the last text
 }
 
 func (p *parser) parseText(text string) (*node, error) {
@@ -53,6 +62,7 @@ func (p *parser) parseText(text string) (*node, error) {
 	if err != nil {
 		return nil, schema.Mismatchf("it is not JSON: %.500v", err)
 	}
+	p.tree = tree
 	n, err := p.parse(tree, "")
 	for ; err == nil && len(p.expected) > 0; p.expected = p.expected[1:] {
 		if p.definitions[p.expected[0]] == nil {

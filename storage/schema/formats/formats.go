@@ -27,3 +27,12 @@ func Compile(source *schema.Source) (schema.Schema, error) {
 		storage.ErrInvalid,
 	)
 }
+
+// Describe returns the form of an Avro or Protobuf schema. It costs as much as Compile, and has its
+// errors.
+func Describe(source *schema.Source) (*schema.Form, error) {
+	if source.Type == schema.Protobuf {
+		return protobuf.Describe(source)
+	}
+	return avro.Describe(source)
+}

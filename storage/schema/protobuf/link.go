@@ -38,6 +38,8 @@ type linker struct {
 	// exports has the files that an import makes visible. It is nil while the file is being loaded.
 	exports map[string]map[string]bool
 	types   map[string]declaration // by full name
+	// withDefaults keeps the default values of the main file, which no record shows.
+	withDefaults bool
 
 	registry protoregistry.Files
 	files    []protoreflect.FileDescriptor // each after its imports
@@ -50,12 +52,12 @@ type declaration struct {
 	isImplied bool
 }
 
-func link(source *schema.Source) (*linker, error) {
+func link(source *schema.Source, withDefaults bool) (*linker, error) {
 	l := &linker{texts: map[string]string{}, exports: map[string]map[string]bool{}, types: map[string]declaration{}}
 	for _, r := range source.References {
 		l.texts[r.Name] = r.Text
 	}
-	l.texts[mainFile] = source.Text
+	l.texts[mainFile], l.withDefaults = source.Text, withDefaults
 	return l, l.load(mainFile)
 }
 
@@ -217,7 +219,7 @@ func (u *unit) declareAll(
 		}
 	}
 	for _, f := range fields {
-		if err := interpretFieldOptions(f); err != nil {
+		if err := interpretFieldOptions(f, u.withDefaults && u.name == mainFile); err != nil {
 			return err
 		}
 		if _, err := u.declare(scope, f.GetName(), f.GetOptions()); err != nil {

@@ -100,6 +100,7 @@ func buildFile(l *linker) *file {
 // scope is a file or a message.
 type scope interface {
 	Messages() protoreflect.MessageDescriptors
+	Enums() protoreflect.EnumDescriptors
 	Extensions() protoreflect.ExtensionDescriptors
 }
 

@@ -159,13 +159,40 @@ func formatOption(option *descriptorpb.UninterpretedOption) string {
 	return ""
 }
 
-// interpretFieldOptions also sets the JSON name, which only looks like an option.
-func interpretFieldOptions(f *descriptorpb.FieldDescriptorProto) error {
+// plainName returns "" unless the name of an option is one identifier.
+func plainName(option *descriptorpb.UninterpretedOption) string {
+	if name := option.GetName(); len(name) == 1 && !name[0].GetIsExtension() {
+		return name[0].GetNamePart()
+	}
+	return ""
+}
+
+// interpretFieldOptions also sets the JSON name and the default, which only look like options.
+func interpretFieldOptions(f *descriptorpb.FieldDescriptorProto, withDefault bool) error {
 	for _, option := range f.GetOptions().GetUninterpretedOption() {
-		if name := option.GetName(); len(name) == 1 && !name[0].GetIsExtension() &&
-			name[0].GetNamePart() == "json_name" {
+		if name := plainName(option); name == "json_name" {
 			f.JsonName = new(string(option.GetStringValue()))
+		} else if name == "default" && withDefault {
+			f.DefaultValue = new(formatDefault(f, option))
 		}
 	}
 	return interpretOptions(f.GetOptions())
+}
+
+func formatDefault(f *descriptorpb.FieldDescriptorProto, option *descriptorpb.UninterpretedOption) string {
+	switch {
+	case option.PositiveIntValue != nil:
+		return fmt.Sprint(option.GetPositiveIntValue())
+	case option.NegativeIntValue != nil:
+		return fmt.Sprint(option.GetNegativeIntValue())
+	case option.DoubleValue != nil:
+		return strings.ToLower(fmt.Sprint(option.GetDoubleValue()))
+	case f.GetType() == descriptorpb.FieldDescriptorProto_TYPE_BYTES:
+		var escaped []byte
+		for _, b := range option.GetStringValue() {
+			escaped = fmt.Appendf(escaped, `\%03o`, b)
+		}
+		return string(escaped)
+	}
+	return option.GetIdentifierValue() + string(option.GetStringValue())
 }

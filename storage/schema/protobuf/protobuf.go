@@ -47,7 +47,7 @@ func Compile(source *schema.Source) (schema.Schema, error) {
 	if err := source.Check(); err != nil {
 		return nil, err
 	}
-	l, err := link(source)
+	l, err := link(source, false)
 	if err != nil {
 		return nil, err
 	}
