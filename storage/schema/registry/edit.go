@@ -4,10 +4,17 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 )
+
+// maxPartBytes bounds an encoded entry or subject, which must fit into one frame of a snapshot.
+const maxPartBytes = 1000 << 10
+
+func isOversized[M proto.Message](part M) bool { return proto.Size(part) > maxPartBytes }
 
 // Version increases with every edit, and is 0 before the first.
 func (t *Table) Version() uint64 { return t.version }
@@ -53,6 +60,9 @@ func (t *Table) ApplyEdit(edit *intrav1.SchemaEdit) (*Table, error) {
 	c.version, c.settings = edit.GetVersion(), settingsFromProto(edit.GetSettings())
 	if c.version <= t.version {
 		return nil, fmt.Errorf("the version of the registry does not increase: %w", storage.ErrInvalid)
+	}
+	if slices.ContainsFunc(edit.GetEntries(), isOversized) || slices.ContainsFunc(edit.GetSubjects(), isOversized) {
+		return nil, fmt.Errorf("a schema or a subject exceeds %d bytes: %w", maxPartBytes, storage.ErrInvalid)
 	}
 	for _, p := range edit.GetEntries() {
 		e := entryFromProto(p)

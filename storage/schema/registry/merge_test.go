@@ -3,6 +3,8 @@ package registry
 import (
 	"errors"
 	"reflect"
+	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -104,5 +106,20 @@ func TestCombineTakesTheNewestStateAndLostSchemas(t *testing.T) {
 	s.expect(err, nil)
 	if _, err := got.FindEntry(schema.Name{ID: id}); err != nil || got.Version() != 3 {
 		t.Errorf("version %d: %v", got.Version(), err)
+	}
+}
+
+// A larger one could be written to a snapshot of the metadata, but not read from it.
+func TestEntryFitsIntoAFrame(t *testing.T) {
+	s := newShard(t)
+	s.register("base", record("Base"))
+	repeated := slices.Repeat([]Reference{{Name: strings.Repeat("n", 200<<10), Subject: "base", Version: 1}}, 9)
+	s.refuse(Draft{Subject: "large", Text: `"int"`, References: repeated}, storage.ErrTooLarge)
+	for _, edit := range []*intrav1.SchemaEdit{
+		{Version: 1, Entries: []*intrav1.SchemaEntry{{Id: 1, Compressed: make([]byte, 1<<20)}}},
+		{Version: 1, Subjects: []*intrav1.SchemaSubject{{Name: strings.Repeat("n", 1<<20)}}},
+	} {
+		_, err := NewTable().ApplyEdit(edit)
+		s.expect(err, storage.ErrInvalid)
 	}
 }

@@ -110,8 +110,11 @@ func (t *Table) resolveReferences(named []Reference) ([]Reference, error) {
 	if len(named) > schema.LimitReferences.Max {
 		return nil, schema.LimitReferences.Exceeded(len(named))
 	}
-	references := slices.Clone(named)
+	references, size := slices.Clone(named), 0
 	for i, r := range references {
+		if size += len(r.Name); size > schema.LimitBytes.Max { // a source counts a repeated one only once
+			return nil, schema.LimitBytes.Exceeded(0)
+		}
 		v, err := t.FindSubject(r.Subject).Find(r.Version, false)
 		if err != nil {
 			return nil, fmt.Errorf("reference %.200q to version %d of subject %.200q: %s: register it first: %w",
