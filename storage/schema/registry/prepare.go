@@ -60,6 +60,11 @@ func (t *Table) Resolve(d *Draft) (*Content, error) {
 	if len(d.Text) > schema.LimitBytes.Max {
 		return nil, schema.LimitBytes.Exceeded(len(d.Text))
 	}
+	if d.Type != schema.Protobuf { // the work for the digest grows with the depth
+		if err := new(schema.Budget).CheckJSON([]byte(d.Text), schema.LimitNesting); err != nil {
+			return nil, err
+		}
+	}
 	text := compact(d.Type, strings.TrimPrefix(d.Text, "\ufeff")) // some editors add this mark
 	references, err := t.resolveReferences(d.References)
 	if err != nil {

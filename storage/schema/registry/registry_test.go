@@ -388,3 +388,12 @@ func TestSimulation(t *testing.T) {
 		t.Errorf("only %d versions were checked", added)
 	}
 }
+
+// Sorting the members for the digest copies the text once for each level.
+func TestDeepDraftIsRefusedBeforeItIsNormalized(t *testing.T) {
+	const depth = 9000
+	text := strings.Repeat(`{"b":`, depth) + "0" + strings.Repeat(`,"a":0}`, depth)
+	if _, err := NewTable().Resolve(&Draft{Type: schema.JSON, Text: text}); !errors.Is(err, storage.ErrTooLarge) {
+		t.Errorf("got %v", err)
+	}
+}
