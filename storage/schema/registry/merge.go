@@ -40,6 +40,11 @@ func (t *Table) Merge(backup *Table) (*Table, Merged, error) {
 	for s := range backup.Subjects() {
 		m.addSubject(s)
 	}
+	for e := range backup.Entries() {
+		if len(e.References) > 0 && m.into.getEntry(e.ID) == e && t.getEntry(e.ID) == nil {
+			m.renumberReferences(*e)
+		}
+	}
 	if t.version == 0 {
 		m.into.settings = backup.settings
 	}
@@ -107,6 +112,22 @@ func (m *merger) addSubject(from *Subject) {
 		m.into.putSubject(&s)
 		m.out.Kept = append(m.out.Kept, s.Name)
 	}
+}
+
+// renumberReferences makes an added schema refer to the versions that have its references here.
+// Clients fetch those by number, and only those are kept from deletion. The digest stays.
+func (m *merger) renumberReferences(e Entry) {
+	e.References = slices.Clone(e.References)
+	for i, r := range e.References {
+		for _, v := range m.into.FindSubject(r.Subject).Versions {
+			if v.ID == r.ID {
+				if e.References[i].Version = v.Number; v.Number == r.Version {
+					break
+				}
+			}
+		}
+	}
+	m.into.putEntry(&e)
 }
 
 // insertVersion keeps the number of v, or gives it the next free one.

@@ -123,3 +123,24 @@ func TestEntryFitsIntoAFrame(t *testing.T) {
 		s.expect(err, storage.ErrInvalid)
 	}
 }
+
+// Clients fetch a reference by its subject and version.
+func TestMergedReferenceFollowsItsRenumberedVersion(t *testing.T) {
+	source, target := newShard(t), newShard(t)
+	base := source.register("base", record("Base", "a"))
+	id := source.register("top", record("Top", "b:Base"), Reference{Name: "Base", Subject: "base", Version: 1}).ID
+	target.register("base", record("Base", "other"))
+	next, _, err := target.Merge(source.Table)
+	target.expect(err, nil)
+	target.Table, err = target.ApplyEdit(target.PlanEdit(next, 0))
+	target.expect(err, nil)
+
+	r := target.getEntry(id).References[0]
+	if v, err := target.FindSubject(r.Subject).Find(r.Version, true); err != nil || v.ID != base.ID {
+		t.Errorf("the reference %+v leads to %+v: %v", r, v, err)
+	}
+	target.remove("base", 2, true, ErrReferenced)
+	if again, _, err := target.Merge(source.Table); again != target.Table || err != nil {
+		t.Errorf("a second merge changes the table: %v", err)
+	}
+}
