@@ -117,7 +117,7 @@ func (e *each) start(ctx context.Context, i int) {
 func (s *Service) mayWait(item *Item) bool {
 	t, cached := s.deps.Topics.CachedTopic(item.Topic)
 	switch {
-	case !cached:
+	case !cached || s.isValidated(t):
 		return true
 	case item.Transcoded != nil:
 		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers

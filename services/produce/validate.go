@@ -58,6 +58,15 @@ func (s *Service) validate(
 	return refusal
 }
 
+// isValidated reports whether a write to t can wait for a schema registry.
+func (s *Service) isValidated(t *metadata.Topic) bool {
+	if s.deps.Schemas == nil {
+		return false
+	}
+	p, _ := s.deps.Cluster.CachedState().PolicyOf(t)
+	return p.ValidateKeys || p.ValidateValues
+}
+
 // ValidateBatch returns the error with which Append would refuse the records of a batch.
 func (s *Service) ValidateBatch(ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, data []byte) error {
 	h, err := batch.ParseHeader(data)

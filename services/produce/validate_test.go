@@ -1,0 +1,57 @@
+package produce
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// validating is a cluster that validates all values with a function.
+type validating recordCheck
+
+func (validating) CachedState() *root.State {
+	policy := root.Policy{ValidateValues: true}
+	return &root.State{
+		Level: storage.CurrentLevel, Policy: policy,
+		Policies: []root.NamedPolicy{{Name: root.DefaultPolicy, Policy: policy}},
+	}
+}
+
+func (v validating) ReadState(context.Context) (*root.State, error) { return v.CachedState(), nil }
+
+func (v validating) NewValidator(context.Context, *admission.Ticket, string, bool, bool) recordCheck {
+	return v
+}
+
+func TestItemThatWaitsForASchemaDelaysNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, answered := newWorld(t, 1), make(chan struct{})
+		w.roll(w.rangeAt(0))
+		w.append = func(a appending) error { a.done(nil); return nil }
+		cluster := validating(func(r *batch.Record) error {
+			if string(r.Key) == "held" {
+				<-answered
+			}
+			return nil
+		})
+		s := w.service()
+		s.deps.Cluster, s.deps.Schemas, s.deps.ObserveValidation = cluster, cluster, func(int, int) {}
+		items := []Item{
+			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("held", "held")}}},
+			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("free", "free")}}},
+		}
+		s.AppendEach(t.Context(), admission.Internal(), items, func(some []int) {
+			if some[0] == 1 {
+				close(answered)
+			}
+		})
+		if items[0].Err != nil || items[1].Err != nil {
+			t.Errorf("got %+v", items)
+		}
+	})
+}
