@@ -233,7 +233,7 @@ func (s *Service) prepareWrites(
 		w.mayDelete = w.header.Version > 1 && !w.header.Pinned && req.Transcoded == nil
 	}
 	ticket.Charge(decoded)
-	if err = s.validateWrites(ctx, ticket, t, req, writes); err != nil {
+	if err = s.validateWrites(ctx, t, req, writes); err != nil {
 		return nil, "", err
 	}
 	if err = s.findResends(ctx, ticket, t, req, writes); err != nil {

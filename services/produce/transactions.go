@@ -86,7 +86,7 @@ func (s *Service) Divide(
 			return nil, "", rpc.InRecord(i, err)
 		}
 	}
-	err := s.validate(ctx, ticket, t, len(parsed), func(check recordCheck) error {
+	err := s.validate(ctx, t, len(parsed), func(check recordCheck) error {
 		for i := range parsed {
 			if err := check(&parsed[i]); err != nil {
 				return rpc.InRecord(i, err)

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -17,18 +16,16 @@ type recordCheck = func(*batch.Record) error
 
 // Schemas validates records. See schemas.Service.
 type Schemas interface {
-	NewValidator(ctx context.Context, ticket *admission.Ticket, topic string, keys, values bool) recordCheck
+	NewValidator(ctx context.Context, topic string, keys, values bool) recordCheck
 }
 
 // validate calls visit with the check that a topic's records must pass, if there is one (INV-Y4).
-func (s *Service) validate(
-	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, records int, visit func(recordCheck) error,
-) error {
+func (s *Service) validate(ctx context.Context, t *metadata.Topic, records int, visit func(recordCheck) error) error {
 	if s.deps.Schemas == nil {
 		return nil
 	}
 	run := func(p *root.Policy) error {
-		return visit(s.deps.Schemas.NewValidator(ctx, ticket, t.Name, p.ValidateKeys, p.ValidateValues))
+		return visit(s.deps.Schemas.NewValidator(ctx, t.Name, p.ValidateKeys, p.ValidateValues))
 	}
 	cached, _ := s.deps.Cluster.CachedState().PolicyOf(t)
 	if !cached.ValidateKeys && !cached.ValidateValues {
@@ -68,22 +65,20 @@ func (s *Service) isValidated(t *metadata.Topic) bool {
 }
 
 // ValidateBatch returns the error with which Append would refuse the records of a batch.
-func (s *Service) ValidateBatch(ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, data []byte) error {
+func (s *Service) ValidateBatch(ctx context.Context, t *metadata.Topic, data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
 		return err
 	}
-	return s.validateWrites(ctx, ticket, t, &Request{}, []*write{{header: h, data: data}})
+	return s.validateWrites(ctx, t, &Request{}, []*write{{header: h, data: data}})
 }
 
-func (s *Service) validateWrites(
-	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
-) error {
+func (s *Service) validateWrites(ctx context.Context, t *metadata.Topic, req *Request, writes []*write) error {
 	records := 0
 	for _, w := range writes {
 		records += int(w.header.Records)
 	}
-	return s.validate(ctx, ticket, t, records, func(check recordCheck) error {
+	return s.validate(ctx, t, records, func(check recordCheck) error {
 		var d batch.Decoder
 		for _, w := range writes {
 			if err := w.checkRecords(&d, check); err != nil && len(req.Batches) > 0 {

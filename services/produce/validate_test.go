@@ -24,9 +24,7 @@ func (validating) CachedState() *root.State {
 
 func (v validating) ReadState(context.Context) (*root.State, error) { return v.CachedState(), nil }
 
-func (v validating) NewValidator(context.Context, *admission.Ticket, string, bool, bool) recordCheck {
-	return v
-}
+func (v validating) NewValidator(context.Context, string, bool, bool) recordCheck { return v }
 
 func TestItemThatWaitsForASchemaDelaysNoOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

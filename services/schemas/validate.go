@@ -35,11 +35,9 @@ type part struct {
 // NewValidator returns a function that checks the records of one write, which has arrived already.
 // It refuses a record with INVALID_RECORD, and can fail with storage.ErrUnavailable or
 // storage.ErrOverloaded. It accepts tombstones, so that keys from before the validation can be
-// deleted.
-func (s *Service) NewValidator(
-	ctx context.Context, ticket *admission.Ticket, topic string, keys, values bool,
-) func(*batch.Record) error {
-	v, since := &validator{ticket: ticket}, time.Now()
+// deleted. It charges the caller of ctx, because the ticket of a write can be an internal one.
+func (s *Service) NewValidator(ctx context.Context, topic string, keys, values bool) func(*batch.Record) error {
+	v, since := &validator{ticket: admission.From(ctx)}, time.Now()
 	newPart := func(name, header string) *part {
 		p := &part{name: name, header: header, subject: topic + "-" + name}
 		p.decoder.Find = func(name schema.Name) (schema.Compiled, error) {
