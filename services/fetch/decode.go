@@ -44,10 +44,11 @@ func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
 	return d
 }
 
-// renew forgets which schemas were missing, because a long poll can outlast their registration.
+// renew forgets which schemas were missing, because a long poll can outlast their registration. It
+// also frees the text and the compiled schemas, for which no memory is reserved.
 func (d *decoding) renew() {
 	if d != nil {
-		d.decoder = d.newDecoder()
+		d.decoder, d.text = d.newDecoder(), nil
 	}
 }
 

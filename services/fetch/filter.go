@@ -161,6 +161,9 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 
 // releaseScan frees the memory of an attempt without a match, which may now wait for a long time.
 func (b *pageBuilder) releaseScan() {
+	if page, ok := b.sink.(*protoPage); ok {
+		page.decoding.renew()
+	}
 	b.scanner.Release()
 	b.buffers.ReleaseResponse()
 	b.ticket.ReleaseResponse()

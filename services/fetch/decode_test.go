@@ -1,0 +1,20 @@
+package fetch
+
+import (
+	"testing"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage/filter"
+	"github.com/malachilog/malachi/storage/schema"
+)
+
+// A record of a few bytes can take 8 MiB as JSON.
+func TestWaitingSearchHoldsNoDecodedText(t *testing.T) {
+	used := new(schema.Decoder)
+	d := &decoding{newDecoder: func() *schema.Decoder { return new(schema.Decoder) }, decoder: used, text: []byte("{}")}
+	ticket := admission.Internal()
+	b := pageBuilder{sink: &protoPage{decoding: d}, scanner: filter.NewScanner(nil), ticket: ticket, buffers: ticket}
+	if b.releaseScan(); d.text != nil || d.decoder == used {
+		t.Error("the search keeps its text or its schemas")
+	}
+}
