@@ -1,15 +1,20 @@
 package admin
 
 import (
+	"bytes"
 	"context"
 	"encoding/base64"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
+	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -28,6 +33,9 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 		Long: `Remove all records of a key from the brokers and the bucket, and leave a
 tombstone, which holds the key. This cannot be undone, and needs confirmation or
 --yes. The topic needs a bucket, but not compaction.
+
+A key that is stored with a schema needs --key-base64. With --key, the command
+then erases nothing, and prints the arguments to use.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
 shows when it is complete, and which copies it cannot reach.`,
@@ -59,6 +67,11 @@ shows when it is complete, and which copies it cannot reach.`,
 			return err
 		}
 		defer s.Quit()
+		if *text != "" {
+			if err := checkNotEncoded(cmd.Context(), s, std, args[0], key); err != nil {
+				return err
+			}
+		}
 		started, err := startErasure(cmd.Context(), s, std, *yes, args[0], key)
 		if err != nil {
 			return err
@@ -83,6 +96,34 @@ shows when it is complete, and which copies it cannot reach.`,
 		return terminal.Show(std.Out, out.Value, st, nil)
 	}
 	return cmd
+}
+
+// checkNotEncoded refuses a key that the topic may store with a schema. An erasure matches bytes, so
+// that of the text would complete and leave the records.
+func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Streams, topic string, text []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	forms, err := codec.EncodeKeys(ctx, s, topic, text)
+	if e, ok := errors.AsType[*client.Error](err); err != nil && (!ok || e.Code != connect.CodeUnimplemented) {
+		terminal.Say(std.Err, "warning: if the topic's keys have a schema, they need --key-base64: %s",
+			exit.Message(err))
+	}
+	if len(forms.Prefixed) == 0 {
+		return nil
+	}
+	var options []string
+	isEncoded := false
+	for _, key := range slices.Concat(forms.Prefixed, forms.Bare) {
+		if _, found, err := s.Get(ctx, topic, key); found || err != nil { // the caller may lack the grant to read
+			options = append(options, "--key-base64="+base64.StdEncoding.EncodeToString(key))
+			isEncoded = isEncoded || !bytes.Equal(key, text)
+		}
+	}
+	if !isEncoded {
+		return nil
+	}
+	return exit.Usage("nothing was erased, because the subject %s-key gives this key other bytes: "+
+		"instead of --key, pass %s", topic, strings.Join(options, ", and then "))
 }
 
 // startErasure asks only after a dry run, whose UID protects a topic that takes over the name.

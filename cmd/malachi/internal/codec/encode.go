@@ -3,6 +3,7 @@ package codec
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"encoding/json/jsontext"
 	"errors"
 	"fmt"
@@ -38,12 +39,15 @@ func OpenEncoder(ctx context.Context, s *session.Session, subject string, versio
 }
 
 // Encode returns a usage error, which names the field and the schema, if the JSON does not fit.
-func (e *Encoder) Encode(json []byte) ([]byte, error) {
-	data, err := e.AppendPayload(schema.AppendPrefix(nil, e.ID), json, e.Message, new(schema.Budget))
-	if err != nil {
-		return nil, exit.Usage("does not fit schema %d (%s@%d): %w", e.ID, e.subject, e.version, err)
+func (e *Encoder) Encode(text []byte) ([]byte, error) {
+	data, err := e.AppendPayload(schema.AppendPrefix(nil, e.ID), text, e.Message, new(schema.Budget))
+	if err == nil {
+		return data, nil
 	}
-	return data, nil
+	if malformed := json.Unmarshal(text, new(json.RawMessage)); malformed != nil {
+		return nil, exit.Usage("is not JSON: %w", malformed)
+	}
+	return nil, exit.Usage("does not fit schema %d (%s@%d): %w", e.ID, e.subject, e.version, err)
 }
 
 // EncodeKey is like Encode, but also takes a string without its quotes.
@@ -59,9 +63,17 @@ func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
 	return nil, err
 }
 
-// EncodeKeys returns the forms in which the newest versions of a topic's key subject store a key:
-// with a prefix that names the schema, and without one, if a header names it.
-func EncodeKeys(ctx context.Context, s *session.Session, topic string, text []byte) (prefixed, bare [][]byte, _ error) {
+// KeyForms are the bytes that a topic can store for one key.
+type KeyForms struct {
+	// Prefixed begin with the name of a schema. Bare are for a header that names it, and include the
+	// text itself.
+	Prefixed, Bare [][]byte
+	// Misfit is the error of the newest version, if the key fits none.
+	Misfit error
+}
+
+// EncodeKeys returns the forms in which the newest versions of a topic's key subject store a key.
+func EncodeKeys(ctx context.Context, s *session.Session, topic string, text []byte) (forms KeyForms, _ error) {
 	add := func(keys [][]byte, key []byte) [][]byte {
 		if slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) }) {
 			return keys
@@ -76,17 +88,20 @@ func EncodeKeys(ctx context.Context, s *session.Session, topic string, text []by
 				if e.Type == schema.Protobuf { // the header also has the index of the first message
 					frame.Payload = frame.Payload[1:]
 				}
-				prefixed, bare = add(prefixed, key), add(bare, frame.Payload)
+				forms = KeyForms{Prefixed: add(forms.Prefixed, key), Bare: add(forms.Bare, frame.Payload)}
+			} else if tried == 0 {
+				forms.Misfit = misfit
 			}
 			version = e.version
 		case !hasReason(err, v1.Reason_SCHEMA_NOT_FOUND): // a version can be deleted
-			return nil, nil, fmt.Errorf("encode the key: %w", err)
+			return KeyForms{}, fmt.Errorf("encode the key: %w", err)
 		}
 		if version--; version < 1 {
 			break
 		}
 	}
-	return prefixed, add(bare, text), nil
+	forms.Bare = add(forms.Bare, text)
+	return forms, nil
 }
 
 func hasReason(err error, reason v1.Reason) bool {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
@@ -84,7 +85,7 @@ func (f *finder) readDecoded(
 	read func([]byte) iter.Seq2[client.Record, error],
 ) iter.Seq2[client.Record, error] {
 	return func(yield func(client.Record, error) bool) {
-		prefixed, bare, err := codec.EncodeKeys(ctx, s, f.topic, key)
+		forms, err := codec.EncodeKeys(ctx, s, f.topic, key)
 		if err != nil {
 			yield(client.Record{}, err)
 			return
@@ -94,7 +95,7 @@ func (f *finder) readDecoded(
 			err := decoder.Decode(&r)
 			return yield(r, err) && err == nil
 		}
-		for _, keys := range [][][]byte{prefixed, bare} {
+		for _, keys := range [][][]byte{forms.Prefixed, forms.Bare} {
 			var last *client.Record
 			for r, err := range mergeByArrival(keys, read) {
 				if last = &r; err != nil {
@@ -110,6 +111,10 @@ func (f *finder) readDecoded(
 			if last != nil {
 				return
 			}
+		}
+		if forms.Misfit != nil {
+			f.clearProgress()
+			terminal.Say(f.std.Err, "malachi: the key was used as it is, because it %s", exit.Message(forms.Misfit))
 		}
 	}
 }

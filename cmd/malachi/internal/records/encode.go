@@ -65,6 +65,8 @@ func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error
 	return nil
 }
 
+func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil }
+
 // encode replaces the JSON of a line's record. It returns errBlank for a line to ignore.
 func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 	if e == nil {
@@ -105,7 +107,7 @@ func (e *schemaEncoder) removeDecoded(line []byte) ([]byte, error) {
 	for _, part := range []struct {
 		name, flag string
 		isEncoded  bool
-	}{{"value", "--schema", e != nil && e.value != nil}, {"key", "--key-schema", e != nil && e.key != nil}} {
+	}{{"value", "--schema", e.encodesValues()}, {"key", "--key-schema", e != nil && e.key != nil}} {
 		var payload struct{ JSON json.RawMessage }
 		if members[part.name+"Schema"] != nil && json.Unmarshal(members[part.name], &payload) == nil &&
 			payload.JSON != nil {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"iter"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -115,6 +116,9 @@ not exist or that no record matches, and 7 that the search was interrupted.`,
 			return f.search(ctx, s, cfg)
 		})
 		if err == nil && n == 0 {
+			if output.decode && (strings.Contains(args[1], `": `) || strings.Contains(args[1], `, "`)) {
+				terminal.Say(std.Err, "malachi: decoded JSON is compact: remove the spaces after colons and commas")
+			}
 			return fmt.Errorf("no record of topic %s matches: %w", f.topic, exit.ErrNothingHere)
 		}
 		if err == nil && n == cfg.Limit {

@@ -6,6 +6,7 @@
 package records
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -363,8 +364,8 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		if err == nil {
 			r, err = j.input.parseLine(line)
 		}
-		if err == nil {
-			err = j.checkWarning()
+		if err == nil || j.input.schemas.encodesValues() && isLineError(err) { // it can be a document's fragment
+			err = cmp.Or(j.checkWarning(), err)
 		}
 		if err == nil {
 			j.warnOfEncoding(line)
@@ -377,7 +378,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 			return
 		case j.skip && isLineError(err):
 			j.skipLine(err)
-		case errors.As(err, new(textinput.EncodingError)) && j.input.format != "csv":
+		case errors.As(err, new(textinput.EncodingError)) && j.input.format != "csv" && !j.input.schemas.encodesValues():
 			j.fail(j.lines.Line(), fmt.Errorf("%w; --raw stores it as it is", err))
 			return
 		default:
