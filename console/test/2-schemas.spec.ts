@@ -99,6 +99,9 @@ test("Avro records are shown and found as JSON, and reused as bytes", async ({ u
   await ui.button("Done").click();
   expect((await readAll(cluster, topic)).at(-1)).toEqual(order(0));
 
+  await page.getByLabel("Key or prefix*").fill("o-*");
+  await expect(page.getByText("A prefix does not find keys that have a schema")).toBeVisible();
+
   // The browser checks a text with spaces itself, and must not compare the decoded key.
   await page.getByLabel("Key or prefix*").fill("o-0");
   await expect(page.getByText(`encoded with schema ${keyId}`)).toBeVisible();

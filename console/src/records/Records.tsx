@@ -8,7 +8,7 @@ import { formatType, SchemaLink } from "../schemas/Schema";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
-import type { KeyLookup } from "./encode";
+import { type KeyLookup, useLatestSchema } from "./encode";
 import { toJsonLine } from "./export";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
 import { compileSearch } from "./filter";
@@ -140,10 +140,17 @@ function NoRows({ query, state, live }: { query: Query; state: FeedState; live: 
   let period = query.time ? ` ${query.forwards ? "after" : "up to"} this time` : "";
   if (query.position) period = ` from ${query.position} on`;
   return query.search ? (
-    <Empty title={`No record matches${period}`}>Searches are case-sensitive.</Empty>
+    <Empty title={`No record matches${period}`}>
+      Searches are case-sensitive. {query.search.filter.keyPrefix && <PrefixHint topic={query.topic} />}
+    </Empty>
   ) : (
     <Empty title={`No records${period}`} />
   );
+}
+
+function PrefixHint({ topic }: { topic: string }): ReactNode {
+  const { data } = useLatestSchema(`${topic}-key`);
+  return data && "A prefix does not find keys that have a schema: enter the whole key.";
 }
 
 function LookupNotice({ topic, lookup: { encoded, problem } }: { topic: string; lookup: KeyLookup }): ReactNode {
