@@ -46,9 +46,9 @@ type ConsumeConfig struct {
 	// Filter selects the records. Resume a cursor with the same filter.
 	Filter Filter
 	// Decode, if not nil, makes the broker look for Filter.Contains in the JSON of each value that
-	// has a schema. Records are still yielded as they are stored. The broker sends whole batches, so
-	// the client repeats the search in the result of Decode, which must be the same JSON, or else the
-	// value. It is called on the loop's goroutine.
+	// has a schema. Records are still yielded as they are stored. The broker sends whole batches,
+	// so the client repeats the search in the result of Decode, which must be the same JSON, or
+	// else the value. It is called on the loop's goroutine.
 	Decode func(*Record) []byte
 	// OnUndecoded is as in SearchConfig.
 	OnUndecoded func(count int, reason string)

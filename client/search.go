@@ -81,13 +81,13 @@ type SearchConfig struct {
 	// OnProgress is called on the loop's goroutine after the records of each response, with the
 	// append time that the search has reached and the bytes that it has scanned in total.
 	OnProgress func(reached time.Time, scannedBytes int64)
-	// Decode has the broker replace keys and values in the wire format of a schema registry by JSON:
-	// see Record.Decoded. Filter.Contains searches that JSON, whereas Filter.Key and Filter.KeyPrefix
-	// match the stored bytes. The search fails if the broker is too old for it.
+	// Decode has the broker replace keys and values in the wire format of a schema registry by
+	// JSON: see Record.Decoded. Filter.Contains searches that JSON, whereas Filter.Key and
+	// Filter.KeyPrefix match the stored bytes. The search fails if the broker is too old for it.
 	Decode bool
-	// OnUndecoded is called on the loop's goroutine with the number of keys and values of a response
-	// that the broker could not decode, and the reason for the first. It has searched their stored
-	// bytes, and so can have missed a match.
+	// OnUndecoded is called on the loop's goroutine with the number of keys and values of a
+	// response that the broker could not decode, and the reason for the first. It has searched
+	// their stored bytes, and so can have missed a match.
 	OnUndecoded func(count int, reason string)
 }
 

@@ -1,5 +1,5 @@
-// Package schemaclient calls Confluent's REST API for schema registries, which the built-in registry
-// also speaks. It keeps no state, and leaves credentials, TLS and retries to its Doer.
+// Package schemaclient calls Confluent's REST API for schema registries, which the built-in
+// registry also speaks. It keeps no state, and leaves credentials, TLS and retries to its Doer.
 package schemaclient
 
 import (

@@ -19,7 +19,8 @@ const (
 
 // Schema is a schema as it is registered.
 type Schema struct {
-	// Type is AVRO, PROTOBUF or JSON. Empty means AVRO in a request, and does not occur in a result.
+	// Type is AVRO, PROTOBUF or JSON. Empty means AVRO in a request, and does not occur in a
+	// result.
 	Type       string      `json:"schemaType,omitempty"`
 	Text       string      `json:"schema"`
 	References []Reference `json:"references,omitempty"`

@@ -280,8 +280,8 @@ func (t *Ticket) Charge(total int) {
 	}
 }
 
-// ChargeWork counts computation that the call has caused, in addition to its bytes. Any goroutine may
-// call it.
+// ChargeWork counts computation that the call has caused, in addition to its bytes. Any goroutine
+// may call it.
 func (t *Ticket) ChargeWork(bytes int) { t.pass.Charge(bytes) }
 
 // ChargeStored counts metadata that the call is about to add against the caller's write rate. It

@@ -68,6 +68,8 @@ func checkKeyLimit(limit *access.KeyLimit, route string, request any) error {
 		}
 		key, _ = rpc.Bytes(r.GetFilter().GetKey()) // the handler refuses an invalid payload
 		prefix, _ = rpc.Bytes(r.GetFilter().GetKeyPrefix())
+	case *v1.GetSchemaRequest, *v1.EncodeJsonRequest: // they show no records
+		return nil
 	case *http.Request:
 		if route == keyRoute {
 			key = append([]byte{}, r.PathValue("key")...)

@@ -142,7 +142,7 @@ func (s *Server) stageInto(ctx context.Context, c *Call, r *transaction.Record, 
 	for _, w := range all {
 		producer := transaction.KafkaProducer(r.Producer, w.destination())
 		if w.convert(importer, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer}); w.err == nil {
-			w.err = s.deps.Produce.ValidateBatch(ctx, c.Ticket, w.target, w.batch)
+			w.err = s.deps.Produce.ValidateBatch(ctx, w.target, w.batch)
 		}
 		if w.err == nil {
 			h, _ := batch.ParseHeader(w.batch) // the importer has built it

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -66,7 +65,7 @@ func (s *Service) isValidated(t *metadata.Topic) bool {
 }
 
 // ValidateBatch returns the error with which Append would refuse the records of a batch.
-func (s *Service) ValidateBatch(ctx context.Context, _ *admission.Ticket, t *metadata.Topic, data []byte) error {
+func (s *Service) ValidateBatch(ctx context.Context, t *metadata.Topic, data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
 		return err

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// maxCachedBytes bounds the sources of the cached schemas. A compiled one is up to 50 times larger.
+	// maxCachedBytes bounds the sources of the cached schemas. A compiled one is up to 50 times
+	// larger.
 	maxCachedBytes, minEntryBytes = 4 << 20, 512
 	// maxCompilations run at a time, because one can allocate 100 MiB. A user gets one of them.
 	maxCompilations = 2

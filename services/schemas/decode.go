@@ -14,6 +14,8 @@ const (
 	maxLookupTime = 2 * time.Second
 	// maxMissAge is how long readers believe that an outside registry lacks a schema.
 	maxMissAge = 5 * time.Second
+	// maxMisses keeps a page of binary values from using up the lookups in an outside registry.
+	maxMisses = 8
 )
 
 var errHidden = errors.New("it is not registered, or the caller has no grant for its subject")
@@ -21,7 +23,7 @@ var errHidden = errors.New("it is not registered, or the caller has no grant for
 // NewDecoder returns a decoder for one page of the caller's records.
 func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 	var since time.Time
-	patience := maxLookupTime
+	patience, misses := maxLookupTime, 0
 	return &schema.Decoder{Find: func(name schema.Name) (schema.Compiled, error) {
 		began := time.Now()
 		if since.IsZero() && s.UsesOutside() {
@@ -31,9 +33,14 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		}
 		ctx, cancel := context.WithTimeout(ctx, patience)
 		defer func() { cancel(); patience -= time.Since(began) }()
+		if misses >= maxMisses { // only cached schemas
+			cancel()
+		}
 		k, err := s.find(ctx, name, since, func(k *Known) bool { return k.isVisible(ctx) })
 		if errors.Is(err, registry.ErrSchemaNotFound) {
-			err = errHidden
+			if err = errHidden; s.UsesOutside() {
+				misses++
+			}
 		}
 		if err != nil {
 			return schema.Compiled{}, err

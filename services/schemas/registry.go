@@ -12,8 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
-// builtIn implements Registry. Every broker has a replica of the table, so only a miss costs an RPC.
-// Any bytes can look like an ID, so concurrent misses share one.
+// builtIn implements Registry. Every broker has a replica of the table, so only a miss costs an
+// RPC. Any bytes can look like an ID, so concurrent misses share one.
 type builtIn struct {
 	store   Store
 	refresh *refresh.Shared

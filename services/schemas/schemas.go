@@ -6,8 +6,8 @@
 //   - validate.go checks what is written to a topic that requires it.
 //   - api.go is SchemaService.
 //
-// Package rest is the built-in registry's own API. Run owns the only goroutine, which is idle unless
-// a lookup misses.
+// Package rest is the built-in registry's own API. Run owns the only goroutine, which is idle
+// unless a lookup misses.
 package schemas
 
 import (
@@ -36,7 +36,8 @@ type Known struct {
 // Registry is where the brokers look schemas up. Its calls fail with storage.ErrUnavailable, or
 // with the errors of package registry for what is not found.
 type Registry interface {
-	// Find answers from a state that is newer than since. With the zero time, any cached one will do.
+	// Find answers from a state that is newer than since. With the zero time, any cached one will
+	// do.
 	Find(ctx context.Context, name schema.Name, since time.Time) (*Known, error)
 	// FindVersion returns a version that is not deleted, from the current state.
 	FindVersion(ctx context.Context, subject string, number int32) (registry.Version, error)

@@ -45,7 +45,7 @@ type lookup struct {
 
 // Resolve returns the payload of a key or value, and its schema. header is KeyHeader or
 // ValueHeader. After an error of Find, the schema has only an ID, if the data names one. Errors:
-// ErrNoFrame, and those of Find.
+// ErrNoFrame, *Mismatch, and those of Find.
 func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header string) ([]byte, Compiled, error) {
 	frame, ok := ParseFrame(data, headers, header)
 	if !ok {
@@ -61,7 +61,11 @@ func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header stri
 		}
 		d.known[frame.Name] = found
 	}
-	return frame.Payload, found.Compiled, found.err
+	if found.err != nil {
+		return nil, found.Compiled, found.err
+	}
+	payload, err := frame.payloadFor(found.Type)
+	return payload, found.Compiled, err
 }
 
 // AppendJSON appends a key or value as JSON, or returns dst with the reason why it cannot. The

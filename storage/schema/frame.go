@@ -36,6 +36,34 @@ type Frame struct {
 	Name
 	// Payload is what a Schema takes. For Protobuf, it starts with the indexes of the message.
 	Payload []byte
+
+	inHeader  bool
+	afterName int // the bytes of Payload that are from the header
+}
+
+// payloadFor returns the payload as a deserializer of a type takes it. Only the indexes of a
+// Protobuf message can be in a header: other bytes there could make an invalid value look valid.
+func (f *Frame) payloadFor(of Type) ([]byte, error) {
+	rest := f.Payload[:f.afterName]
+	if of == Protobuf && f.inHeader {
+		if len(rest) == 0 {
+			return slices.Concat([]byte{0}, f.Payload), nil // the first message
+		}
+		count, n := binary.Varint(rest)
+		for ; n > 0 && count > 0; count-- {
+			rest = rest[n:]
+			_, n = binary.Varint(rest)
+		}
+		if n > 0 && n == len(rest) {
+			rest = nil
+		} else {
+			rest = f.Payload
+		}
+	}
+	if len(rest) > 0 {
+		return nil, Mismatchf("the header that names the schema is malformed")
+	}
+	return f.Payload, nil
 }
 
 // ParseFrame reports false if data does not name a schema. Any bytes can look as if they did.
@@ -50,7 +78,7 @@ func ParseFrame(data []byte, headers []batch.RecordHeader, header string) (Frame
 		if len(f.Payload) > 0 {
 			data = slices.Concat(f.Payload, data)
 		}
-		return Frame{f.Name, data}, ok
+		return Frame{f.Name, data, true, len(f.Payload)}, ok
 	}
 	if f, ok := parsePrefix(data); ok && f.ID != 0 { // too much other data starts with byte 1
 		return f, true

@@ -86,3 +86,20 @@ func TestMismatchHasThePathOfItsField(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestHeaderCarriesNoPartOfTheValue(t *testing.T) {
+	for _, c := range []struct {
+		of          Type
+		after, want string
+	}{
+		{Avro, "", "v"}, {Avro, "\x02", ""}, {JSON, "[", ""}, {Protobuf, "", "\x00v"}, {Protobuf, "\x00", "\x00v"},
+		{Protobuf, "\x04\x02\x06", "\x04\x02\x06v"}, {Protobuf, "\x00\x08", ""}, {Protobuf, "\x04\x02", ""},
+	} {
+		d := Decoder{Find: func(Name) (Compiled, error) { return Compiled{Type: c.of}, nil }}
+		headers := []batch.RecordHeader{{Key: []byte(ValueHeader), Value: append(AppendPrefix(nil, 7), c.after...)}}
+		got, _, err := d.Resolve([]byte("v"), headers, ValueHeader)
+		if string(got) != c.want || (err == nil) != (c.want != "") {
+			t.Errorf("%s with %q after the ID: got %q, %v", c.of, c.after, got, err)
+		}
+	}
+}

@@ -326,7 +326,8 @@ func TestValidationCoversEveryRoute(t *testing.T) {
 	})
 }
 
-// restoreElsewhere returns a new cluster that has run prepare and a restore, and that command's result.
+// restoreElsewhere returns a new cluster that has run prepare and a restore, and that command's
+// result.
 func (f *fixture) restoreElsewhere(prepare func(*fixture)) (*fixture, world.Result) {
 	from, cluster := f.Cluster.Bucket.URL, f.Client.Cluster()
 	f.PowerLoss(f.Running()...)

@@ -51,7 +51,13 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	p.LocalRetentionMaxAge = off.LocalRetentionMaxAge
 	p.LocalRetentionMaxBytes = off.LocalRetentionMaxBytes
 	p.unresolved = true
+	p.overrideValidation(t.Overrides.Declared)
 	return p, false
+}
+
+func (p *Policy) overrideValidation(d override.Declared) {
+	p.ValidateKeys = d.Bool(override.NameValidateKeys, p.ValidateKeys)
+	p.ValidateValues = d.Bool(override.NameValidateValues, p.ValidateValues)
 }
 
 // The staging topic is trimmed by whole segments, so they are small.
@@ -83,8 +89,7 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 	if !t.Overrides.IsZero() {
 		own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
 		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
-		p.ValidateKeys = t.Overrides.Declared.Bool(override.NameValidateKeys, p.ValidateKeys)
-		p.ValidateValues = t.Overrides.Declared.Bool(override.NameValidateValues, p.ValidateValues)
+		p.overrideValidation(t.Overrides.Declared)
 	}
 	return p
 }

@@ -26,7 +26,8 @@ func everySetting() Settings {
 		TieringDelay:         ptr(time.Second),
 		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20),
 		SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
-		GroupMaxIdle: age(time.Hour), KeyIndex: new(true), Compaction: new(false), TombstoneRetention: age(time.Hour),
+		GroupMaxIdle: age(time.Hour), ValidateKeys: ptr(true), ValidateValues: ptr(true),
+		KeyIndex: new(true), Compaction: new(false), TombstoneRetention: age(time.Hour),
 	}
 }
 
@@ -204,5 +205,13 @@ func TestWithReplicationMatchesLastSegment(t *testing.T) {
 	}
 	if !slices.Contains(SettingNames(), "min_replicas") {
 		t.Error("settings have no names")
+	}
+}
+
+func TestMissingPolicyKeepsTheTopicsValidation(t *testing.T) {
+	topic := &metadata.Topic{}
+	topic.Policy, topic.Overrides.Declared = "missing", "confluent.value.schema.validation=true\n"
+	if p, resolved := new(State).PolicyOf(topic); resolved || !p.ValidateValues || p.ValidateKeys {
+		t.Errorf("the policy is %+v", p)
 	}
 }

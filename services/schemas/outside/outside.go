@@ -2,7 +2,8 @@
 // REST API. It only reads.
 //
 // Any bytes can look like an ID, so misses are cached too, and lookups have a rate limit. A lookup
-// runs on a goroutine of its own, for at most lookupTimeout, and serves all callers that wait for it.
+// runs on a goroutine of its own, for at most lookupTimeout, and serves all callers that wait for
+// it.
 package outside
 
 import (
@@ -77,6 +78,9 @@ func (r *Registry) Find(ctx context.Context, name schema.Name, since time.Time) 
 		r.startLookup(ctx, name) // for the next caller
 	}
 	for e == nil || e.began.Before(since) {
+		if ctx.Err() != nil {
+			return nil, errDown
+		}
 		select {
 		case result := <-r.startLookup(ctx, name):
 			if result.Err != nil {

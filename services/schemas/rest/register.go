@@ -117,9 +117,6 @@ func (c *call) tryRegister(ctx context.Context, d *registry.Draft) (_ *registry.
 			"register the schema there, or migrate with the mode IMPORT and then remove that setting")
 	}
 	r, err := t.Prepare(d, c.compiler(ctx))
-	if err == nil {
-		err = c.ticket.ChargeStored(len(r.Subject) + len(r.Entry.Compressed))
-	}
 	if err != nil {
 		return nil, v, err
 	}
@@ -135,8 +132,8 @@ func (c *call) tryRegister(ctx context.Context, d *registry.Draft) (_ *registry.
 	return t, v, err
 }
 
-// findOrAuthorize returns the version that has the schema already, or nil if the caller may add one.
-// Serializers register every schema that they use, so the former needs no grant for changes.
+// findOrAuthorize returns the version that has the schema already, or nil if the caller may add
+// one. Serializers register every schema that they use, so the former needs no grant for changes.
 func (c *call) findOrAuthorize(
 	ctx context.Context, t *registry.Table, d *registry.Draft, content *registry.Content,
 ) (*registry.Version, error) {

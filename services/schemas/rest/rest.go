@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
+	"google.golang.org/protobuf/proto"
 )
 
 // The limits of the API. A request has room for a schema that is escaped as a JSON string.
@@ -171,7 +172,13 @@ func setHeaders(w http.ResponseWriter, r *http.Request) {
 
 // change is Store.ChangeSchemas.
 func (c *call) change(ctx context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
-	err := c.Store.ChangeSchemas(ctx, plan)
+	err := c.Store.ChangeSchemas(ctx, func(current *registry.Table) (*registry.Table, error) {
+		next, err := plan(current)
+		if err == nil && next != current { // an edit repeats the whole subject
+			err = c.ticket.ChargeStored(proto.Size(current.PlanEdit(next, 0)))
+		}
+		return next, err
+	})
 	c.changed = err == nil
 	return err
 }

@@ -50,7 +50,8 @@ func (s *Service) writeSchemas(ctx context.Context, b *buckets.Bucket, t *regist
 	return err
 }
 
-// syncSchemas backs up the registry to every bucket after it has changed, and prunes the old backups.
+// syncSchemas backs up the registry to every bucket after it has changed, and prunes the old
+// backups.
 func (s *Service) syncSchemas(ctx context.Context) (failed error) {
 	st, t := s.topics.CachedState(), s.deps.ControlPlane.CachedSchemas()
 	if t.Version() == 0 || !s.topics.LeadsCluster() {

@@ -50,8 +50,8 @@ func (t *Table) ToProto() *intrav1.SchemaEdit {
 	return edit
 }
 
-// ApplyEdit is what the replicas of the registry run. It has only the rules that keep a table whole,
-// and they must never change. Errors: ErrOvertaken, storage.ErrInvalid.
+// ApplyEdit is what the replicas of the registry run. It has only the rules that keep a table
+// whole, and they must never change. Errors: ErrOvertaken, storage.ErrInvalid.
 func (t *Table) ApplyEdit(edit *intrav1.SchemaEdit) (*Table, error) {
 	if edit.GetExpectVersion() != t.version { // INV-Y3
 		return nil, ErrOvertaken

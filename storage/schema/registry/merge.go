@@ -11,12 +11,13 @@ import (
 // Merged says what a merge has added.
 type Merged struct {
 	Subjects, Schemas int
-	// Conflicts are the IDs that name another schema here, or whose references do. They are left out.
+	// Conflicts are the IDs that name another schema here, or whose references do. They are left
+	// out.
 	Conflicts []schema.ID
 	// Retired are the IDs that were permanently deleted here, or whose references were.
 	Retired []schema.ID
-	// Kept are the subjects that have other versions here. They keep them, and get the added schemas
-	// as soft-deleted versions, which decode but constrain nothing.
+	// Kept are the subjects that have other versions here. They keep them, and get the added
+	// schemas as soft-deleted versions, which decode but constrain nothing.
 	Kept []string
 }
 

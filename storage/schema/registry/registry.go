@@ -7,8 +7,8 @@
 //     libraries and time, so it happens before the command, which fails if the check is no longer
 //     current.
 //   - merge.go adds a backup to a table, for a restore or a recovery.
-//   - edit.go has the stored form of a change, which is its effect and not the command. The rules of
-//     commands can therefore change without a feature level.
+//   - edit.go has the stored form of a change, which is its effect and not the command. The rules
+//     of commands can therefore change without a feature level.
 //
 // The package does no I/O and starts no goroutines.
 package registry

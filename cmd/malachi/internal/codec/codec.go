@@ -1,5 +1,5 @@
-// Package codec converts keys and values between JSON and the wire format of a schema registry, with
-// the schemas that the brokers serve. It starts no goroutines.
+// Package codec converts keys and values between JSON and the wire format of a schema registry,
+// with the schemas that the brokers serve. It starts no goroutines.
 package codec
 
 import (

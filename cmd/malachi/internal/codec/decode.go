@@ -19,7 +19,8 @@ import (
 const (
 	// failureTTL is how long a schema that was not found is not asked for again.
 	failureTTL = 30 * time.Second
-	// registryPatience is how long a lookup is repeated while the brokers cannot reach the registry.
+	// registryPatience is how long a lookup is repeated while the brokers cannot reach the
+	// registry.
 	registryPatience = 5 * time.Second
 	retryDelay       = 500 * time.Millisecond
 )

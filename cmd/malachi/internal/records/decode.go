@@ -76,7 +76,8 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 	return out, nil
 }
 
-// readDecoded is get --decode. Each schema gives a key other bytes, and read looks up one such form.
+// readDecoded is get --decode. Each schema gives a key other bytes, and read looks up one such
+// form.
 func (f *finder) readDecoded(
 	ctx context.Context,
 	s *session.Session,

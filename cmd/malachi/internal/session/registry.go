@@ -20,7 +20,8 @@ func (s *Session) Registry() *schemaclient.Client { return schemaclient.New(regi
 
 type registryDoer struct{ session *Session }
 
-// Do implements schemaclient.Doer. It waits for rate limits, and for a registry that is unavailable.
+// Do implements schemaclient.Doer. It waits for rate limits, and for a registry that is
+// unavailable.
 func (d registryDoer) Do(req *http.Request) (res *http.Response, err error) {
 	ctx := req.Context()
 	for began := time.Now(); ; {

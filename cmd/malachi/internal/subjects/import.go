@@ -112,7 +112,8 @@ type importer struct {
 	std       terminal.Streams
 	outcome
 
-	// open is the subject that it has put into the mode IMPORT, or "", and mode is its previous one.
+	// open is the subject that it has put into the mode IMPORT, or "", and mode is its previous
+	// one.
 	open, mode string
 }
 
