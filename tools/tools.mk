@@ -83,7 +83,8 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 .tools/kafka-mirror: e2e/kafka/testdata/mirror.xml
 .tools/kafka-flink: e2e/kafka/testdata/flink.xml
 .tools/avro-java: e2e/schemas/testdata/avro.xml
-.tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java:
+.tools/apicurio-java: e2e/schemas/testdata/apicurio.xml
+.tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java .tools/apicurio-java:
 	rm -rf $@
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
 	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
@@ -101,7 +102,7 @@ KAFKA_PYTHON_VERSION := 3.0.13
 	@touch $@
 
 .PHONY: schema-programs
-schema-programs: .tools/avro-java .tools/schema-python ## install the programs that the tests of schemas run
+schema-programs: .tools/avro-java .tools/apicurio-java .tools/schema-python ## install the programs that the tests of schemas run
 
 KASKADE_VERSION := 5.1.0
 TEXTUAL_VERSION := 8.2.8

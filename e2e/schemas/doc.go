@@ -1,3 +1,4 @@
-// Package schemas compares the formats of records with other programs: Avro's Java library, and
-// Confluent's serializers for Python. `make schema-programs` installs them.
+// Package schemas compares the formats of records with other programs, and runs other clients
+// against the registry: Avro's libraries, Confluent's serializers for Python, Apicurio's for Java,
+// and franz-go. `make schema-programs` installs them.
 package schemas
