@@ -413,6 +413,21 @@ func TestRecoveryReturnsTheSchemasThatTheSurvivorHasMissed(t *testing.T) {
 	})
 }
 
+func TestSalvageWritesTheRecordsOfValidatedTopics(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		stale, lost, joiners := f.leaveBehind(func() {})
+		f.runRecover(stale, lostFlag(lost)+" --yes --without-comparing", true)
+		f.start(append(joiners, stale)...)
+		f.writeValue(topic, "3", 1)
+		f.setDefaults(&v1.PolicySettings{ValidateValues: new(true)})
+		f.run("topic", "override", topic, "confluent.key.schema.validation=true", "--yes")
+		_, copies := f.awaitSalvage(joiners, "1 record of topic "+topic)
+		f.run(append([]string{"cluster", "salvage"}, copies...)...)
+		f.requireValues(topic+"-salvaged", "2")
+	})
+}
+
 // The outside registry is the built-in one of another cluster.
 func TestOutsideRegistryDecodesAndItsOutageLosesNothing(t *testing.T) {
 	inv.Covers(t, "INV-Y5")

@@ -3,6 +3,7 @@
 package salvage
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -23,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 type api = malachiv1connect.AdminServiceClient
@@ -200,6 +202,25 @@ func (j *job) mayKeepPartitions(ctx context.Context, t *v1.Topic) (bool, error) 
 	return routes.GetLevel() >= uint32(partition.LevelPartitioner), nil
 }
 
+// disableValidation lets a new topic take records although no subject has its name.
+func (j *job) disableValidation(ctx context.Context, req *v1.CreateTopicRequest) error {
+	res, err := session.Ask(ctx, j.session, "describe policy", api.DescribePolicy,
+		&v1.DescribePolicyRequest{Name: cmp.Or(req.GetPolicy(), "default")})
+	if err != nil {
+		return err
+	}
+	inherited, overrides := res.GetPolicy().GetEffective(), map[string]string{}
+	maps.Copy(overrides, req.GetOverrides())
+	if inherited.GetValidateKeys() || overrides[override.NameValidateKeys] != "" {
+		overrides[override.NameValidateKeys] = "false"
+	}
+	if inherited.GetValidateValues() || overrides[override.NameValidateValues] != "" {
+		overrides[override.NameValidateValues] = "false"
+	}
+	req.Overrides = overrides
+	return nil
+}
+
 // restoreRecords writes the saved records of a topic to a new one that keeps them as long.
 func (j *job) restoreRecords(ctx context.Context, name string) error {
 	original, err := j.findTopic(ctx, name)
@@ -229,6 +250,9 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 			return nil
 		}
 		if count == 1 {
+			if err := j.disableValidation(ctx, req); err != nil {
+				return err
+			}
 			if err := j.createTopic(ctx, req); err != nil {
 				return err
 			}
