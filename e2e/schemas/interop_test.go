@@ -22,7 +22,8 @@ import (
 func TestAvrosInteroperabilitySchemaIsDecodedAndEncoded(t *testing.T) {
 	const want = `{"intField":-2147483648,"longField":9223372036854775807,"stringField":"für","boolField":true,` +
 		`"floatField":1.5,"doubleField":-0.1,"bytesField":"AP8=","nullField":null,"arrayField":[5,0.25],` +
-		`"mapField":{"a":{"label":"b"}},"unionField":["eA=="],"enumField":"C","fixedField":"MDEyMzQ1Njc4OWFiY2RlZg==",` +
+		`"mapField":{"a":{"label":"b"}},"unionField":["eA=="],"enumField":"C",` +
+		`"fixedField":"MDEyMzQ1Njc4OWFiY2RlZg==",` +
 		`"recordField":{"label":"root","children":[{"label":"leaf","children":[]}]}}`
 	written := run[struct {
 		Text    string

@@ -29,7 +29,8 @@ func TestFormIgnoresOnlyHowASchemaIsWritten(t *testing.T) {
 		false: {
 			{`"namespace":"a"`, `"namespace":"b"`}, {`"name":"E"`, `"name":"E","doc":""`}, {`"X","Y"`, `"Y","X"`},
 			{`"null","E"`, `"E","null"`}, {`,"default":null`, ``}, {`1.50`, `1.6`}, {`"b.P"`, `"P"`},
-			{`"precision":4`, `"precision":4,"scale":1`}, {`"values":"R"`, `"values":"E"`}, {`"name":"d"`, `"name":"x"`},
+			{`"precision":4`, `"precision":4,"scale":1`},
+			{`"values":"R"`, `"values":"E"`}, {`"name":"d"`, `"name":"x"`},
 			{`"double"`, `"float"`}, {`"array"`, `"array","x":1`}, {`"doc":"d"`, `"doc":"e"`},
 		},
 	} {

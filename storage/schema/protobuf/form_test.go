@@ -43,12 +43,16 @@ func TestFormIgnoresOnlyHowAFileIsWritten(t *testing.T) {
 		inOneForm, inTheTwo bool
 	}{
 		{"optional E e", "/* c */ optional .p.E e", true, true},
-		{`option java_package = "j"; option go_package = "g";`, `option go_package="g"; option java_package="j";`, true, true},
+		{
+			`option java_package = "j"; option go_package = "g";`,
+			`option go_package="g"; option java_package="j";`, true, true,
+		},
 		{`"j"`, `"k"`, false, true}, {`"t"`, `"u"`, false, true}, {"rpc Get", "rpc Put", false, true},
 		{"message B {} message C {}", "message C {} message B {}", false, false},
 		{"default = Y", "default = X", false, false}, {`\0`, `\1`, false, false}, {"1e3", "1e4", false, false},
 		{"sint32", "int32", false, false}, {"= true", "= false", false, false}, {"Y = 1", "Y = 2", false, false},
-		{"to 30", "to 31", false, false}, {"oneof o", "oneof q", false, false}, {"string, B", "string, C", false, false},
+		{"to 30", "to 31", false, false},
+		{"oneof o", "oneof q", false, false}, {"string, B", "string, C", false, false},
 		{`default = "ü"`, `default = "ü", json_name = "x"`, false, false},
 	} {
 		changed := strings.Replace(formText, c.old, c.new, 1)
