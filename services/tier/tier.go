@@ -232,7 +232,7 @@ func New(cfg Config, deps Deps) *Service {
 	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}
 	s.Restore = restore.New(restore.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
-		Logger: log,
+		WriteManifest: s.Manifests.WriteTopic, Logger: log,
 	})
 	return s
 }

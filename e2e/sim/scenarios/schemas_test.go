@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -23,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/internal/schemaclient"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 const valueSubject = topic + "-value"
@@ -368,6 +370,22 @@ func TestUploadedRecordsDecodeAfterARestore(t *testing.T) {
 		if v, err := next.registry().GetVersion(f.ctx, valueSubject, 8, false); err != nil || v.ID != ids[7] {
 			f.t.Errorf("the last version is %v: %v", v, err)
 		}
+	})
+}
+
+func TestAdoptedTopicNeedsItsSourceNoMore(t *testing.T) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.writeBytes(order(f.register(valueSubject, orderSchema("")), 1))
+		f.flush()
+		second, result := f.restoreElsewhere(func(*fixture) {})
+		f.must(result.Err())
+		f.Sleep(5 * time.Second) // until the manifest that names the source is written
+		call(second, second.admin().AdoptTopic, &v1.AdoptTopicRequest{Topic: topic})
+		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Denied403})
+		third, result := second.restoreElsewhere(func(*fixture) {})
+		f.must(result.Err())
+		third.requireOrders(1)
 	})
 }
 

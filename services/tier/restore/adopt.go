@@ -58,7 +58,7 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 		}
 	}
 	if !foreign {
-		return nil
+		return s.recordAdoption(ctx, t) // an earlier call may have failed at this step
 	}
 	if url := s.topics.PolicyOf(t).Bucket; s.topics.NamesSource(t, url) {
 		return fmt.Errorf("adopt topic %s: %s: %w", name, explainSourceBucket(t.Policy, url), storage.ErrConflict)
@@ -81,6 +81,18 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	if a.firstSkipped != nil {
 		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied; the first: %w",
 			name, a.skipped, total, a.firstSkipped)
+	}
+	return s.recordAdoption(ctx, t)
+}
+
+// recordAdoption replaces the manifest that names the source, which may be deleted next.
+func (s *Service) recordAdoption(ctx context.Context, t *metadata.Topic) error {
+	url := s.topics.Policy(t).Bucket
+	if t.RestoreTime == 0 || url == "" || s.topics.Paused() || s.topics.NamesSource(t, url) {
+		return nil
+	}
+	if _, err := s.deps.WriteManifest(ctx, t.Name, t.UID); err != nil {
+		return fmt.Errorf("adopt topic %s: write its manifest: %w", t.Name, buckets.ToStorageError(err))
 	}
 	return nil
 }

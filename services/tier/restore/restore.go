@@ -76,7 +76,9 @@ type Deps struct {
 	Fold         *fold.Service
 	Rebuild      *rebuild.Service
 	ControlPlane ControlPlane
-	Logger       *slog.Logger
+	// WriteManifest is manifests.Service.WriteTopic.
+	WriteManifest func(ctx context.Context, name string, uid storage.TopicUID) (uint64, error)
+	Logger        *slog.Logger
 }
 
 // Service restores topics and policies into this cluster.

@@ -74,7 +74,7 @@ func (s *Service) restoreSchemas(
 	case errors.As(err, new(*controlplane.LevelError)), errors.Is(err, storage.ErrTooLarge):
 		return append(
 			notices,
-			"the source's schemas are left out, and a later restore adds them: "+storage.Text(err),
+			"the source's schemas are left out, and a later restore without --topic adds them: "+storage.Text(err),
 		), nil
 	case isPreview && merged.Subjects+merged.Schemas > 0:
 		notices = append(notices, fmt.Sprintf("the restore adds to the schema registry: subjects: %d, schemas: %d",

@@ -47,7 +47,7 @@ func (t *Table) Merge(backup *Table) (*Table, Merged, error) {
 		}
 	}
 	if t.version == 0 {
-		m.into.settings = backup.settings
+		m.into.settings.Compatibility = backup.settings.Compatibility // its mode could stop others' registrations
 	}
 	if m.into.bytes == t.bytes && m.into.settings == t.settings {
 		return t, m.out, nil

@@ -59,6 +59,7 @@ func TestMergeAddsOnlyWhatIsAbsent(t *testing.T) {
 	source.importAs("purged", 3, record("Purged"))
 	source.importAs("shared", 4, record("Shared", "old"))
 	source.importAs("new", 5, record("New"))
+	source.configure(Change{Mode: new(ReadOnly)})
 	target.importAs("other", 1, record("Other"))
 	target.importAs("purged", 3, record("Purged"))
 	target.purge("purged")
@@ -82,6 +83,9 @@ func TestMergeAddsOnlyWhatIsAbsent(t *testing.T) {
 		[]Version{{1, 6, false, 0}, {2, 4, true, 0}},
 	) {
 		t.Errorf("the shared subject has %v", got)
+	}
+	if mode := next.FindSettings("").Mode; mode != ReadWrite {
+		t.Errorf("the registry has the mode %d", mode)
 	}
 	stored, err := target.ApplyEdit(target.PlanEdit(next, 0))
 	target.expect(err, nil)

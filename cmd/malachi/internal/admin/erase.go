@@ -98,8 +98,8 @@ shows when it is complete, and which copies it cannot reach.`,
 	return cmd
 }
 
-// checkNotEncoded refuses a key that the topic may store with a schema. An erasure matches bytes, so
-// that of the text would complete and leave the records.
+// checkNotEncoded refuses a key that the topic may store with a schema. An erasure matches bytes,
+// so that of the text would complete and leave the records.
 func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Streams, topic string, text []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()

@@ -65,8 +65,8 @@ func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
 
 // KeyForms are the bytes that a topic can store for one key.
 type KeyForms struct {
-	// Prefixed begin with the name of a schema. Bare are for a header that names it, and include the
-	// text itself.
+	// Prefixed begin with the name of a schema. Bare are for a header that names it, and include
+	// the text itself.
 	Prefixed, Bare [][]byte
 	// Misfit is the error of the newest version, if the key fits none.
 	Misfit error

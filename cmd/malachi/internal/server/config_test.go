@@ -37,7 +37,7 @@ func TestEveryFieldHasAKey(t *testing.T) {
 		switch f.Name {
 		case "Version": // of the build
 		case "ResponseBytes": // for tests
-		case "TLS", "OIDC":
+		case "TLS", "OIDC", "SchemaRegistry":
 			for _, of := range reflect.VisibleFields(f.Type) {
 				want[snake(f.Name)+"_"+snake(of.Name)] = true
 			}

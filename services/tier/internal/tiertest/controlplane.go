@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -274,3 +275,14 @@ func (w *World) ObsoleteReason(n metadata.Name) (string, storage.Time) {
 
 // CachedKafkaGroup returns the membership of a Kafka group.
 func (w *World) CachedKafkaGroup(name string) classic.Record { return w.View().KafkaGroup(name) }
+
+// CachedSchemas returns the schema registry.
+func (w *World) CachedSchemas() *registry.Table { return w.View().Schemas() }
+
+// ReadSchemas returns the schema registry.
+func (w *World) ReadSchemas(context.Context) (*registry.Table, error) { return w.CachedSchemas(), nil }
+
+// ChangeSchemas fails, because no test of this world has schemas. See e2e/sim/scenarios.
+func (w *World) ChangeSchemas(context.Context, func(*registry.Table) (*registry.Table, error)) error {
+	return errors.ErrUnsupported
+}
