@@ -40,7 +40,7 @@ func (w *workspace) refuses(hcl string, texts ...string) {
 
 func TestSchemaPlanFailsUnlessCompatibleAtItsLevel(t *testing.T) {
 	w, _ := start(t)
-	w.refuses(orderResource("", `{"type": "recrod"}`), "cannot take this schema", "recrod")
+	w.refuses(orderResource("", `{"type": "struct"}`), "cannot take this schema", "struct")
 	w.wants(w.apply(orderResource("", orderSchema(idField))), "version = 1")
 	w.configure(orderResource("", strings.ReplaceAll(orderSchema(idField), " ", "\n  ")))
 	w.plan(nothing)

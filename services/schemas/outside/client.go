@@ -85,7 +85,7 @@ func (c client) get(ctx context.Context, path string, into any) error {
 	if err != nil {
 		return fail(err)
 	}
-	defer res.Body.Close()
+	defer func() { _ = res.Body.Close() }() // it was only read
 	body, err := io.ReadAll(io.LimitReader(res.Body, maxAnswerBytes+1))
 	switch status := res.StatusCode; {
 	case err != nil:

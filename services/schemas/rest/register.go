@@ -159,6 +159,12 @@ func (c *call) findOrAuthorize(
 }
 
 func (c *call) checkCompatibility(ctx context.Context) (any, error) {
+	if c.Schemas.UsesOutside() { // any schema would pass against an empty subject
+		return nil, fail(
+			codeNotPermitted,
+			"the brokers use the registry at schema_registry_url: check the schema there",
+		)
+	}
 	d, err := c.decodeDraft()
 	if err == nil {
 		err = c.requireSight(ctx, c.subject)

@@ -291,6 +291,7 @@ func TestModesLimitRegistrations(t *testing.T) {
 func TestOnlyImportsAreTakenBesideAnOutsideRegistry(t *testing.T) {
 	f := newFixture(t, struct{ schemas.Registry }{})
 	f.expect("POST /subjects/s/versions", intSchema, codeNotPermitted)
+	f.expect("POST /compatibility/subjects/s/versions", intSchema, codeNotPermitted)
 	f.expect("PUT /mode", `{"mode":"IMPORT"}`, "…")
 	f.expect("POST /subjects/s/versions", draft(`"int"`, `"id":7`), version(1))
 }

@@ -26,7 +26,7 @@ func (d registryDoer) Do(req *http.Request) (res *http.Response, err error) {
 	ctx := req.Context()
 	for began := time.Now(); ; {
 		err = d.session.callWithRetry(ctx, CallTimeout, "call the schema registry", func(ctx context.Context) error {
-			res, err = d.send(ctx, req)
+			res, err = d.send(ctx, req) //nolint:bodyclose // the caller closes it
 			return err
 		})
 		if err != nil {
