@@ -114,7 +114,7 @@ func TestRestorePlanRequests(t *testing.T) {
 		if err == nil {
 			_, err = s.Topic(t.Context(), "mem:/old", ClusterID, after, restore.Options{})
 		}
-		const want = 1 + 1 + 16 + 1 + perTopic // cluster, versions, probes, policies
+		const want = 1 + 1 + 16 + 1 + 1 + perTopic // cluster, versions, probes, policies, schemas
 		if got := requests(w.Store) - before; err != nil || got != want {
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
