@@ -68,6 +68,8 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/batch":                  true,
 	"github.com/malachilog/malachi/storage/producers":              true,
 	"github.com/malachilog/malachi/storage/transaction":            true,
+	"github.com/malachilog/malachi/storage/schema":                 true,
+	"github.com/malachilog/malachi/storage/schema/registry":        true, // a shard runs only ApplyEdit
 	"github.com/malachilog/malachi/tiering":                        true,
 	"github.com/malachilog/malachi/tiering/keep":                   true,
 	"github.com/malachilog/malachi/tiering/override":               true,
