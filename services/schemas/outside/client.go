@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -18,8 +19,11 @@ import (
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
-// maxAnswerBytes has room for the largest schema, escaped.
-const maxAnswerBytes = 2 << 20
+const (
+	// maxAnswerBytes has room for the largest schema, escaped.
+	maxAnswerBytes = 2 << 20
+	maxConnections = 16
+)
 
 // Config names a registry. User and Password are sent with Basic authentication.
 type Config struct{ URL, User, Password string }
@@ -30,7 +34,8 @@ func (c Config) Check() error {
 	case c == Config{}:
 	case c.URL == "":
 		return errors.New("schema_registry_user and schema_registry_password require schema_registry_url")
-	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery+u.Fragment != "":
+	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery+u.Fragment != "" ||
+		strings.Contains(u.Path, "://"): // Confluent's clients take a list
 		return errors.New("schema_registry_url: want one URL, such as https://registry.example.net:8081")
 	case u.User != nil:
 		return errors.New("schema_registry_url: put the credentials into schema_registry_user and " +
@@ -47,7 +52,18 @@ type client struct {
 func newClient(cfg Config, dial machine.DialFunc) client {
 	return client{cfg, &http.Client{
 		Transport: &http.Transport{
-			DialContext: dial, Proxy: http.ProxyFromEnvironment, MaxConnsPerHost: 16, IdleConnTimeout: time.Minute,
+			// A connection attempt outlives its request, and counts against maxConnections. Without
+			// timeouts of their own, hanging ones would prevent all further lookups.
+			DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
+				ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+				defer cancel()
+				return dial(ctx, network, addr)
+			},
+			TLSHandshakeTimeout: lookupTimeout,
+			MaxConnsPerHost:     maxConnections,
+			MaxIdleConnsPerHost: maxConnections,
+			IdleConnTimeout:     time.Minute,
+			Proxy:               http.ProxyFromEnvironment,
 		},
 		// A broker opens only the address that its operator has named.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -90,6 +106,10 @@ func (c client) get(ctx context.Context, path string, into any) error {
 	switch status := res.StatusCode; {
 	case err != nil:
 		return fail(err)
+	// A proxy without a backend must not make a schema count as deleted. Only this route tells:
+	// a registry can lack the others, and a proxy can refuse the name of a subject.
+	case status == http.StatusNotFound && isPathOfID(path) && !json.Valid(body):
+		return fail("status 404 does not come from a schema registry: check the URL")
 	// These concern one name, which a tenant can choose, so they must not count as an outage.
 	case status == http.StatusNotFound, status == http.StatusForbidden, status == http.StatusBadRequest,
 		status == http.StatusUnprocessableEntity:
@@ -98,10 +118,17 @@ func (c client) get(ctx context.Context, path string, into any) error {
 		return fail(res.Status)
 	case len(body) > maxAnswerBytes:
 		return schema.LimitBytes.Exceeded(0)
-	case json.Unmarshal(body, into) != nil:
+	}
+	err = json.Unmarshal(body, into)
+	if d, isDocument := into.(*document); err != nil || isDocument && d.Schema == "" {
 		return fail("the answer is not that of a schema registry")
 	}
 	return nil
+}
+
+func isPathOfID(path string) bool {
+	id, found := strings.CutPrefix(path, "/schemas/ids/")
+	return found && !strings.Contains(id, "/")
 }
 
 func (c client) getVersion(ctx context.Context, subject string, number int32, query string) (d document, _ error) {
@@ -141,20 +168,33 @@ func (c client) fetch(ctx context.Context, name schema.Name) (*fetched, error) {
 	}
 	f := &fetched{id: name.ID, bytes: len(d.Schema), named: map[string]bool{}}
 	f.source = schema.Source{Type: cmp.Or(d.SchemaType, schema.Avro), Text: d.Schema}
-	if err := cmp.Or(f.source.Check(), c.collect(ctx, f, d.References)); err != nil {
+	if err := f.source.Check(); err != nil {
 		return nil, err
 	}
-	var live, all []document
-	for query, into := range map[string]*[]document{"": &live, "?deleted=true": &all} {
-		if err := c.get(ctx, path+"/versions"+query, into); err != nil && !errors.Is(err, registry.ErrSchemaNotFound) {
-			return nil, err
+	if err := c.collect(ctx, f, d.References); err != nil {
+		return nil, err
+	}
+	return f, c.listUses(ctx, f, path+"/versions")
+}
+
+// listUses adds the versions that have a schema. Only a second list shows which are deleted.
+func (c client) listUses(ctx context.Context, f *fetched, path string) error {
+	listed := map[reference]bool{}
+	for _, query := range []string{"", "?deleted=true"} {
+		var versions []reference
+		if err := c.get(ctx, path+query, &versions); err != nil && !errors.Is(err, registry.ErrSchemaNotFound) {
+			return err
+		}
+		for _, v := range versions {
+			if !listed[v] {
+				listed[v] = true
+				version := registry.Version{Number: v.Version, ID: f.id, Deleted: query != ""}
+				f.uses = append(f.uses, registry.Use{Subject: v.Subject, Version: version})
+				f.bytes += 64 + len(v.Subject)
+			}
 		}
 	}
-	for i, v := range append(live, all...) {
-		version := registry.Version{Number: v.Version, ID: f.id, Deleted: i >= len(live)}
-		f.uses, f.bytes = append(f.uses, registry.Use{Subject: v.Subject, Version: version}), f.bytes+64+len(v.Subject)
-	}
-	return f, nil
+	return nil
 }
 
 // collect adds references to a source, each after its own.

@@ -159,7 +159,7 @@ func (r *Registry) admit(now time.Time) error {
 	switch {
 	case now.Before(r.downUntil):
 		return errDown
-	case r.nextStart.Sub(now) > lookupBurst*lookupInterval:
+	case r.nextStart.Sub(now) >= lookupBurst*lookupInterval:
 		return fmt.Errorf("too many lookups in the schema registry: %w", storage.ErrUnavailable)
 	case r.nextStart.Before(now):
 		r.nextStart = now
