@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -33,10 +34,14 @@ type fixture struct {
 
 func newFixture(t *testing.T, outside schemas.Registry) *fixture {
 	f := &fixture{t: t, current: registry.NewTable(), cached: registry.NewTable()}
+	f.mount(outside, t.Output())
+	return f
+}
+
+func (f *fixture) mount(outside schemas.Registry, log io.Writer) {
 	routes := Routes(Deps{Store: f, Schemas: schemas.New(schemas.Deps{Store: f, Outside: outside})})
 	f.handler = rpc.Handler(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}, Routes: routes},
-		rpc.Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))})
-	return f
+		rpc.Deps{Logger: slog.New(slog.NewTextHandler(log, nil))})
 }
 
 func (f *fixture) CachedSchemas() *registry.Table { return f.cached }
