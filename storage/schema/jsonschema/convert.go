@@ -245,7 +245,7 @@ func convertBound(keyword string, from *big.Rat, side int) *bound {
 
 func convertSpan(s span, least, most *int) span {
 	if least != nil {
-		s.min = int(min(uint(*least), math.MaxInt)) // the library lets large counts overflow
+		s.min = int(min(uint(*least), math.MaxInt)) // saturateCounts skips a $ref into data
 	}
 	if most != nil {
 		s.max = int(min(uint(*most), math.MaxInt))

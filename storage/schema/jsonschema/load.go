@@ -2,10 +2,13 @@ package jsonschema
 
 import (
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 
 	library "github.com/santhosh-tekuri/jsonschema/v6"
@@ -75,7 +78,7 @@ func (l *loader) addDocument(c *library.Compiler, cost *estimate, address, text 
 	if err != nil {
 		return invalidf("it is not JSON: %.200s", err)
 	}
-	l.bindNames(document, "")
+	l.prepare(document, "")
 	if err := cost.addDocument(address, document); err != nil {
 		return err
 	}
@@ -85,12 +88,13 @@ func (l *loader) addDocument(c *library.Compiler, cost *estimate, address, text 
 	return nil
 }
 
-// bindNames makes each $ref that names a reference absolute, so that no $id changes its meaning.
-func (l *loader) bindNames(v any, key string) {
+// prepare makes each $ref that names a reference absolute, so that no $id changes its meaning, and
+// saturates counts.
+func (l *loader) prepare(v any, key string) {
 	switch v := v.(type) {
 	case []any:
 		for _, element := range v {
-			l.bindNames(element, "")
+			l.prepare(element, "")
 		}
 	case map[string]any:
 		if ref, ok := v["$ref"].(string); ok {
@@ -99,12 +103,30 @@ func (l *loader) bindNames(v any, key string) {
 				v["$ref"] = address + "#" + fragment
 			}
 		}
-		hasNames := slices.Contains([]string{"properties", "definitions", "$defs"}, key)
+		saturateCounts(v)
+		hasNames := slices.Contains([]string{
+			"properties", "patternProperties", "dependencies", "dependentSchemas", "definitions", "$defs",
+		}, key)
 		for name, member := range v {
 			if hasNames {
-				l.bindNames(member, "")
+				l.prepare(member, "")
 			} else if name != "const" && name != "enum" { // their values are data
-				l.bindNames(member, name)
+				l.prepare(member, name)
+			}
+		}
+	}
+}
+
+// saturateCounts replaces the counts that the library would wrap. No record reaches either value.
+func saturateCounts(object map[string]any) {
+	for _, keyword := range []string{
+		"minLength", "maxLength", "minItems", "maxItems",
+		"minContains", "maxContains", "minProperties", "maxProperties",
+	} {
+		if text, ok := object[keyword].(json.Number); ok && checkNumber(string(text)) == nil {
+			largest := strconv.Itoa(math.MaxInt)
+			if n := parseNumber(string(text)); n.zeros() >= 0 && n.compare(parseNumber(largest)) > 0 {
+				object[keyword] = json.Number(largest)
 			}
 		}
 	}
