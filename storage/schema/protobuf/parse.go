@@ -3,6 +3,7 @@ package protobuf
 import (
 	"encoding/base64"
 	"fmt"
+	"regexp"
 	"strings"
 	"text/scanner"
 
@@ -41,15 +42,27 @@ func parse(name, text string, b *schema.Budget) (_ *descriptorpb.FileDescriptorP
 	handler := reporter.NewHandler(nil)
 	tree, err := parser.Parse(name, strings.NewReader(text), handler)
 	if err != nil {
-		return nil, true, invalid(err)
+		return nil, true, explainFailure(text, err)
 	}
 	// protodesc validates later. The parser would refuse the option map_entry, with which
 	// Confluent's Java serializer declares a map.
 	result, err := parser.ResultFromAST(tree, false, handler)
 	if err != nil {
-		return nil, true, invalid(err)
+		return nil, true, explainFailure(text, err)
 	}
 	return result.FileDescriptorProto(), true, nil
+}
+
+var startsEdition2024 = regexp.MustCompile(`^\x{feff}?(?:\s|//.*\n|/\*(?s:.*?)\*/)*edition\s*=\s*["']2024["']`)
+
+// explainFailure takes an error of the parser, which can stumble over the keywords of edition 2024
+// before it checks the edition.
+func explainFailure(text string, err error) error {
+	if startsEdition2024.MatchString(text) {
+		return fmt.Errorf("a Protobuf schema in edition 2024 is not supported as text: use edition 2023, "+
+			"or register its FileDescriptorProto in base64: %w", storage.ErrInvalid)
+	}
+	return invalid(err)
 }
 
 func parseDescriptor(raw []byte) (*descriptorpb.FileDescriptorProto, error) {

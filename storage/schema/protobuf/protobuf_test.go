@@ -177,6 +177,28 @@ func TestInvalidSchemasAreRefused(t *testing.T) {
 	}
 }
 
+func TestEdition2024IsTakenOnlyAsADescriptor(t *testing.T) {
+	for _, text := range []string{
+		`edition = "2024"; message M {}`,
+		"\ufeff// a\n/* b\n*/ edition='2024'; import option \"o\"; export message M {}",
+	} {
+		_, err := Compile(&schema.Source{Text: text})
+		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), "use edition 2023, or register") {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+	s := compile(t, toBase64(&descriptorpb.FileDescriptorProto{
+		Syntax: new("editions"), Edition: descriptorpb.Edition_EDITION_2024.Enum(),
+		MessageType: []*descriptorpb.DescriptorProto{{
+			Name: new("M"), Visibility: descriptorpb.SymbolVisibility_VISIBILITY_EXPORT.Enum(),
+			Field: []*descriptorpb.FieldDescriptorProto{{
+				Name: new("ok"), Number: new(int32(1)), Type: descriptorpb.FieldDescriptorProto_TYPE_BOOL.Enum(),
+			}},
+		}},
+	}))
+	roundTrip(t, s, "", `{"ok":true}`)
+}
+
 func FuzzCompile(f *testing.F) {
 	for _, name := range []string{"all", "proto2", "edition"} {
 		text := readSchema(f, name)
