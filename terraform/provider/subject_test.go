@@ -54,9 +54,46 @@ func TestSchemaPlanFailsUnlessCompatibleAtItsLevel(t *testing.T) {
 	w.refuses(orderResource("", wider), "under BACKWARD, the schema cannot read the records of version 2", "tax")
 	w.refuses(orderResource(`compatibility = "FULL_TRANSITIVE"`, orderSchema(idField, requiredField, noteField)),
 		"records of version 1")
-	w.refuses(orderResource(`compatibility = "NONE"`, orderSchema(idField)), "it is version 1 already")
 	w.refuses(orderResource(`compatibility = "NONE"`, "{"), "cannot take this schema")
 	w.wants(w.apply(orderResource(`compatibility = "NONE"`, `"string"`)), "version = 3")
+}
+
+func TestSchemaEditThatCreatesNoVersionIsApplied(t *testing.T) {
+	w, _ := start(t)
+	config := func(money, order string) string {
+		return fmt.Sprintf(`
+resource "malachi_schema" "money" {
+  subject = "money"
+  type    = "PROTOBUF"
+  schema  = %q
+}
+resource "malachi_schema" "order" {
+  subject    = "order"
+  type       = "PROTOBUF"
+  schema     = %q
+  references = [{ name = "money", subject = "money", version = malachi_schema.money.version }]
+}
+output "versions" {
+  value = "${malachi_schema.money.version} and ${malachi_schema.order.version}"
+}`, `syntax = "proto3"; `+money, `syntax = "proto3"; import "money"; `+order)
+	}
+	const money, order = "message Money { int64 cents = 1; }", "message Order { Money total = 1; }"
+	w.wants(w.apply(config(money, order)), `"1 and 1"`)
+	// The plan does not know the reference yet, whereas the apply finds that it has not changed.
+	w.wants(w.apply(config(money+" // in euros", strings.ReplaceAll(order, " ", "\n"))), `"1 and 1"`)
+
+	w.wants(w.apply(config(money+" message Rate {}", order)), `"2 and 2"`)
+	w.wants(w.apply(config(money, order)), `"1 and 1"`, "is version 1 already")
+	w.wants(w.plan(nothing), "has version 2, which is later than the configured 1")
+	w.wants(w.apply(config(money+" message Rate {} // again", order)), `"2 and 2"`)
+}
+
+func TestSchemaInAnotherFormKeepsItsVersion(t *testing.T) {
+	w, _ := start(t)
+	w.apply(orderResource("", orderSchema(idField)))
+	w.wants(w.apply(orderResource("", orderSchema(`{"type": "long", "name": "id"}`))), "0 changed", "version = 1")
+	w.wants(w.apply(orderResource("", orderSchema(`{"name": "id", "type": {"type": "long"}}`))),
+		"1 changed", "version = 1")
 }
 
 func TestSchemaDetectsDriftImportsAndSoftDeletes(t *testing.T) {

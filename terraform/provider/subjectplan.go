@@ -39,12 +39,20 @@ func (s *subject) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 		resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 		s.cluster.markManaged("schema", now.Subject.ValueString())
 	}
+	if resp.Diagnostics.HasError() {
+		return
+	}
 	_, known := next.toAPI()
 	isNew := !next.Subject.Equal(now.Subject)
+	// This must not depend on the references, which can be unknown until the apply.
+	if !isNew && !next.Schema.IsUnknown() &&
+		isSameText(now.Type.ValueString(), next.Schema.ValueString(), now.Schema.ValueString()) {
+		next.Schema = now.Schema
+		resp.Diagnostics.Append(resp.Plan.Set(ctx, next)...)
+	}
 	switch {
-	case resp.Diagnostics.HasError():
 	case next.hasSchemaOf(now):
-		next.Schema, next.SchemaID, next.Version = now.Schema, now.SchemaID, now.Version
+		next.SchemaID, next.Version = now.SchemaID, now.Version
 		resp.Diagnostics.Append(resp.Plan.Set(ctx, next)...)
 	case known && !next.Subject.IsUnknown() && (isNew || !next.Compatibility.IsUnknown()):
 		s.checkPlan(ctx, next, isNew, &resp.Diagnostics)
@@ -86,7 +94,7 @@ func readFacts(ctx context.Context, r *schemaclient.Client, m subjectModel) (f s
 	return f, err
 }
 
-// checkPlan fails the plan if the registry would not make the schema the subject's latest.
+// checkPlan fails the plan if the registry would refuse the schema.
 func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, diags *diag.Diagnostics) {
 	f, answered, err := callIfReachable(ctx, s.cluster, diags, "preview schema",
 		atRegistry(s.cluster, func(ctx context.Context, r *schemaclient.Client) (subjectFacts, error) {
@@ -105,8 +113,9 @@ func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, dia
 		diags.AddAttributeError(path.Root("subject"), errorText(m.newTakenError()), "")
 	case isNew && exists: // a replacement deletes the versions first
 	case f.registered != 0 && f.registered != slices.Max(f.versions):
-		err = fmt.Errorf("it is version %d already, which cannot become the latest again: "+
-			"delete the later versions, or change the schema", f.registered)
+		diags.AddAttributeWarning(path.Root("schema"), fmt.Sprintf("this schema is version %d already, so version %d "+
+			"stays the latest of subject %s: delete the later versions to make this one the latest",
+			f.registered, slices.Max(f.versions), m.Subject), "")
 	case f.registered != 0:
 	case f.planned != f.current:
 		err = s.checkAtLevel(ctx, m, f.planned, f.versions)
