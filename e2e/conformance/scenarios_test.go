@@ -29,6 +29,7 @@ var scenarios = []struct {
 	{"latest", latestSkipsOnlyOldRecords},
 	{"cursor", cursorsResumeAndReportGaps},
 	{"filters", filtersSelectRecords},
+	{"decode", recordsAreDecodedOrSayWhyNot},
 	{"state-tombstones", tombstonesDifferFromEmptyValues},
 	{"state-nulls", nullsCanBeWrittenAgain},
 	{"state-partitions", recordsFollowThePartitionerOrNameTheirPartition},

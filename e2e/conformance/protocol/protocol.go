@@ -45,6 +45,8 @@ type Job struct {
 	Latest    bool   `json:"latest"`
 	// Filter applies to consume. For get and history, it holds the key.
 	Filter *Filter `json:"filter,omitempty"`
+	// Decode applies to consume, get, history and group, but not in Go.
+	Decode bool `json:"decode"`
 	// These apply to group. Name is the member's static name, and Manual selects manual commits.
 	Group  string `json:"group"`
 	Name   string `json:"name"`
@@ -121,6 +123,8 @@ type Record struct {
 	Headers   []Header `json:"headers,omitempty"`
 	// Partition is the one that a record was read from, or that it names when it is written.
 	Partition *int32 `json:"partition,omitempty"`
+	// ValueSchema is set by Job.Decode if the value names a schema.
+	ValueSchema *client.SchemaUse `json:"valueSchema,omitempty"`
 }
 
 // FromClient converts a record of the Go SDK.

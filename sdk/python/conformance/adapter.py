@@ -99,11 +99,11 @@ class Job:
             self.handle(record)
 
     def get(self) -> None:
-        if record := self.client.get(self.topic, b64decode(self.job["filter"]["key"])):
+        if record := self.client.get(self.topic, b64decode(self.job["filter"]["key"]), decode=self.job["decode"]):
             self.handle(record)
 
     def history(self) -> None:
-        for record in self.client.history(self.topic, b64decode(self.job["filter"]["key"])):
+        for record in self.client.history(self.topic, b64decode(self.job["filter"]["key"]), decode=self.job["decode"]):
             self.handle(record)
 
     def group(self) -> None:

@@ -125,11 +125,12 @@ class Job:
             await self.handle(record)
 
     async def get(self) -> None:
-        if record := await self.client.get(self.topic, b64decode(self.job["filter"]["key"])):
+        if record := await self.client.get(self.topic, b64decode(self.job["filter"]["key"]), decode=self.job["decode"]):
             await self.handle(record)
 
     async def history(self) -> None:
-        async for record in self.client.history(self.topic, b64decode(self.job["filter"]["key"])):
+        key = b64decode(self.job["filter"]["key"])
+        async for record in self.client.history(self.topic, key, decode=self.job["decode"]):
             await self.handle(record)
 
     async def group(self) -> None:

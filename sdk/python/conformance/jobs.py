@@ -23,6 +23,7 @@ def consumer_options(job: Message) -> Message:
         "max_records": job["maxRecords"],
         "exit_at_end": job["exitAtEnd"],
         "fail_on_gap": True,
+        "decode": job["decode"],
         "filter": decode_filter(job["filter"]) if "filter" in job else None,
     }
 
@@ -49,6 +50,7 @@ def member_options(job: Message) -> Message:
         "session": job["sessionMs"] / 1000,
         "max_records": job["maxRecords"],
         "exit_at_end": job["exitAtEnd"],
+        "decode": job["decode"],
         "name": job.get("name"),
         "commit": "manual" if job.get("manual") else "auto",
     }
@@ -85,12 +87,14 @@ def decode_conditional(reply: Message) -> tuple[bytes, list[NewRecord]]:
 
 
 def encode(record: Record) -> Message:
+    schema = record.value_schema
     return {
         "key": None if record.key is None else b64encode(record.key).decode(),
         "value": b64encode(record.value).decode(),
         "tombstone": record.tombstone,
         "headers": [{"key": key, "value": b64encode(v).decode(), "null": v is NULL} for key, v in record.headers],
         "partition": record.partition,
+        "valueSchema": None if schema is None else {"id": schema.id, "type": schema.type, "error": schema.error},
     }
 
 

@@ -37,6 +37,7 @@ interface Job {
   exitAtEnd: boolean;
   latest: boolean;
   filter?: WireFilter;
+  decode: boolean;
   group: string;
   name: string;
   manual: boolean;
@@ -78,14 +79,15 @@ interface Reply {
 const fromBase64 = (data: string) => Uint8Array.from(atob(data), (c) => c.charCodeAt(0));
 const toBase64 = (data: Uint8Array) => btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
 
-type Payload = Pick<ConsumerRecord, "key" | "value" | "headers" | "tombstone" | "partition">;
+type Payload = Pick<ConsumerRecord, "key" | "value" | "headers" | "tombstone" | "partition" | "valueSchema">;
 
-const encode = ({ key, value, headers, tombstone, partition }: Payload) => ({
+const encode = ({ key, value, headers, tombstone, partition, valueSchema }: Payload) => ({
   key: key && toBase64(key),
   value: toBase64(value),
   tombstone,
   headers: headers.map((header) => ({ ...header, value: toBase64(header.value) })),
   partition,
+  valueSchema,
 });
 
 const decode = ({ key, value, headers = [], tombstone, partition }: WireRecord) => ({
@@ -142,7 +144,9 @@ export async function runJob(url: string): Promise<void> {
   const { servers, protocol, discovery, topic, maxRecords, exitAtEnd } = job;
   const client = new Client({ servers, protocol, discovery, credential: async () => (await ask("credential")).token });
   const abort = new AbortController();
-  const options = { maxRecords, exitAtEnd, signal: abort.signal, from: job.latest ? "latest" : "earliest" } as const;
+  const decoding = { decode: job.decode };
+  const from = job.latest ? "latest" : "earliest";
+  const options = { ...decoding, maxRecords, exitAtEnd, signal: abort.signal, from } as const;
   const output = job.output ? new Producer(client, job.output) : undefined;
   const member = new GroupConsumer(client, topic, job.group, {
     ...options,
@@ -186,11 +190,11 @@ export async function runJob(url: string): Promise<void> {
       for await (const record of consumer) await handle(record);
     },
     async get() {
-      const record = await client.get(topic, filter?.key as Uint8Array);
+      const record = await client.get(topic, filter?.key as Uint8Array, decoding);
       if (record) await handle(record);
     },
     async history() {
-      for await (const record of client.history(topic, filter?.key as Uint8Array)) await handle(record);
+      for await (const record of client.history(topic, filter?.key as Uint8Array, decoding)) await handle(record);
     },
     async group() {
       const { maxAttempts, deadLetterTopic, processInto } = job;
