@@ -8,6 +8,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/repair/salvage"
 	"github.com/malachilog/malachi/services/users"
+	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/tiering/manifest"
 )
 
 func (b *Broker) salvageDir() salvage.Dir {
@@ -22,8 +24,20 @@ func (b *Broker) salvageDir() salvage.Dir {
 func (b *Broker) keepOmitted(m controlplane.Omitted) error {
 	dir := b.salvageDir()
 	if m.Vnode != nil {
-		return dir.SaveMetadata(salvage.TopicsFile, m.Name, admin.ListTopicsOf(m.Vnode))
+		return errors.Join(dir.SaveMetadata(salvage.TopicsFile, m.Name, admin.ListTopicsOf(m.Vnode)),
+			saveSchemas(dir, m.Name, m.Vnode.Schemas()))
 	}
 	return errors.Join(dir.SaveMetadata(salvage.PoliciesFile, m.Name, admin.ListPoliciesOf(m.Root)),
 		dir.SaveMetadata(salvage.UsersFile, m.Name, users.ListUsersOf(&m.Root.Access)))
+}
+
+func saveSchemas(dir salvage.Dir, name string, t *registry.Table) error {
+	if t.Version() == 0 {
+		return nil
+	}
+	file, err := manifest.EncodeSchemas(t)
+	if err != nil {
+		return err
+	}
+	return dir.Save(name+salvage.SchemasSuffix, file)
 }

@@ -20,6 +20,25 @@ const (
 	keptSchemas = 2
 )
 
+// EncodeSchemas returns the backup of a registry.
+func EncodeSchemas(t *registry.Table) ([]byte, error) {
+	return encodeFile(formatVersion, kindSchemas, t.ToProto())
+}
+
+// DecodeSchemas is the inverse of EncodeSchemas. Errors: storage.ErrCorrupt,
+// storage.ErrNewerFormat.
+func DecodeSchemas(file []byte) (*registry.Table, error) {
+	var edit intrav1.SchemaEdit
+	if err := decodeFile(file, kindSchemas, &edit); err != nil {
+		return nil, err
+	}
+	t, err := registry.NewTable().ApplyEdit(&edit)
+	if err != nil {
+		return nil, corrupt("its contents")
+	}
+	return t, nil
+}
+
 // Schemas are the backups of a cluster's schema registry in a bucket. Each has the whole registry:
 //
 //	<cluster>/s1/<version>.schemas
@@ -40,21 +59,13 @@ func (s Schemas) Write(ctx context.Context, t *registry.Table) error {
 	if exists, err := probeKey(ctx, s.Bucket, key); exists || err != nil { // every broker asks
 		return err
 	}
-	file, err := encodeFile(formatVersion, kindSchemas, t.ToProto())
+	file, err := EncodeSchemas(t)
 	if err != nil {
 		return err
 	}
 	opts := objectstore.SendOptions{PutOptions: objectstore.PutOptions{IfAbsent: true, Metadata: true}}
-	if _, err = objectstore.Send(
-		ctx,
-		s.Bucket,
-		key,
-		objectstore.ContentOf(file),
-		opts,
-	); errors.Is(
-		err,
-		objectstore.ErrExists,
-	) {
+	_, err = objectstore.Send(ctx, s.Bucket, key, objectstore.ContentOf(file), opts)
+	if errors.Is(err, objectstore.ErrExists) {
 		return nil
 	}
 	return err
@@ -74,18 +85,16 @@ func (s Schemas) List(ctx context.Context) (versions []uint64, err error) {
 }
 
 // Read returns one version. Errors: storage.ErrCorrupt, storage.ErrNewerFormat, objectstore's.
-func (s Schemas) Read(ctx context.Context, version uint64) (*registry.Table, error) {
-	var edit intrav1.SchemaEdit
+func (s Schemas) Read(ctx context.Context, version uint64) (t *registry.Table, _ error) {
 	file, err := readFile(ctx, s.Bucket, s.key(version))
 	if err == nil {
-		err = decodeFile(file, kindSchemas, &edit)
+		t, err = DecodeSchemas(file)
+	}
+	if err == nil && t.Version() != version {
+		err = corrupt("its version")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("backup %s: %w", s.key(version), err)
-	}
-	t, err := registry.NewTable().ApplyEdit(&edit)
-	if err != nil || t.Version() != version {
-		return nil, fmt.Errorf("backup %s: %w", s.key(version), corrupt("its contents"))
 	}
 	return t, nil
 }

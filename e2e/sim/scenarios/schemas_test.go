@@ -446,6 +446,42 @@ func TestSalvageWritesTheRecordsOfValidatedTopics(t *testing.T) {
 	})
 }
 
+func TestSalvageReturnsTheSchemasOfItsRecords(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		var lost, imported int32 = 0, 7
+		f.register(valueSubject, orderSchema("known"))
+		stale, gone, joiners := f.leaveBehind(func() {
+			lost = f.register(valueSubject, orderSchema("lost"))
+			f.importSchema("note", imported, schemaclient.Schema{Text: `{"type":"fixed","name":"Note","size":2}`})
+			f.register("notes", schemaclient.Schema{
+				Text:       `{"type":"array","items":"Note"}`,
+				References: []schemaclient.Reference{{Name: "Note", Subject: "note", Version: 1}},
+			})
+		})
+		f.runRecover(stale, lostFlag(gone)+" --yes --without-comparing", true)
+		f.start(append(joiners, stale)...)
+		newer := f.register(valueSubject, orderSchema("newer"))
+		_, copies := f.awaitSalvage(joiners,
+			fmt.Sprintf("would register schema %d as version 3 of subject t-value, soft-deleted", lost))
+		f.run(append([]string{"cluster", "salvage"}, copies...)...)
+
+		f.writeBytes(order(lost, 1))
+		if records, _ := f.fetchDecoded(&v1.Filter{Contains: text("note")}); len(records) != 1 {
+			f.t.Errorf("the record of the lost schema does not decode: %v", records)
+		}
+		for subject, id := range map[string]int32{valueSubject: newer, "note": imported, "notes": 0} {
+			if v, err := f.registry().GetVersion(f.ctx, subject, -1, false); err != nil || id != 0 && v.ID != id {
+				f.t.Errorf("the latest version of %s is %v: %v", subject, v, err)
+			}
+		}
+		again := f.RunCommand(f.ctx, append([]string{"cluster", "salvage", "--plan"}, copies...)...)
+		if strings.Contains(again.Stdout, "schema") {
+			f.t.Errorf("the next plan is %+v", again)
+		}
+	})
+}
+
 // The outside registry is the built-in one of another cluster.
 func TestOutsideRegistryDecodesAndItsOutageLosesNothing(t *testing.T) {
 	inv.Covers(t, "INV-Y5")

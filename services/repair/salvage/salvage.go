@@ -40,6 +40,9 @@ const (
 	TopicsFile   = "topics-"
 )
 
+// SchemasSuffix marks a schema registry, in the format of its backups.
+const SchemasSuffix = ".schemas"
+
 // nameSegmentFile names the copy of a replica whose records are omitted from an offset on.
 func nameSegmentFile(id storage.SegmentID, from storage.Offset) string {
 	return fmt.Sprintf("%s-from-%d.seg", strings.ReplaceAll(id.String(), "/", "-"), from)
@@ -85,8 +88,13 @@ func (d Dir) SaveMetadata(prefix, suffix string, list proto.Message) error {
 	if err != nil {
 		return fmt.Errorf("save metadata: %w", err)
 	}
-	return d.saveFile(prefix+suffix+".json", func(f vfs.File) error {
-		_, err := f.WriteAt(text, 0)
+	return d.Save(prefix+suffix+".json", text)
+}
+
+// Save durably saves a file, unless it exists.
+func (d Dir) Save(name string, content []byte) error {
+	return d.saveFile(name, func(f vfs.File) error {
+		_, err := f.WriteAt(content, 0)
 		return err
 	})
 }

@@ -23,7 +23,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/tiering/manifest"
 )
 
 // content is what some salvage directories hold.
@@ -31,6 +33,7 @@ type content struct {
 	policies  map[string]*v1.Policy
 	topics    map[string]*v1.Topic
 	userFiles []string
+	schemas   []*registry.Table
 	segments  map[string][]segmentFile // by topic name
 }
 
@@ -66,7 +69,7 @@ func readDirs(dirs []string) (*content, error) {
 			}
 		}
 	}
-	if len(c.policies)+len(c.topics)+len(c.userFiles)+len(c.segments) == 0 {
+	if len(c.policies)+len(c.topics)+len(c.userFiles)+len(c.schemas)+len(c.segments) == 0 {
 		return nil, fmt.Errorf("%s has nothing to restore: name the directory that malachi cluster status shows: %w",
 			strings.Join(dirs, ", "), exit.ErrNothingHere)
 	}
@@ -78,7 +81,8 @@ func (c *content) addFile(path string) error {
 	if from, ok := salvage.ParseSegmentFile(name); ok {
 		return c.addSegment(path, from)
 	}
-	if filepath.Ext(name) != ".json" {
+	extension := filepath.Ext(name)
+	if extension != ".json" && extension != salvage.SchemasSuffix {
 		return nil
 	}
 	text, err := os.ReadFile(path)
@@ -89,6 +93,10 @@ func (c *content) addFile(path string) error {
 	var topics v1.ListTopicsResponse
 	var users v1.ListUsersResponse
 	switch {
+	case extension == salvage.SchemasSuffix:
+		var t *registry.Table
+		t, err = manifest.DecodeSchemas(text)
+		c.schemas = append(c.schemas, t)
 	case strings.HasPrefix(name, salvage.PoliciesFile):
 		err = protojson.Unmarshal(text, &policies)
 	case strings.HasPrefix(name, salvage.TopicsFile):

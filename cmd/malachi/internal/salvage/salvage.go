@@ -18,12 +18,14 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -38,11 +40,11 @@ func New(std terminal.Streams) *cobra.Command {
 malachi cluster status names the directory. If several brokers have one, copy
 them to one machine and name them all, so that each record is written once.
 
-The command creates the missing policies and topics, and lists those whose
-settings differ. It writes the records of each topic to a new topic, because
-they are older than those written since the recovery. It then prints the
-commands that append them to the original topics. It changes nothing that
-exists, and deletes nothing.
+The command creates the missing policies, topics and schemas, and lists the
+policies and topics whose settings differ. It writes the records of each topic
+to a new topic, because they are older than those written since the recovery.
+It then prints the commands that append them to the original topics. It changes
+nothing that exists, and deletes nothing.
 
 Exit code 8 means that a file is damaged. Its intact records are restored.`,
 		Example: "  malachi cluster salvage /var/lib/malachi/salvage",
@@ -91,6 +93,7 @@ func (j *job) run(ctx context.Context) (incomplete error) {
 			return err
 		}
 	}
+	incomplete = j.restoreSchemas(ctx)
 	for _, name := range slices.Sorted(maps.Keys(j.segments)) { // one failure does not stop the others
 		if err := j.restoreRecords(ctx, name); err != nil {
 			incomplete = errors.Join(incomplete, fmt.Errorf("topic %s: %w", name, err))
@@ -134,6 +137,16 @@ func (j *job) restorePolicy(ctx context.Context, saved *v1.Policy) error {
 	}
 	j.report("created", "create", "policy %s", saved.GetName())
 	return nil
+}
+
+func (j *job) restoreSchemas(ctx context.Context) error {
+	saved, _, err := registry.Combine(j.schemas...)
+	if err != nil {
+		return err
+	}
+	return subjects.Salvage(ctx, j.std, j.session.Registry(), saved, j.plan, func(text string) {
+		j.report("registered", "register", "%s", text)
+	})
 }
 
 // findTopic returns nil if the cluster has no topic of that name.

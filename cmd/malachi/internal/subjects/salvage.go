@@ -1,0 +1,120 @@
+package subjects
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// Salvage imports the versions of a saved registry that the cluster lacks, with their IDs, and
+// reports each. A subject that has got another version in the meantime keeps it as its latest one,
+// and gets the saved ones as soft-deleted versions, which still decode.
+func Salvage(
+	ctx context.Context, std terminal.Streams, to *schemaclient.Client, saved *registry.Table,
+	isPlan bool, report func(text string),
+) error {
+	missing, err := findMissing(ctx, to, saved)
+	if err != nil {
+		return fmt.Errorf("compare the saved schemas: %w", explainRefusal(err))
+	}
+	im := importer{registry: to, std: std}
+	if !isPlan && len(missing.subjects) > 0 {
+		if err = errors.Join(im.run(ctx, missing, false), im.leaveImportMode(ctx)); err != nil {
+			return fmt.Errorf("import the saved schemas: %w", explainRefusal(err))
+		}
+	}
+	for _, v := range missing.sortVersions() {
+		text := fmt.Sprintf("schema %d as version %d of subject %s", v.ID, v.Number, v.Subject)
+		i := slices.IndexFunc(
+			im.Conflicts,
+			func(c conflict) bool { return c.Subject == v.Subject && c.Version == v.Number },
+		)
+		switch {
+		case i >= 0:
+			err = errors.Join(err, fmt.Errorf("%s: %s: %w", text, im.Conflicts[i].Reason, storage.ErrConflict))
+		case v.isDeleted:
+			report(text + ", soft-deleted")
+		default:
+			report(text)
+		}
+	}
+	return err
+}
+
+// versionName identifies a version of the saved registry.
+type versionName struct {
+	subject string
+	number  int32
+}
+
+// findMissing returns the versions to import, with the numbers that they get in the cluster.
+func findMissing(ctx context.Context, to *schemaclient.Client, saved *registry.Table) (missing contents, _ error) {
+	numbers := map[versionName]int32{}
+	for s := range saved.Subjects() {
+		here, err := readHistory(ctx, to, s.Name)
+		if err != nil {
+			return missing, err
+		}
+		h, last, hasDiverged := &history{name: s.Name}, int32(0), false
+		for _, own := range here.versions {
+			last = own.Number
+			hasDiverged = hasDiverged || !own.isDeleted &&
+				!slices.ContainsFunc(s.Versions, func(v registry.Version) bool { return int32(v.ID) == own.ID })
+		}
+		for _, v := range s.Versions {
+			name := versionName{s.Name, v.Number}
+			if i := slices.IndexFunc(here.versions, func(own stored) bool { return own.ID == int32(v.ID) }); i >= 0 {
+				numbers[name] = here.versions[i].Number
+				continue
+			}
+			content, err := readSaved(saved, v.ID)
+			if err != nil {
+				return missing, err
+			}
+			isDeleted := v.Deleted || hasDiverged || v.Number <= last
+			last = max(last+1, v.Number)
+			numbers[name] = last
+			h.versions = append(
+				h.versions,
+				stored{
+					schemaclient.Version{Subject: s.Name, Number: last, ID: int32(v.ID), Schema: content},
+					isDeleted,
+				},
+			)
+		}
+		if len(h.versions) > 0 {
+			missing.subjects = append(missing.subjects, h)
+		}
+	}
+	for _, h := range missing.subjects {
+		for _, v := range h.versions {
+			for i, r := range v.References {
+				v.References[i].Version = numbers[versionName{r.Subject, r.Version}]
+			}
+		}
+	}
+	return missing, nil
+}
+
+func readSaved(saved *registry.Table, id schema.ID) (s schemaclient.Schema, _ error) {
+	e, err := saved.FindEntry(schema.Name{ID: id})
+	if err != nil {
+		return s, err
+	}
+	for _, r := range e.References {
+		s.References = append(
+			s.References,
+			schemaclient.Reference{Name: r.Name, Subject: r.Subject, Version: r.Version},
+		)
+	}
+	s.Type = string(e.Type)
+	s.Text, err = e.ReadText()
+	return s, err
+}
