@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema"
 )
 
 // recordCheck refuses a record that does not fit the schemas of its topic.
@@ -27,7 +28,14 @@ func (s *Service) validate(ctx context.Context, t *metadata.Topic, records int, 
 	run := func(p *root.Policy) error {
 		return visit(s.deps.Schemas.NewValidator(ctx, t.Name, p.ValidateKeys, p.ValidateValues))
 	}
-	cached, _ := s.deps.Cluster.CachedState().PolicyOf(t)
+	cached, isKnown := s.findValidation(t)
+	if !isKnown {
+		state, err := s.deps.Cluster.ReadState(ctx)
+		if err != nil {
+			return err
+		}
+		cached, _ = state.PolicyOf(t)
+	}
 	if !cached.ValidateKeys && !cached.ValidateValues {
 		return nil
 	}
@@ -60,8 +68,16 @@ func (s *Service) isValidated(t *metadata.Topic) bool {
 	if s.deps.Schemas == nil {
 		return false
 	}
-	p, _ := s.deps.Cluster.CachedState().PolicyOf(t)
-	return p.ValidateKeys || p.ValidateValues
+	p, isKnown := s.findValidation(t)
+	return p.ValidateKeys || p.ValidateValues || !isKnown
+}
+
+// findValidation returns the cached policy of t. It is not known if the topic may be newer than
+// this broker's policies, which are in another Raft group.
+func (s *Service) findValidation(t *metadata.Topic) (_ root.Policy, isKnown bool) {
+	state := s.deps.Cluster.CachedState()
+	p, exists := state.PolicyOf(t)
+	return p, exists || state.Level < schema.Level
 }
 
 // ValidateBatch returns the error with which Append would refuse the records of a batch.

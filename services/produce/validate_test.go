@@ -2,10 +2,12 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -25,6 +27,20 @@ func (validating) CachedState() *root.State {
 func (v validating) ReadState(context.Context) (*root.State, error) { return v.CachedState(), nil }
 
 func (v validating) NewValidator(context.Context, string, bool, bool) recordCheck { return v }
+
+// behind has not yet learned of any policy.
+type behind struct{ validating }
+
+func (behind) CachedState() *root.State { return &root.State{Level: storage.CurrentLevel} }
+
+func TestPolicyThatIsNotCachedStillValidates(t *testing.T) {
+	w, refusal := newWorld(t, 1), errors.New("refused")
+	s, cluster := w.service(), behind{func(*batch.Record) error { return refusal }}
+	s.deps.Cluster, s.deps.Schemas = cluster, cluster
+	if err := s.ValidateBatch(t.Context(), &metadata.Topic{}, w.batch("k", "k")); !errors.Is(err, refusal) {
+		t.Errorf("got %v", err)
+	}
+}
 
 func TestItemThatWaitsForASchemaDelaysNoOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
