@@ -269,8 +269,10 @@ func (c *call) findVersion(ctx context.Context, withDeleted bool) (t *registry.T
 	if t, err = c.Store.ReadSchemas(ctx); err == nil {
 		err = c.requireVersion(ctx, newSight(t), c.subject, c.version)
 	}
-	if err == nil {
-		v, err = t.FindSubject(c.subject).Find(c.version, withDeleted)
+	if err == nil && withDeleted {
+		v, err = t.FindSubject(c.subject).Find(c.version, true)
+	} else if err == nil {
+		v, err = t.FindReferable(c.subject, c.version)
 	}
 	return t, v, c.explain(err)
 }

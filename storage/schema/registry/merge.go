@@ -134,11 +134,7 @@ func (m *merger) renumberReferences(e Entry) {
 // insertVersion keeps the number of v, or gives it the next free one.
 func insertVersion(versions []Version, v Version) []Version {
 	for {
-		i, taken := slices.BinarySearchFunc(
-			versions,
-			v,
-			func(a, b Version) int { return cmp.Compare(a.Number, b.Number) },
-		)
+		i, taken := slices.BinarySearchFunc(versions, v, compareNumbers)
 		if !taken {
 			return slices.Insert(versions, i, v)
 		}

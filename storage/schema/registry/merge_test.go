@@ -140,9 +140,10 @@ func TestMergedReferenceFollowsItsRenumberedVersion(t *testing.T) {
 	target.expect(err, nil)
 
 	r := target.getEntry(id).References[0]
-	if v, err := target.FindSubject(r.Subject).Find(r.Version, true); err != nil || v.ID != base.ID {
+	if v, err := target.FindReferable(r.Subject, r.Version); err != nil || v.ID != base.ID {
 		t.Errorf("the reference %+v leads to %+v: %v", r, v, err)
 	}
+	target.register("second", record("Second", "b:Base"), Reference{Name: "Base", Subject: "base", Version: r.Version})
 	target.remove("base", 2, true, ErrReferenced)
 	if again, _, err := target.Merge(source.Table); again != target.Table || err != nil {
 		t.Errorf("a second merge changes the table: %v", err)

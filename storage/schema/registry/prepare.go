@@ -120,7 +120,7 @@ func (t *Table) resolveReferences(named []Reference) ([]Reference, error) {
 		if size += len(r.Name); size > schema.LimitBytes.Max { // a source counts a repeated one only once
 			return nil, schema.LimitBytes.Exceeded(0)
 		}
-		v, err := t.FindSubject(r.Subject).Find(r.Version, false)
+		v, err := t.FindReferable(r.Subject, r.Version)
 		if err != nil {
 			return nil, fmt.Errorf("reference %.200q to version %d of subject %.200q: %s: register it first: %w",
 				r.Name, r.Version, r.Subject, err.Error(), storage.ErrInvalid)

@@ -229,6 +229,17 @@ func (t *Table) Referrers(subject string, number int32) iter.Seq[schema.ID] {
 	}
 }
 
+// FindReferable returns a version that is not deleted, or to which a schema refers that is not. A
+// merge can add such a schema together with a soft-deleted version. Errors: those of Subject.Find.
+func (t *Table) FindReferable(subject string, number int32) (Version, error) {
+	for id := range t.Referrers(subject, number) {
+		if t.isUsed(id, false) {
+			return t.FindSubject(subject).Find(number, true)
+		}
+	}
+	return t.FindSubject(subject).Find(number, false)
+}
+
 // Registration is the command that adds a version. Prepare makes it.
 type Registration struct {
 	Subject string
@@ -290,7 +301,7 @@ func (t *Table) checkCurrent(r *Registration) error {
 		return ErrOvertaken
 	}
 	for _, ref := range r.Entry.References {
-		if v, err := t.FindSubject(ref.Subject).Find(ref.Version, false); err != nil || v.ID != ref.ID {
+		if v, err := t.FindReferable(ref.Subject, ref.Version); err != nil || v.ID != ref.ID {
 			return ErrOvertaken
 		}
 	}
@@ -313,6 +324,8 @@ func (t *Table) chooseID(d Digest) (id schema.ID) {
 	return id
 }
 
+func compareNumbers(a, b Version) int { return cmp.Compare(a.Number, b.Number) }
+
 // addVersion chooses the next number if it gets 0. An import can undo a soft deletion.
 func (s *Subject) addVersion(v Version) (Version, error) {
 	if v.Number == 0 {
@@ -323,17 +336,13 @@ func (s *Subject) addVersion(v Version) (Version, error) {
 		v.Number = last.Number + 1
 	}
 	s.Versions = slices.Clone(s.Versions)
-	i, taken := slices.BinarySearchFunc(
-		s.Versions,
-		v,
-		func(a, b Version) int { return cmp.Compare(a.Number, b.Number) },
-	)
+	i, taken := slices.BinarySearchFunc(s.Versions, v, compareNumbers)
 	switch {
 	case taken && s.Versions[i].ID != v.ID:
 		return v, fmt.Errorf("version %d of subject %s: %w", v.Number, s.Name, ErrTaken)
 	case taken:
 		s.Versions[i] = v
-	case len(s.Versions) == LimitVersions.Max:
+	case len(s.Versions) >= LimitVersions.Max: // a merge can exceed it
 		return v, LimitVersions.Exceeded(0)
 	default:
 		s.Versions = slices.Insert(s.Versions, i, v)
