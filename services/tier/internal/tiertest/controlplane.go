@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -282,7 +283,12 @@ func (w *World) CachedSchemas() *registry.Table { return w.View().Schemas() }
 // ReadSchemas returns the schema registry.
 func (w *World) ReadSchemas(context.Context) (*registry.Table, error) { return w.CachedSchemas(), nil }
 
-// ChangeSchemas fails, because no test of this world has schemas. See e2e/sim/scenarios.
-func (w *World) ChangeSchemas(context.Context, func(*registry.Table) (*registry.Table, error)) error {
-	return errors.ErrUnsupported
+// ChangeSchemas applies a plan. It does not repeat it after a conflict.
+func (w *World) ChangeSchemas(_ context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
+	current := w.CachedSchemas()
+	next, err := plan(current)
+	if err == nil && next != current {
+		_, err = w.Apply(&metadata.EditSchemas{Edit: current.PlanEdit(next, storage.Time(time.Now().UnixNano()))})
+	}
+	return err
 }
