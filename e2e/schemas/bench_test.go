@@ -30,6 +30,14 @@ const benchSchema = `{"type":"record","name":"Order","fields":[
 		{"name":"sku","type":"string"},{"name":"name","type":"string"},
 		{"name":"quantity","type":"int"},{"name":"price","type":"double"}]}}}]}`
 
+const benchProto = `syntax = "proto3";
+	message Order {
+		int32 number = 1; string reference = 2; string customer = 3; int64 placed = 4; string address = 5;
+		optional string note = 6; State state = 7; repeated Item items = 8;
+	}
+	enum State { NEW = 0; PAID = 1; }
+	message Item { string sku = 1; string name = 2; int32 quantity = 3; double price = 4; }`
+
 const benchOrders, benchRounds = 100_000, 5
 
 func newBenchOrder(rng *rand.Rand, number int) map[string]any {
@@ -52,8 +60,8 @@ func newBenchOrder(rng *rand.Rand, number int) map[string]any {
 	}
 }
 
-// BenchmarkSchemas reports the speed of validated writes and of searches in Avro records, over that
-// without a schema. Each figure is the median of alternating rounds on three brokers.
+// BenchmarkSchemas reports the speed of validated writes and of searches in encoded records, over
+// that without a schema. Each figure is the median of alternating rounds on three brokers.
 func BenchmarkSchemas(b *testing.B) {
 	must := func(err error) {
 		if b.Helper(); err != nil {
@@ -63,25 +71,37 @@ func BenchmarkSchemas(b *testing.B) {
 	c := testcluster.New(b, 3)
 	c.Start()
 	sdk, url := c.Client(), c.Brokers[0].URL()
-	for topic, validates := range map[string]bool{"plain": false, "validated": true, "avro": false, "json": false} {
+	for _, topic := range []string{"plain", "validated", "avro", "protobuf", "json"} {
 		testcluster.Call(b, sdk.Admin().CreateTopic, &v1.CreateTopicRequest{
 			Name: topic, Nonce: topic,
-			Overrides: map[string]string{"confluent.value.schema.validation": fmt.Sprint(validates)},
+			Overrides: map[string]string{"confluent.value.schema.validation": fmt.Sprint(topic == "validated")},
 		})
 	}
-	id, err := schemaclient.New(http.DefaultClient, url).
-		Register(b.Context(), "validated-value", schemaclient.Schema{Text: benchSchema})
-	must(err)
-	compiled, err := formats.Compile(&schema.Source{Type: schema.Avro, Text: benchSchema})
-	must(err)
-	var asAvro, asJSON []client.Record
-	for rng := rand.New(rand.NewPCG(1, 2)); len(asAvro) < benchOrders; {
-		text, err := json.Marshal(newBenchOrder(rng, len(asAvro)))
+	var asJSON []client.Record
+	for rng := rand.New(rand.NewPCG(1, 2)); len(asJSON) < benchOrders; {
+		text, err := json.Marshal(newBenchOrder(rng, len(asJSON)))
 		must(err)
-		value, err := compiled.AppendPayload(schema.AppendPrefix(nil, schema.ID(id)), text, "", new(schema.Budget))
-		must(err)
-		asAvro, asJSON = append(asAvro, client.Record{Value: value}), append(asJSON, client.Record{Value: text})
+		asJSON = append(asJSON, client.Record{Value: text})
 	}
+	encode := func(subject string, of schema.Type, text string) (records []client.Record) {
+		id, err := schemaclient.New(http.DefaultClient, url).
+			Register(b.Context(), subject, schemaclient.Schema{Type: string(of), Text: text})
+		must(err)
+		compiled, err := formats.Compile(&schema.Source{Type: of, Text: text})
+		must(err)
+		for _, r := range asJSON {
+			value, err := compiled.AppendPayload(
+				schema.AppendPrefix(nil, schema.ID(id)),
+				r.Value,
+				"",
+				new(schema.Budget),
+			)
+			must(err)
+			records = append(records, client.Record{Value: value})
+		}
+		return records
+	}
+	asAvro := encode("validated-value", schema.Avro, benchSchema)
 	write := func(topic string, records []client.Record) func() {
 		return func() {
 			for _, r := range records {
@@ -96,7 +116,7 @@ func BenchmarkSchemas(b *testing.B) {
 	search := func(topic, text string) func() {
 		return func() {
 			req := &v1.FetchRequest{
-				Topic: topic, Decode: topic == "avro", WantAtTail: true,
+				Topic: topic, Decode: topic != "json", WantAtTail: true,
 				Filter: &v1.Filter{Contains: &v1.Payload{Form: &v1.Payload_Text{Text: text}}, UnescapeJson: true},
 			}
 			found := 0
@@ -110,11 +130,13 @@ func BenchmarkSchemas(b *testing.B) {
 		}
 	}
 	write("avro", asAvro)()
+	write("protobuf", encode("protobuf-value", schema.Protobuf, benchProto))()
 	write("json", asJSON)()
 	b.ReportMetric(float64(len(asAvro[0].Value)), "bytes/record")
 	compare(b, "write", write("validated", asAvro), write("plain", asAvro))
 	for name, text := range map[string]string{"string": `"reference":"ORD-0054321"`, "number": `"number":54321,`} {
 		compare(b, "search-"+name, search("avro", text), search("json", text))
+		compare(b, "protobuf-search-"+name, search("protobuf", text), search("json", text))
 	}
 }
 
