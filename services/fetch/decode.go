@@ -45,7 +45,7 @@ func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
 }
 
 // renew forgets which schemas were missing, because a long poll can outlast their registration. It
-// also frees the text and the compiled schemas, for which no memory is reserved.
+// also frees the text and the compiled schemas.
 func (d *decoding) renew() {
 	if d != nil {
 		d.decoder, d.text = d.newDecoder(), nil
@@ -63,6 +63,9 @@ func (d *decoding) decode(
 	d.steps += d.decoder.Steps + len(d.text)/64
 	if err == nil {
 		data = d.text
+	}
+	if cap(d.text) > 2*schema.SmallBytes { // no memory is reserved for it
+		d.text = nil
 	}
 	switch {
 	case !counts || errors.Is(err, schema.ErrNoFrame):

@@ -27,12 +27,8 @@ func (s *Service) GetSchema(ctx context.Context, req *v1.GetSchemaRequest) (*v1.
 	res := &v1.GetSchemaResponse{Id: int32(k.ID), Type: string(k.Type), Text: source.Text, Version: version}
 	size := len(source.Text)
 	for _, r := range source.References {
-		res.References, size = append(
-			res.References,
-			&v1.ReferencedSchema{Name: r.Name, Text: r.Text},
-		), size+len(
-			r.Text,
-		)
+		res.References = append(res.References, &v1.ReferencedSchema{Name: r.Name, Text: r.Text})
+		size += len(r.Text)
 	}
 	admission.From(ctx).Charge(size)
 	return res, nil
@@ -49,7 +45,8 @@ func (s *Service) EncodeJson(ctx context.Context, req *v1.EncodeJsonRequest) (*v
 		return nil, err
 	}
 	var b schema.Budget
-	data, err := compiled.AppendPayload(schema.AppendPrefix(nil, k.ID), []byte(req.GetJson()), req.GetMessage(), &b)
+	data, err := s.gate(ctx, compiled).
+		AppendPayload(schema.AppendPrefix(nil, k.ID), []byte(req.GetJson()), req.GetMessage(), &b)
 	admission.From(ctx).Charge(b.Steps() * schema.StepBytes)
 	if errors.Is(err, storage.ErrInvalid) {
 		return nil, rpc.Fail(v1.Reason_INVALID_RECORD, nil, "the JSON does not fit schema %d: %v", k.ID, err)

@@ -8,17 +8,16 @@ import (
 
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/formats"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 const (
-	// maxCachedBytes bounds the sources of the cached schemas. A compiled one is up to 50 times
-	// larger.
+	// maxCachedBytes bounds the weights of the cached schemas. A weight is about the size of the
+	// source, and the compiled schema is up to 50 times larger.
 	maxCachedBytes, minEntryBytes = 4 << 20, 512
-	// maxCompilations run at a time, because one can allocate 100 MiB. A user gets one of them.
+	// maxCompilations run at a time, because one can allocate 100 MiB.
 	maxCompilations = 2
 	// compileCost is what a byte of source counts against the caller's rate, if it is not cached.
 	compileCost = 16
@@ -26,8 +25,7 @@ const (
 
 // compiledCache holds the recently used schemas, and the errors of those that cannot be compiled.
 type compiledCache struct {
-	running chan struct{}
-	byUser  [64]chan struct{}
+	running *slots
 
 	mu      sync.Mutex
 	entries lru.Map[registry.Digest, *compiledEntry]
@@ -39,14 +37,6 @@ type compiledEntry struct {
 	form   *schema.Form // in place of schema
 	err    error
 	bytes  int
-}
-
-func newCompiledCache() *compiledCache {
-	c := &compiledCache{running: make(chan struct{}, maxCompilations)}
-	for i := range c.byUser {
-		c.byUser[i] = make(chan struct{}, 1)
-	}
-	return c
 }
 
 // DigestSource identifies a source that has no digest from the built-in registry.
@@ -79,30 +69,26 @@ func (s *Service) compile(ctx context.Context, k *Known) (schema.Compiled, error
 	e := s.compiled.load(ctx, k, func(e *compiledEntry, source *schema.Source) {
 		e.schema, e.err = formats.Compile(source)
 	})
-	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type}, e.err
+	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type, Weight: e.bytes}, e.err
 }
 
 // A filler sets the result of an entry.
 type filler func(*compiledEntry, *schema.Source)
 
 func (c *compiledCache) load(ctx context.Context, k *Known, fill filler) *compiledEntry {
+	if e := c.get(k.Digest); e != nil {
+		return e
+	}
+	release := c.running.acquire(ctx)
+	if release == nil {
+		return &compiledEntry{err: errBusy}
+	}
+	defer release()
 	e := c.get(k.Digest)
 	if e == nil {
-		ticket := admission.From(ctx)
-		own := c.byUser[int(sha256.Sum256([]byte(ticket.Owner()))[0])%len(c.byUser)]
-		for _, slots := range []chan struct{}{own, c.running} {
-			select {
-			case slots <- struct{}{}:
-				defer func() { <-slots }()
-			case <-ctx.Done():
-				return &compiledEntry{err: fmt.Errorf("too many schemas are being compiled: %w", storage.ErrOverloaded)}
-			}
-		}
-		if e = c.get(k.Digest); e == nil {
-			e = compileEntry(k, fill)
-			c.put(k.Digest, e)
-			ticket.ChargeWork(e.bytes * compileCost)
-		}
+		e = compileEntry(k, fill)
+		c.put(k.Digest, e)
+		admission.From(ctx).ChargeWork(e.bytes * compileCost)
 	}
 	return e
 }
@@ -116,6 +102,9 @@ func compileEntry(k *Known, fill filler) *compiledEntry {
 		for _, r := range source.References {
 			e.bytes += len(r.Text)
 		}
+	}
+	if c, ok := e.schema.(interface{ CountSteps() int }); ok {
+		e.bytes += c.CountSteps() / 4
 	}
 	if e.form != nil {
 		e.bytes += len(e.form.Descriptor) / 50 // it repeats the full name of each field's type

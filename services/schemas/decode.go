@@ -31,12 +31,14 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		} else if since.IsZero() {
 			since = began
 		}
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		hasty, cancel := context.WithTimeout(ctx, patience)
 		defer func() { cancel(); patience -= time.Since(began) }()
+		lookup, stop := context.WithCancel(hasty)
+		defer stop()
 		if misses >= maxMisses { // only cached schemas
-			cancel()
+			stop()
 		}
-		k, err := s.find(ctx, name, since, func(k *Known) bool { return k.isVisible(ctx) })
+		k, err := s.find(lookup, name, since, func(k *Known) bool { return k.isVisible(ctx) })
 		if errors.Is(err, registry.ErrSchemaNotFound) {
 			if err = errHidden; s.UsesOutside() {
 				misses++
@@ -45,6 +47,7 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		if err != nil {
 			return schema.Compiled{}, err
 		}
-		return s.compile(ctx, k)
+		compiled, err := s.compile(hasty, k)
+		return s.gate(ctx, compiled), err
 	}}
 }

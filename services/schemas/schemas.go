@@ -1,7 +1,8 @@
 // Package schemas applies schemas to records, for the other services and for clients.
 //
 //   - registry.go looks schemas up in the built-in registry. Package outside does so in another.
-//   - compiled.go compiles them, with bounded concurrency and a bounded cache.
+//   - compiled.go compiles and caches them.
+//   - slots.go bounds how many compilations, changes and large records are in progress.
 //   - decode.go decodes for readers, who see only the schemas of subjects that they may see.
 //   - validate.go checks what is written to a topic that requires it.
 //   - api.go is SchemaService.
@@ -13,6 +14,7 @@ package schemas
 import (
 	"context"
 	"iter"
+	"runtime"
 	"strings"
 	"time"
 
@@ -61,12 +63,16 @@ type Service struct {
 	deps     Deps
 	builtIn  *builtIn
 	registry Registry
-	compiled *compiledCache
+	compiled compiledCache
+	large    *slots // for records
+	changes  *slots
 }
 
 // New returns a service.
 func New(deps Deps) *Service {
-	s := &Service{deps: deps, builtIn: newBuiltIn(deps.Store), registry: deps.Outside, compiled: newCompiledCache()}
+	s := &Service{deps: deps, builtIn: newBuiltIn(deps.Store), registry: deps.Outside}
+	s.compiled.running, s.large = newSlots(maxCompilations), newSlots(2*runtime.GOMAXPROCS(0))
+	s.changes = newSlots(2)
 	if s.registry == nil {
 		s.registry = s.builtIn
 	}

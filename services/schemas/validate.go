@@ -15,8 +15,9 @@ import (
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
-// stepsPerByte bounds the work for a write by its size, beyond what one record may take.
-const stepsPerByte = 16
+// stepsPerByte bounds the work for a write by its size, beyond what one record may take. It
+// suffices to match every byte with the largest pattern of a JSON Schema.
+const stepsPerByte = 320
 
 // validator checks the records of one write.
 type validator struct {
@@ -28,6 +29,7 @@ type validator struct {
 
 // part is the key or the value.
 type part struct {
+	service               *Service
 	name, header, subject string
 	decoder               schema.Decoder
 }
@@ -39,13 +41,14 @@ type part struct {
 func (s *Service) NewValidator(ctx context.Context, topic string, keys, values bool) func(*batch.Record) error {
 	v, since := &validator{ticket: admission.From(ctx)}, time.Now()
 	newPart := func(name, header string) *part {
-		p := &part{name: name, header: header, subject: topic + "-" + name}
+		p := &part{service: s, name: name, header: header, subject: topic + "-" + name}
 		p.decoder.Find = func(name schema.Name) (schema.Compiled, error) {
 			k, err := s.find(ctx, name, since, p.isVersion)
 			if err != nil {
 				return schema.Compiled{}, err
 			}
-			return s.compile(ctx, k)
+			compiled, err := s.compile(ctx, k)
+			return s.gate(ctx, compiled), err
 		}
 		return p
 	}
@@ -112,6 +115,9 @@ func (p *part) refuse(id schema.ID, cause error) error {
 		problem = "has no schema ID, which the topic requires: serialize it with a schema of subject " + p.subject
 	case errors.Is(cause, registry.ErrSchemaNotFound):
 		problem = fmt.Sprintf("names schema %d, which is not a version of subject %s: register it there", id, p.subject)
+	}
+	if !p.service.UsesOutside() && len(p.service.deps.Store.CachedSchemas().FindSubject(p.subject).ListLive()) == 0 {
+		problem += ". That subject has no version yet, so the topic refuses all records"
 	}
 	return rpc.Fail(v1.Reason_INVALID_RECORD, about, "the %s %s", p.name, problem)
 }

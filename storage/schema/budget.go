@@ -9,15 +9,60 @@ var (
 	LimitJSON  = storage.Limit{Name: "decoded_bytes", Subject: "decoded record", Unit: "bytes", Max: 8 << 20}
 )
 
+// A call is large beyond these amounts. A small one needs less than a MiB.
+const (
+	SmallBytes = 64 << 10
+	smallSteps = 4096
+)
+
+// A Gate limits how many large calls run at a time.
+type Gate interface {
+	// Pass waits until the call may go on. After false, its budget is exhausted.
+	Pass() bool
+}
+
 // Budget counts the work of one call while it is done. A step is about one value: it takes well
 // under a microsecond, and allocates at most about a hundred bytes. The zero value is unspent.
-type Budget struct{ steps, depth int }
+type Budget struct {
+	// Gate, if not nil, is passed once, before the call becomes large.
+	Gate Gate
+
+	steps, depth int
+}
+
+// Grow passes the gate. Errors: *storage.LimitError.
+func (b *Budget) Grow() error {
+	if gate := b.Gate; gate != nil {
+		if b.Gate = nil; !gate.Pass() {
+			b.steps += LimitSteps.Max + 1
+		}
+	}
+	if b.steps > LimitSteps.Max {
+		return LimitSteps.Exceeded(0)
+	}
+	return nil
+}
+
+// CheckOutput takes the bytes of JSON that the call has produced. Errors: *storage.LimitError.
+func (b *Budget) CheckOutput(size int) error {
+	if size <= SmallBytes {
+		return nil
+	}
+	return b.checkLargeOutput(size)
+}
+
+func (b *Budget) checkLargeOutput(size int) error {
+	if size > LimitJSON.Max {
+		return LimitJSON.Exceeded(0)
+	}
+	return b.Grow()
+}
 
 // Spend counts steps before they are taken. A count that has overflowed exhausts it. Errors:
 // *storage.LimitError.
 func (b *Budget) Spend(steps int) error {
-	if b.steps += int(min(uint(steps), uint(LimitSteps.Max)+1)); b.steps > LimitSteps.Max {
-		return LimitSteps.Exceeded(0)
+	if b.steps += int(min(uint(steps), uint(LimitSteps.Max)+1)); b.steps > smallSteps {
+		return b.Grow()
 	}
 	return nil
 }

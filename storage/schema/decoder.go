@@ -15,8 +15,8 @@ const Level storage.Level = 20
 // StepBytes is what a step counts against a user's rate of bytes.
 const StepBytes = 8
 
-// maxNames bounds the schemas that a Decoder remembers.
-const maxNames = 1024
+// These bound the schemas that a Decoder remembers, and so keeps in memory.
+const maxNames, maxWeight = 1024, 512 << 10
 
 // ErrNoFrame is the result of decoding bytes that do not name a schema.
 var ErrNoFrame = errors.New("it is not in the wire format of a schema registry")
@@ -26,16 +26,20 @@ type Compiled struct {
 	Schema
 	ID   ID
 	Type Type
+	// Weight is a measure of its memory, or 0.
+	Weight int
 }
 
 // Decoder turns keys and values into JSON. It is for one goroutine.
 type Decoder struct {
-	// Find returns a schema, or the reason why it is not available. It is asked once for each.
+	// Find returns a schema, or the reason why it is not available. It is usually asked once
+	// for each.
 	Find func(Name) (Compiled, error)
 	// Steps is the work so far.
 	Steps int
 
-	known map[Name]lookup
+	known  map[Name]lookup
+	weight int
 }
 
 type lookup struct {
@@ -56,8 +60,8 @@ func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header stri
 		if found.Compiled, found.err = d.Find(frame.Name); found.err != nil {
 			found = lookup{Compiled{ID: frame.ID}, fmt.Errorf("%s: %w", frame.Name, found.err)}
 		}
-		if d.known == nil || len(d.known) == maxNames {
-			d.known = map[Name]lookup{}
+		if d.weight += found.Weight; d.known == nil || len(d.known) == maxNames || d.weight > maxWeight {
+			d.known, d.weight = map[Name]lookup{}, found.Weight
 		}
 		d.known[frame.Name] = found
 	}

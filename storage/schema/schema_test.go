@@ -80,6 +80,20 @@ func TestValuesOfJSONAreCounted(t *testing.T) {
 	}
 }
 
+func TestDecoderRemembersLightSchemasButNotAllHeavyOnes(t *testing.T) {
+	for weight, want := range map[int]int{1000: 10, maxWeight / 2: 2} {
+		d := Decoder{Find: func(Name) (Compiled, error) { return Compiled{Type: Avro, Weight: weight}, nil }}
+		for id := range ID(10) {
+			if _, _, err := d.Resolve(AppendPrefix(nil, id+1), nil, ValueHeader); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if len(d.known) != want {
+			t.Errorf("it holds %d schemas of weight %d", len(d.known), weight)
+		}
+	}
+}
+
 func TestMismatchHasThePathOfItsField(t *testing.T) {
 	err := InField("items", InField("[2]", InField("price", Mismatchf("want a number"))))
 	if err.Error() != "field items[2].price: want a number" || !errors.Is(err, storage.ErrInvalid) {

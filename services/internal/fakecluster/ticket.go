@@ -52,6 +52,9 @@ func (c *Caller) Authorize(_ context.Context, need access.Need) error {
 	return &access.Denial{Cause: access.NotPermitted, Text: "denied", Grant: need.Grant()}
 }
 
+// Permits implements admission.Pass.
+func (c *Caller) Permits(need access.Need) bool { return c.Grants.Meet(need) }
+
 // Allowance implements admission.Pass.
 func (c *Caller) Allowance() (int, time.Duration) { return cmp.Or(c.Rate, math.MaxInt), 0 }
 

@@ -172,7 +172,12 @@ func setHeaders(w http.ResponseWriter, r *http.Request) {
 
 // change is Store.ChangeSchemas.
 func (c *call) change(ctx context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
-	err := c.Store.ChangeSchemas(ctx, func(current *registry.Table) (*registry.Table, error) {
+	release, err := c.Schemas.AwaitTurn(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	err = c.Store.ChangeSchemas(ctx, func(current *registry.Table) (*registry.Table, error) {
 		next, err := plan(current)
 		if err == nil && next != current { // an edit repeats the whole subject
 			err = c.ticket.ChargeStored(proto.Size(current.PlanEdit(next, 0)))

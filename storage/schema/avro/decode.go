@@ -21,7 +21,7 @@ func (n *node) Validate(payload []byte, b *schema.Budget) error {
 
 // AppendJSON implements schema.Schema.
 func (n *node) AppendJSON(dst, payload []byte, b *schema.Budget) ([]byte, error) {
-	d := decoder{in: payload, budget: b, prints: true, out: dst, end: len(dst) + schema.LimitJSON.Max}
+	d := decoder{in: payload, budget: b, prints: true, out: dst, start: len(dst)}
 	if err := d.readWhole(n); err != nil {
 		return dst, err
 	}
@@ -35,7 +35,7 @@ type decoder struct {
 
 	prints bool
 	out    []byte
-	end    int // the limit of len(out)
+	start  int // of this record in out
 }
 
 func (d *decoder) readWhole(n *node) error {
@@ -76,8 +76,8 @@ func (d *decoder) read(n *node) (err error) {
 	case kindRecord, kindArray, kindMap:
 		err = d.readNested(n)
 	}
-	if err == nil && len(d.out) > d.end {
-		err = schema.LimitJSON.Exceeded(0)
+	if err == nil {
+		err = d.budget.CheckOutput(len(d.out) - d.start)
 	}
 	return err
 }

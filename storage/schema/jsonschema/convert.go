@@ -36,7 +36,7 @@ func convert(root *library.Schema, documents map[string]bool, b *schema.Budget) 
 	if err := c.simplifyAll(); err != nil {
 		return nil, err
 	}
-	return &compiled{n, c.dynamic}, nil
+	return &compiled{n, c.dynamic, b.Steps()}, nil
 }
 
 func (c *converter) fail(err error) { c.err = cmp.Or(c.err, err) }

@@ -26,7 +26,12 @@ type compiled struct {
 	root *node
 	// dynamic is set if the target of a reference depends on the path that leads to it.
 	dynamic bool
+	steps   int
 }
+
+// CountSteps returns the work of compiling the schema, which also bounds its memory. A short
+// pattern can take thousands.
+func (c *compiled) CountSteps() int { return c.steps }
 
 // Compile parses a schema. Errors: storage.ErrInvalid, *storage.LimitError.
 func Compile(source *schema.Source) (schema.Schema, error) {

@@ -29,7 +29,7 @@ func (f *file) Validate(payload []byte, b *schema.Budget) error {
 
 // AppendJSON implements schema.Schema.
 func (f *file) AppendJSON(dst, payload []byte, b *schema.Budget) ([]byte, error) {
-	out, err := f.decode(decoder{in: payload, budget: b, out: dst, end: len(dst) + schema.LimitJSON.Max})
+	out, err := f.decode(decoder{in: payload, budget: b, out: dst, start: len(dst)})
 	if err != nil {
 		return dst, err
 	}
@@ -46,7 +46,7 @@ type decoder struct {
 	// isStrict is set to validate, and then nothing is printed.
 	isStrict bool
 	out      []byte
-	end      int // the limit of len(out)
+	start    int // of this record in out
 }
 
 // stacks hold what was scanned of the enclosing messages. They are reused, so that a call usually
@@ -79,12 +79,7 @@ func (f *file) decode(d decoder) ([]byte, error) {
 	return d.out, cmp.Or(err, d.checkSize())
 }
 
-func (d *decoder) checkSize() error {
-	if len(d.out) > d.end {
-		return schema.LimitJSON.Exceeded(0)
-	}
-	return nil
-}
+func (d *decoder) checkSize() error { return d.budget.CheckOutput(len(d.out) - d.start) }
 
 func (d *decoder) print(text string) {
 	if !d.isStrict {
