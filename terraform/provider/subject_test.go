@@ -83,8 +83,7 @@ output "versions" {
 	w.wants(w.apply(config(money+" // in euros", strings.ReplaceAll(order, " ", "\n"))), `"1 and 1"`)
 
 	w.wants(w.apply(config(money+" message Rate {}", order)), `"2 and 2"`)
-	w.wants(w.apply(config(money, order)), `"1 and 1"`, "is version 1 already")
-	w.wants(w.plan(nothing), "has version 2, which is later than the configured 1")
+	w.refuses(config(money, order), "it is version 1 already")
 	w.wants(w.apply(config(money+" message Rate {} // again", order)), `"2 and 2"`)
 }
 

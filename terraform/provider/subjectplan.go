@@ -94,7 +94,7 @@ func readFacts(ctx context.Context, r *schemaclient.Client, m subjectModel) (f s
 	return f, err
 }
 
-// checkPlan fails the plan if the registry would refuse the schema.
+// checkPlan fails the plan if the registry would not make the schema the subject's latest.
 func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, diags *diag.Diagnostics) {
 	f, answered, err := callIfReachable(ctx, s.cluster, diags, "preview schema",
 		atRegistry(s.cluster, func(ctx context.Context, r *schemaclient.Client) (subjectFacts, error) {
@@ -113,9 +113,8 @@ func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, dia
 		diags.AddAttributeError(path.Root("subject"), errorText(m.newTakenError()), "")
 	case isNew && exists: // a replacement deletes the versions first
 	case f.registered != 0 && f.registered != slices.Max(f.versions):
-		diags.AddAttributeWarning(path.Root("schema"), fmt.Sprintf("this schema is version %d already, so version %d "+
-			"stays the latest of subject %s: delete the later versions to make this one the latest",
-			f.registered, slices.Max(f.versions), m.Subject), "")
+		err = fmt.Errorf("it is version %d already, which cannot become the latest again: "+
+			"delete the later versions, or change the schema", f.registered)
 	case f.registered != 0:
 	case f.planned != f.current:
 		err = s.checkAtLevel(ctx, m, f.planned, f.versions)
