@@ -12,10 +12,18 @@ import (
 
 var errBusy = fmt.Errorf("the broker is busy with other schemas or large records: %w", storage.ErrOverloaded)
 
+// UserGroups is how many shares of a limited resource there are. Users rarely have the same.
+const UserGroups = 64
+
+// GroupUser returns the caller's share.
+func GroupUser(ctx context.Context) int {
+	return int(sha256.Sum256([]byte(admission.From(ctx).Owner()))[0]) % UserGroups
+}
+
 // slots bounds the work that runs at a time, and so its memory. A user gets at most half of them.
 type slots struct {
 	all    chan struct{}
-	byUser [64]chan struct{}
+	byUser [UserGroups]chan struct{}
 }
 
 func newSlots(count int) *slots {
@@ -31,7 +39,7 @@ func (s *slots) acquire(ctx context.Context) (release func()) {
 	if ctx.Err() != nil { // a select would choose at random
 		return nil
 	}
-	own := s.byUser[int(sha256.Sum256([]byte(admission.From(ctx).Owner()))[0])%len(s.byUser)]
+	own := s.byUser[GroupUser(ctx)]
 	select {
 	case own <- struct{}{}:
 	case <-ctx.Done():

@@ -29,7 +29,8 @@ const (
 	lookupTimeout = 5 * time.Second
 	// After a failure, lookups fail at once for downTime.
 	downTime = 5 * time.Second
-	// A lookup starts every lookupInterval on average, and lookupBurst can start at once.
+	// A lookup starts every lookupInterval on average, and lookupBurst can start at once. One
+	// user gets half of that.
 	lookupInterval, lookupBurst = 20 * time.Millisecond, 100
 	// maxAge is how long the subjects of a schema are believed, if the registry answers.
 	maxAge = time.Minute
@@ -50,7 +51,20 @@ type Registry struct {
 	entries   lru.Map[schema.Name, *entry]
 	bytes     int
 	downUntil time.Time
-	nextStart time.Time // of a lookup, if there were no burst
+	all       pace
+	byUser    [schemas.UserGroups]pace
+}
+
+// pace is when the next lookup would start if there were no burst.
+type pace struct{ next time.Time }
+
+func (p *pace) isAhead(now time.Time) bool { return p.next.Sub(now) >= lookupBurst*lookupInterval }
+
+func (p *pace) advance(now time.Time, interval time.Duration) {
+	if p.next.Before(now) {
+		p.next = now
+	}
+	p.next = p.next.Add(interval)
 }
 
 // entry is the result of a lookup that has started at began.
@@ -133,7 +147,7 @@ func (r *Registry) FindVersion(ctx context.Context, subject string, number int32
 // ask runs requests within the rate limit, unless the registry has just failed. ctx must not end
 // with a caller, who could otherwise make the registry count as failed.
 func (r *Registry) ask(ctx context.Context, requests func(context.Context) error) error {
-	if err := r.admit(time.Now()); err != nil {
+	if err := r.admit(time.Now(), schemas.GroupUser(ctx)); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
@@ -153,18 +167,17 @@ func (r *Registry) ask(ctx context.Context, requests func(context.Context) error
 	return errDown
 }
 
-func (r *Registry) admit(now time.Time) error {
+func (r *Registry) admit(now time.Time, user int) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
 	case now.Before(r.downUntil):
 		return errDown
-	case r.nextStart.Sub(now) >= lookupBurst*lookupInterval:
+	case r.all.isAhead(now), r.byUser[user].isAhead(now):
 		return fmt.Errorf("too many lookups in the schema registry: %w", storage.ErrUnavailable)
-	case r.nextStart.Before(now):
-		r.nextStart = now
 	}
-	r.nextStart = r.nextStart.Add(lookupInterval)
+	r.all.advance(now, lookupInterval)
+	r.byUser[user].advance(now, 2*lookupInterval)
 	return nil
 }
 

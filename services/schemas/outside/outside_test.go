@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/sim/memnet"
+	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
@@ -225,7 +226,7 @@ func TestLookupsHaveARateLimit(t *testing.T) {
 		for _, c := range []struct {
 			admitted int
 			pause    time.Duration
-		}{{lookupBurst, time.Second}, {int(time.Second / lookupInterval), time.Hour}, {lookupBurst, 0}} {
+		}{{lookupBurst / 2, time.Second}, {int(time.Second / lookupInterval / 2), time.Hour}, {lookupBurst / 2, 0}} {
 			began := time.Now()
 			var all sync.WaitGroup
 			for range 2 * lookupBurst {
@@ -244,14 +245,29 @@ func TestRefusedLookupIsNeitherAMissNorAnOutage(t *testing.T) {
 	withRegistry(t, func(f *fixture) {
 		f.expect(1, nil)
 		f.addSchema(2, `"long"`)
-		for f.admit(time.Now()) == nil {
-			continue
+		for user := range schemas.UserGroups {
+			for f.admit(time.Now(), user) == nil {
+				continue
+			}
 		}
 		f.expect(1, nil)
 		f.expect(2, storage.ErrUnavailable)
-		synctest.Sleep(lookupInterval)
+		synctest.Sleep(2 * lookupInterval)
 		f.expect(2, nil)
 	})
+}
+
+func TestOneUserLeavesHalfOfTheLookups(t *testing.T) {
+	r, now := new(Registry), time.Now()
+	for user, want := range []int{lookupBurst / 2, lookupBurst / 2, 0} {
+		admitted := 0
+		for r.admit(now, user) == nil {
+			admitted++
+		}
+		if admitted != want {
+			t.Errorf("user %d got %d lookups, want %d", user, admitted, want)
+		}
+	}
 }
 
 func TestConcurrentCallersShareALookupThatOutlivesThem(t *testing.T) {
@@ -435,6 +451,7 @@ func TestCacheDropsTheLeastRecentlyUsed(t *testing.T) {
 		for id := range schema.ID(count) {
 			f.addSchema(2+id, text)
 			f.expect(2+id, nil)
+			synctest.Sleep(2 * lookupInterval)
 			f.expect(1, nil)
 		}
 		f.expectRequests((1 + count) * requestsPerLookup)

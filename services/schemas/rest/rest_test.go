@@ -56,6 +56,7 @@ func (f *fixture) ReadSchemas(context.Context) (*registry.Table, error) {
 func (f *fixture) ChangeSchemas(_ context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
 	if first := f.overtake; first != nil {
 		f.overtake = nil
+		f.mount(nil, f.t.Output()) // another broker
 		first()
 	}
 	for repeat := f.repeats; ; repeat = false {
