@@ -6,6 +6,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -34,6 +35,7 @@ type behind struct{ validating }
 func (behind) CachedState() *root.State { return &root.State{Level: storage.CurrentLevel} }
 
 func TestPolicyThatIsNotCachedStillValidates(t *testing.T) {
+	inv.Covers(t, "INV-Y4")
 	w, refusal := newWorld(t, 1), errors.New("refused")
 	s, cluster := w.service(), behind{func(*batch.Record) error { return refusal }}
 	s.deps.Cluster, s.deps.Schemas = cluster, cluster
