@@ -35,7 +35,8 @@ tombstone, which holds the key. This cannot be undone, and needs confirmation or
 --yes. The topic needs a bucket, but not compaction.
 
 A key that is stored with a schema needs --key-base64. With --key, the command
-then erases nothing, and prints the arguments to use.
+then erases nothing, and prints the arguments to use. Each version of the schema
+gives the key other bytes, and a warning names those that also have records.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
 shows when it is complete, and which copies it cannot reach.`,
@@ -67,10 +68,10 @@ shows when it is complete, and which copies it cannot reach.`,
 			return err
 		}
 		defer s.Quit()
-		if *text != "" {
-			if err := checkNotEncoded(cmd.Context(), s, std, args[0], key); err != nil {
-				return err
-			}
+		if *text == "" {
+			warnOfOtherForms(cmd.Context(), s, std, args[0], key)
+		} else if err := checkNotEncoded(cmd.Context(), s, std, args[0], key); err != nil {
+			return err
 		}
 		started, err := startErasure(cmd.Context(), s, std, *yes, args[0], key)
 		if err != nil {
@@ -108,6 +109,9 @@ func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Strea
 		terminal.Say(std.Err, "warning: if the topic's keys have a schema, they need --key-base64: %s",
 			exit.Message(err))
 	}
+	if forms.IsPartial {
+		warnOfUnknownForms(std, topic)
+	}
 	if len(forms.Prefixed) == 0 {
 		return nil
 	}
@@ -115,7 +119,7 @@ func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Strea
 	isEncoded := false
 	for _, key := range slices.Concat(forms.Prefixed, forms.Bare) {
 		if _, found, err := s.Get(ctx, topic, key); found || err != nil { // the caller may lack the grant to read
-			options = append(options, "--key-base64="+base64.StdEncoding.EncodeToString(key))
+			options = append(options, formatKeyFlag(key))
 			isEncoded = isEncoded || !bytes.Equal(key, text)
 		}
 	}
@@ -124,6 +128,63 @@ func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Strea
 	}
 	return exit.Usage("nothing was erased, because the subject %s-key gives this key other bytes: "+
 		"instead of --key, pass %s", topic, strings.Join(options, ", and then "))
+}
+
+func formatKeyFlag(key []byte) string {
+	return "--key-base64=" + base64.StdEncoding.EncodeToString(key)
+}
+
+// warnOfOtherForms names the other bytes under which the topic has records of a stored key.
+func warnOfOtherForms(ctx context.Context, s *session.Session, std terminal.Streams, topic string, key []byte) {
+	if !codec.HasKeySubject(ctx, s, topic) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	stored, _, unread := findValue(ctx, s, topic, key) // a header can name its schema
+	stored.Key = key
+	forms, err := codec.ReencodeKey(ctx, s, topic, stored)
+	var options []string
+	verb := "has"
+	for _, other := range slices.Concat(forms.Prefixed, forms.Bare) {
+		if bytes.Equal(other, key) {
+			continue
+		}
+		_, found, err := findValue(ctx, s, topic, other)
+		if err != nil { // the caller may lack the grant to read
+			verb = "may have"
+		}
+		if found || err != nil {
+			options = append(options, formatKeyFlag(other))
+		}
+	}
+	if len(options) > 0 {
+		terminal.Say(std.Err, "warning: this key also %s records in other encodings, which this erasure leaves: "+
+			"erase those with %s", verb, strings.Join(options, ", and then "))
+	}
+	if err != nil || forms.IsPartial || unread != nil && !codec.HasEncodedKey(&stored) {
+		warnOfUnknownForms(std, topic)
+	}
+}
+
+func warnOfUnknownForms(std terminal.Streams, topic string) {
+	terminal.Say(std.Err, "warning: this key could not be encoded with every version of the subject %s-key, so "+
+		"records of it may remain: look for them with `malachi consume %[1]s --decode --exit-at-end`", topic)
+}
+
+// findValue returns a key's first record that is not a tombstone, because an erasure leaves one.
+func findValue(
+	ctx context.Context,
+	s *session.Session,
+	topic string,
+	key []byte,
+) (_ client.Record, found bool, _ error) {
+	for r, err := range s.History(ctx, topic, key, client.HistoryConfig{OnGap: func(client.Gap) {}}) {
+		if err != nil || !r.Tombstone {
+			return r, err == nil, err
+		}
+	}
+	return client.Record{}, false, nil
 }
 
 // startErasure asks only after a dry run, whose UID protects a topic that takes over the name.

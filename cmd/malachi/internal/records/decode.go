@@ -3,11 +3,13 @@ package records
 import (
 	"bytes"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"encoding/json/jsontext"
 	"fmt"
 	"iter"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
@@ -96,27 +98,72 @@ func (f *finder) readDecoded(
 			err := decoder.Decode(&r)
 			return yield(r, err) && err == nil
 		}
-		for _, keys := range [][][]byte{forms.Prefixed, forms.Bare} {
-			var last *client.Record
-			for r, err := range mergeByArrival(keys, read) {
-				if last = &r; err != nil {
+		for _, tried := range []struct{ keys, rest [][]byte }{{forms.Prefixed, forms.Bare}, {forms.Bare, nil}} {
+			var found []client.Record // without history, the last record of each form
+			for r, err := range mergeByArrival(tried.keys, read) {
+				if err != nil {
 					yield(r, err)
 					return
-				} else if history && !emit(r) {
+				}
+				if !history {
+					found = append(found, r)
+				} else if found = append(found[:0], r); !emit(r) {
 					return
 				}
 			}
-			if last != nil && !history {
-				emit(*last)
+			if len(found) == 0 {
+				continue
 			}
-			if last != nil {
-				return
+			if last := found[len(found)-1]; !history && emit(last) && last.Tombstone {
+				f.warnOfLiveForms(key, forms, slices.Concat(found, f.findLast(ctx, s, tried.rest)))
 			}
+			return
 		}
 		if forms.Misfit != nil {
 			f.clearProgress()
 			terminal.Say(f.std.Err, "malachi: the key was used as it is, because it %s", exit.Message(forms.Misfit))
 		}
+	}
+}
+
+// findLast returns the last records of those keys that it finds in time. Only a warning needs them.
+func (f *finder) findLast(ctx context.Context, s *session.Session, keys [][]byte) (all []client.Record) {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	for _, key := range keys {
+		if r, found, err := s.Get(ctx, f.topic, key); found && err == nil {
+			all = append(all, r)
+		}
+	}
+	return all
+}
+
+// warnOfLiveForms names the forms of a deleted key whose last record is not a tombstone.
+func (f *finder) warnOfLiveForms(text []byte, forms codec.KeyForms, last []client.Record) {
+	tombstone := "malachi produce " + terminal.Quote(f.topic, "--key="+string(text), "--tombstone")
+	for _, r := range last {
+		var advice string
+		switch version, isPrefixed := forms.Versions[string(r.Key)]; {
+		case r.Tombstone:
+			continue
+		case isPrefixed:
+			advice = fmt.Sprintf(
+				"with version %d of its schema: --history shows it, and `%s --key-schema %s-key@%[1]d`",
+				version,
+				tombstone,
+				f.topic,
+			)
+		case bytes.Equal(r.Key, text):
+			advice = "as plain text: get without --decode shows it, and `" + tombstone + "`"
+		case codec.HasEncodedKey(&r):
+			advice = fmt.Sprintf("with its schema in a header: `malachi topic erase %s --key-base64=%s`",
+				f.topic, base64.StdEncoding.EncodeToString(r.Key))
+		default: // another key, which has the bytes of this one's payload
+			continue
+		}
+		f.clearProgress()
+		terminal.Say(f.std.Err, "malachi: warning: the key still has the record %s, which stores it %s deletes it",
+			r.ID, advice)
 	}
 }
 

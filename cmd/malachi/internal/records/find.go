@@ -33,7 +33,8 @@ If the last record is a tombstone, the exit code is 3 too, except with
 the ID for produce --if-last.
 
 With --decode, KEY is JSON or a plain string. It is encoded with the versions of
-the subject TOPIC-key, and used as it is if that finds no record.`,
+the subject TOPIC-key, and used as it is if that finds no record. A tombstone
+deletes only one of these encodings, so a warning names any that remain.`,
 		Example:           "  malachi get orders anna\n  malachi get orders anna --history --format '%a %v'",
 		Args:              flags.TopicAnd("key", 1),
 		ValidArgsFunction: session.CompleteTopic,

@@ -20,6 +20,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -74,7 +75,7 @@ a JSON object of strings. Quoted cells may contain separators and newlines.
 With --schema, each value is JSON, and is stored in that schema's format and
 with its ID, as Confluent's serializers do. --key-schema does the same for keys,
 which can also be plain strings. The output of consume --decode -o json needs
-these flags.
+these flags. CSV cells are converted to the types of their fields.
 
 --time-field accepts RFC 3339 and similar formats, and Unix times in seconds,
 milliseconds, microseconds or nanoseconds. A time without a zone is UTC.
@@ -286,6 +287,7 @@ type job struct {
 	skip         bool // skip invalid lines
 	warned       bool // of a line that is not UTF-8
 	warnedOfNull bool
+	sawTombstone bool // with a plain key
 	misread      bool // the reader's warning was printed
 	stderr       io.Writer
 	interactive  bool                    // stdin is a terminal, so progress would overwrite the input
@@ -370,6 +372,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		if err == nil {
 			j.warnOfEncoding(line)
 			j.warnOfNull()
+			j.warnOfPlainTombstone(ctx, &r)
 			err = send(r)
 		}
 		switch {
@@ -419,6 +422,18 @@ func (j *job) warnOfNull() {
 		j.warnedOfNull = true
 		terminal.Say(j.stderr, `malachi: warning: line %d: "value":null is stored as an empty value; `+
 			`to delete the key, write "tombstone":true`, j.lines.Line())
+	}
+}
+
+// warnOfPlainTombstone reports the first tombstone with a plain key, if the topic's keys have a
+// schema. Other records cause no call.
+func (j *job) warnOfPlainTombstone(ctx context.Context, r *client.Record) {
+	if !r.Tombstone || j.sawTombstone || r.Key == nil || codec.HasEncodedKey(r) {
+		return
+	}
+	if j.sawTombstone = true; codec.HasKeySubject(ctx, j.session, j.topic) {
+		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
+			"has a schema: for those, add --key-schema %s-key", j.topic)
 	}
 }
 
