@@ -74,11 +74,20 @@ func (s *Service) Plans(
 			}
 			if t := byName[cmp.Or(as, r.Name)]; t != nil && s.isRestoreOf(t, r.Plan.State, as != "") {
 				r.AlreadyRestored, r.Kept = true, describeKept(here.state, t, r.Plan.Bytes)
-				return nil
+				if want.Topic == "" { // Policies adds the schemas
+					return nil
+				}
+				lacks, err := s.lacksSchemas(ctx, url, cluster)
+				if lacks {
+					r.Notice = "the restore adds the source's schemas that this cluster lacks"
+				}
+				return err
 			}
 			with, _ := here.withPolicies(src, src.missing(here.state, r.Plan.State.Policy))
 			if err := s.bindTopic(with.state, src, url, r); err != nil {
 				r.Plan, r.Why = nil, storage.Text(err)
+			} else {
+				r.noteSubjects(with.state, as)
 			}
 			return nil
 		})
@@ -129,13 +138,16 @@ type Omitted struct {
 }
 
 // Summarize lists the source's policies. With whole, it also previews their restore, and finds what
-// a restore from url leaves out (INV-F3).
+// a restore from url leaves out (INV-F3). It previews the schemas for a single topic too.
 func (s *Service) Summarize(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options, whole bool,
 ) (out Summary, err error) {
 	src, err := s.readPolicies(ctx, url, cluster)
 	for _, p := range src.all {
 		out.Policies = append(out.Policies, p.Name)
+	}
+	if err == nil && !whole && want.Topic != "" {
+		out.Notices, err = s.restoreSchemas(ctx, url, cluster, true)
 	}
 	if slices.Sort(out.Policies); err != nil || !whole {
 		return out, err

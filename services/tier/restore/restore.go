@@ -113,7 +113,8 @@ type Restorable struct {
 	// Kept describes the retention and compaction of the restored data, and Notice explains how
 	// they follow from the source's.
 	Kept, Notice string
-	// AlreadyRestored is set in a preview if an earlier restore has brought the topic here.
+	// AlreadyRestored is set if an earlier restore has brought the topic here. A preview then has a
+	// Notice only if Topic has schemas to add.
 	AlreadyRestored bool
 	// unreachable is set if a retry or WithoutUnreachable may help.
 	unreachable bool
@@ -373,8 +374,8 @@ func (s *Service) usesBucket(url string) bool {
 
 // Topic restores one topic. With want.As, it gets a new name and UID, and its objects are copied
 // before Topic returns. A topic of this same cluster also gets a new UID, so that it cannot
-// overwrite the objects it reads. Errors: storage.ErrTopicExists, ErrConflict, ErrInvalid (not
-// restorable), ErrUnavailable.
+// overwrite the objects it reads. A repeated call succeeds only if it has schemas to add. Errors:
+// storage.ErrTopicExists, ErrConflict, ErrInvalid (not restorable), ErrUnavailable.
 func (s *Service) Topic(
 	ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Options,
 ) (Restorable, error) {
@@ -398,7 +399,10 @@ func (s *Service) Topic(
 			r, err = s.planTopic(ctx, url, ref, earlier, want)
 		}
 	}
-	if err != nil {
+	if err == nil && r.Plan != nil {
+		err = s.completeSchemas(ctx, url, uid, want.As, &r)
+	}
+	if err != nil || r.AlreadyRestored {
 		return r, err
 	}
 	if r.unreachable {
@@ -435,6 +439,7 @@ func (s *Service) Topic(
 	if err != nil {
 		return r, err
 	}
+	r.noteSubjects(s.topics.CachedState(), want.As)
 	t, ranges := toMetadata(r.Plan)
 	t.RestoreTime = s.topics.Now()
 	if t.Nonce, err = s.deps.ControlPlane.NewNonce(); err != nil {

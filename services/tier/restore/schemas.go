@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
@@ -71,10 +73,10 @@ func (s *Service) restoreSchemas(
 	})
 	notices = slices.Concat(src.notes, describeLeftOut(merged))
 	switch {
-	case errors.As(err, new(*controlplane.LevelError)), errors.Is(err, storage.ErrTooLarge):
+	case leavesSchemasOut(err):
 		return append(
 			notices,
-			"the source's schemas are left out, and a later restore without --topic adds them: "+storage.Text(err),
+			"the source's schemas are left out, and a later restore adds them: "+storage.Text(err),
 		), nil
 	case isPreview && merged.Subjects+merged.Schemas > 0:
 		notices = append(notices, fmt.Sprintf("the restore adds to the schema registry: subjects: %d, schemas: %d",
@@ -85,6 +87,77 @@ func (s *Service) restoreSchemas(
 			"other schemas as soft-deleted versions: "+listSome(merged.Kept))
 	}
 	return notices, err
+}
+
+// leavesSchemasOut reports whether a restore continues without the schemas after an error.
+func leavesSchemasOut(err error) bool {
+	return errors.As(err, new(*controlplane.LevelError)) || errors.Is(err, storage.ErrTooLarge)
+}
+
+// lacksSchemas reports whether restoreSchemas has anything to add, even if it cannot do so now.
+func (s *Service) lacksSchemas(ctx context.Context, url string, cluster storage.ClusterID) (lacks bool, _ error) {
+	src, err := s.readSchemas(ctx, url, cluster)
+	if err != nil || src.table.Version() == 0 {
+		return false, err
+	}
+	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(here *registry.Table) (*registry.Table, error) {
+		next, _, err := here.Merge(src.table)
+		lacks = next != here
+		return here, err
+	})
+	if leavesSchemasOut(err) {
+		return true, nil
+	}
+	return lacks, err
+}
+
+// completeSchemas adds the missing schemas if an earlier restore has brought the topic here, and
+// then sets r.AlreadyRestored. uid is that of the source.
+func (s *Service) completeSchemas(
+	ctx context.Context,
+	url string,
+	uid storage.TopicUID,
+	as string,
+	r *Restorable,
+) error {
+	planned := *r.Plan.State
+	planned.UID = uid
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, planned.Name)
+	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && !s.isRestoreOf(t, &planned, as != "") {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	if lacks, err := s.lacksSchemas(ctx, url, planned.Cluster); err != nil || !lacks {
+		return err
+	}
+	notices, err := s.restoreSchemas(ctx, url, planned.Cluster, false)
+	r.addNote(strings.Join(notices, "; "))
+	r.AlreadyRestored, r.Kept = true, describeKept(s.topics.CachedState(), t, r.Plan.Bytes)
+	if err == nil && as != "" {
+		err = s.Adopt(ctx, as, nil) // the earlier restore may have been interrupted
+	}
+	return err
+}
+
+// noteSubjects adds a notice if a bound topic validates, and gets the new name as.
+func (r *Restorable) noteSubjects(st *root.State, as string) {
+	p, _ := st.PolicyOf(&metadata.Topic{Settings: r.Plan.State.Settings})
+	var subjects []string
+	if p.ValidateKeys {
+		subjects = append(subjects, as+"-key")
+	}
+	if p.ValidateValues {
+		subjects = append(subjects, as+"-value")
+	}
+	if as == "" || as == r.Name || len(subjects) == 0 {
+		return
+	}
+	if r.Notice != "" {
+		r.Notice += "; "
+	}
+	r.Notice += "it validates records, and subjects keep their names, so writes need a schema in " +
+		strings.Join(subjects, " and ") + ": see `malachi schema register`"
 }
 
 func describeLeftOut(m registry.Merged) (notices []string) {

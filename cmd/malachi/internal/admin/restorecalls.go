@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -92,11 +93,18 @@ func selectTopics(plan *v1.PlanRestoreResponse, f restoreFlags) {
 func restoreTopic(
 	ctx context.Context, s *session.Session, f restoreFlags, cluster string, t *v1.RestorableTopic,
 ) (_ *v1.RestoreTopicResponse, err error) {
-	if !t.GetAlreadyRestored() {
-		return session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
+	if !t.GetAlreadyRestored() || t.GetNotice() != "" { // the notice says that schemas are missing
+		resp, err := session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
 			&v1.RestoreTopicRequest{
 				From: f.from, Cluster: cluster, Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
 			})
+		// Another restore can have added the schemas since the plan.
+		if e, ok := errors.AsType[*client.Error](
+			err,
+		); !t.GetAlreadyRestored() || !ok ||
+			e.Reason != v1.Reason_TOPIC_EXISTS {
+			return resp, err
+		}
 	}
 	if f.as != "" {
 		_, err = session.AskFor(ctx, s, session.LongCall, "adopt topic "+f.as, api.AdoptTopic,
