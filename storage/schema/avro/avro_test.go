@@ -127,6 +127,9 @@ func TestOtherFormsOfJSONAreEncoded(t *testing.T) {
 	for _, c := range []struct{ schema, json, want string }{
 		{defaults, `{}`, `{"a":1,"b":"/w==","c":null,"d":{"e":0.5},"f":0.01}`},
 		{`["null","string","bytes"]`, `{"bytes":"AP8="}`, `"AP8="`},
+		{arrayOf(`"int"`), `[1.0,1e3,-2.50E+1,100e-2,0.05e2,-0.0,0e99999999999]`, `[1,1000,-25,1,5,0,0]`},
+		{`["null","long"]`, `9.223372036854775807e18`, `9223372036854775807`},
+		{`["long","float"]`, `16777217.0`, `16777216`}, // it is written as a float, so it stays one
 		{price, `"12.5"`, `12.50`},
 		{price, `1250e-2`, `12.50`},
 		{annotated("long", "timestamp-millis"), `"2026-01-31T01:00:00+01:00"`, `"2026-01-31T00:00:00Z"`},
@@ -147,6 +150,10 @@ func TestRefusalOfJSONNamesTheField(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"id":2147483648,"items":[]}`:                "field id: want a value of type int",
 		`{"id":"1","items":[]}`:                       "field id: want a value of type int",
+		`{"id":1.5,"items":[]}`:                       "field id: want a value of type int",
+		`{"id":1e10,"items":[]}`:                      "field id: want a value of type int",
+		`{"id":1e999999999,"items":[]}`:               "field id: want a value of type int",
+		`{"id":1.00000000000000000001,"items":[]}`:    "field id: want a value of type int",
 		`{"items":[]}`:                                "field id: it is missing, and has no default",
 		`{"id":1,"items":[],"itmes":[]}`:              `Order has no field "itmes"`,
 		`{"id":1,"items":[{"price":1.005}]}`:          "field items[0].price: want at most 6 digits, 2 of them after the point",
@@ -228,7 +235,9 @@ func TestReferencesAreResolved(t *testing.T) {
 func TestInvalidSchemaIsRefusedWithItsCause(t *testing.T) {
 	id := typed("id", `"int"`)
 	for text, want := range map[string]string{
-		`{"type":"int"`:                                            "it is not JSON",
+		`{"type":"int"`:                                            "it is not JSON: line 1, column 14: unexpected EOF",
+		"{\r\n\"doc\": \"é\" \"type\"}":                            "line 2, column 12: invalid character",
+		"\"int\"\n\n x":                                            "line 3, column 2: invalid character 'x'",
 		`{"type":"record","name":"R"}`:                             "needs a list of fields",
 		record("R", id, id):                                        "two fields with the name id",
 		record("R", `{"name":"a"}`):                                "field a: want the name of a type",

@@ -1,6 +1,7 @@
 package avro
 
 import (
+	"cmp"
 	"encoding/base64"
 	"encoding/binary"
 	"encoding/json"
@@ -9,6 +10,7 @@ import (
 	"math"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -113,8 +115,30 @@ func formatNumber(value any) string {
 	return string(number)
 }
 
+func hasFloatSyntax(value any) bool { return strings.ContainsAny(formatNumber(value), ".eE") }
+
+// simplifyInteger returns the JSON number 1.5e3 as 1500, and "" for a fraction or a huge exponent.
+func simplifyInteger(number string) string {
+	const maxZeros = 18 // of a long
+	mantissa, power, _ := strings.Cut(strings.ToLower(number), "e")
+	whole, fraction, _ := strings.Cut(mantissa, ".")
+	digits := strings.TrimRight(whole+fraction, "0")
+	exponent, err := strconv.ParseInt(cmp.Or(power, "0"), 10, 32)
+	switch zeros := exponent + int64(len(whole)-len(digits)); {
+	case digits == "" || digits == "-":
+		return "0"
+	case err != nil || zeros < 0 || zeros > maxZeros:
+		return ""
+	default:
+		return digits + strings.Repeat("0", int(zeros))
+	}
+}
+
 func (e *encoder) writeInteger(n *node, value any) error {
 	v, err := strconv.ParseInt(formatNumber(value), 10, 64)
+	if err != nil && hasFloatSyntax(value) && !e.inDefault { // other libraries refuse such a default
+		v, err = strconv.ParseInt(simplifyInteger(formatNumber(value)), 10, 64)
+	}
 	text, isText := value.(string)
 	if clock, isTime := n.logical.(timeType); isTime && isText {
 		var ok bool
@@ -189,11 +213,14 @@ const (
 	rankText
 	rankDouble
 	rankLossy
-	rankWrapped // the value names the branch
+	rankSimplified // 1.0 for an integer
+	rankWrapped    // the value names the branch
 )
 
-func (n *node) rank() int {
+func (n *node) rank(isFloat bool) int {
 	switch {
+	case isFloat && (n.kind == kindInt || n.kind == kindLong):
+		return rankSimplified
 	case n.kind == kindString:
 		return rankText
 	case n.kind == kindDouble:
@@ -211,9 +238,10 @@ func (e *encoder) writeUnion(n *node, value any) error {
 	}
 	failure, start := errNoBranch, len(e.out)
 	wrapper, _ := value.(map[string]any)
+	isFloat := hasFloatSyntax(value)
 	for rank := range rankWrapped + 1 {
 		for i, branch := range n.branches {
-			v, fits := value, branch.rank() == rank && !e.inDefault || rank == rankExact && e.inDefault
+			v, fits := value, branch.rank(isFloat) == rank && !e.inDefault || rank == rankExact && e.inDefault
 			if rank == rankWrapped && len(wrapper) == 1 {
 				v, fits = wrapper[branch.name]
 			}

@@ -5,9 +5,11 @@ import (
 	"cmp"
 	"encoding/json"
 	"encoding/json/jsontext"
+	"errors"
 	"fmt"
 	"reflect"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -60,7 +62,7 @@ func (p *parser) parseText(text string) (*node, error) {
 	}
 	tree, err := decodeJSON([]byte(text), jsontext.AllowDuplicateNames(true))
 	if err != nil {
-		return nil, schema.Mismatchf("it is not JSON: %.500v", err)
+		return nil, describeSyntax(text, err)
 	}
 	p.tree = tree
 	n, err := p.parse(tree, "")
@@ -70,6 +72,18 @@ func (p *parser) parseText(text string) (*node, error) {
 		}
 	}
 	return n, err
+}
+
+// describeSyntax gives the position as an editor shows it. Columns count characters.
+func describeSyntax(text string, err error) error {
+	syntax, ok := errors.AsType[*jsontext.SyntacticError](err)
+	if !ok {
+		return schema.Mismatchf("it is not JSON: %.500v", err)
+	}
+	before := text[:min(int(syntax.ByteOffset), len(text))]
+	column := 1 + utf8.RuneCountInString(before[strings.LastIndexByte(before, '\n')+1:])
+	return schema.Mismatchf("it is not JSON: line %d, column %d: %.500v",
+		1+strings.Count(before, "\n"), column, syntax.Err)
 }
 
 func (p *parser) parse(tree any, namespace string) (_ *node, err error) {
