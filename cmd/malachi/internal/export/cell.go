@@ -96,12 +96,17 @@ func (r *cellReader) readRecord(b *binding) []any {
 }
 
 func (r *cellReader) readItems(b *binding) []any {
-	cells := []any{}
+	cells, positions := []any{}, map[string]int{}
 	for _, _ = r.in.ReadToken(); r.hasMore(); {
 		if r.size += cellOverhead; b.kind == shape.Map {
 			token, _ := r.in.ReadToken()
 			key := token.String()
+			if i, isRepeated := positions[key]; isRepeated { // Avro allows it, but not every reader of Parquet
+				cells[i] = r.read(b.items)
+				continue
+			}
 			cells, r.size = append(cells, key), r.size+cellOverhead+len(key)
+			positions[key] = len(cells)
 		}
 		cells = append(cells, r.read(b.items))
 	}

@@ -71,6 +71,9 @@ func listTypedCases(t *testing.T, all *schemas) []typedCase {
 		`"clock":"01:02:03","items":[{"sku":"a","tags":["x",null]},{"sku":"b","tags":[]}],"stock":{"k":[1,2],"l":[]},` +
 		`"raw":"/w==","either":"s","next":null}`
 	const event = `{"n":"-5","big":"18446744073709551615","at":"2026-01-31T12:00:00Z","parts":[{}],"m":{"1":0.5}}`
+	withRepeatedKey := all.encode(t, schema.Avro, avroRecord(`{"name":"m","type":{"type":"map","values":"int"}}`),
+		`{"m":{"a":1,"b":2,"c":3}}`)[0]
+	withRepeatedKey.Value = bytes.Replace(withRepeatedKey.Value, []byte("c"), []byte("a"), 1)
 	return []typedCase{{
 		name: "avro",
 		runs: [][]client.Record{append(all.encode(t, schema.Avro, avroRecord(`{"name":"id","type":"long"},
@@ -90,6 +93,12 @@ func listTypedCases(t *testing.T, all *schemas) []typedCase {
 			`[{'sku': 'a', 'tags': ['x', None]}, {'sku': 'b', 'tags': []}]|{'k': [1, 2], 'l': []}|FF|"s"|False|None
 None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|True|None
 None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|False|0000000100`,
+	}, {
+		name:  "repeated key",
+		runs:  [][]client.Record{{withRepeatedKey}},
+		lines: []string{`null,"m":{"a":3,"b":2}}`},
+		query: `m`,
+		rows:  `{'a': 3, 'b': 2}`,
 	}, {
 		name: "protobuf",
 		runs: [][]client.Record{all.encode(t, schema.Protobuf, `syntax = "proto3";
