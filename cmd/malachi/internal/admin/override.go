@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -91,5 +92,29 @@ func addOverrideRows(t *v1.Topic, row func(...any)) {
 			row("POLICY OVERRIDE", "VALUE")
 		}
 		row(name, t.GetOverrides()[name])
+	}
+}
+
+// addValidationRows names the subjects that a topic's policy and overrides require. A caller that
+// may not see the policy gets only those of the overrides.
+func addValidationRows(ctx context.Context, s *session.Session, t *v1.Topic, row func(...any)) {
+	resp, _ := session.Ask(
+		ctx,
+		s,
+		"describe policy",
+		api.DescribePolicy,
+		&v1.DescribePolicyRequest{Name: t.GetPolicy()},
+	)
+	policy := resp.GetPolicy().GetEffective()
+	var parts []string
+	add := func(part, name string, inherited bool) {
+		if own := t.GetOverrides()[name]; own == "true" || own == "" && inherited {
+			parts = append(parts, fmt.Sprintf("%ss with the subject %s-%[1]s", part, t.GetName()))
+		}
+	}
+	add("key", override.NameValidateKeys, policy.GetValidateKeys())
+	add("value", override.NameValidateValues, policy.GetValidateValues())
+	if len(parts) > 0 {
+		row("Validates: " + strings.Join(parts, ", and "))
 	}
 }

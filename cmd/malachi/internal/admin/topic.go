@@ -214,6 +214,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 			addPartitionRows(resp, row)
 			addOverrideRows(resp.GetTopic(), row)
 			addKeepingRows(resp.GetTopic(), row)
+			addValidationRows(cmd.Context(), s, resp.GetTopic(), row)
 			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()

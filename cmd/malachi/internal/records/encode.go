@@ -18,7 +18,8 @@ import (
 // schemaEncoder gives the records of produce their schemas. Its methods for lines accept nil.
 type schemaEncoder struct {
 	keySubject, valueSubject, message string
-	key, value                        *codec.Encoder // set by load; nil without their flag
+	key, value                        *codec.Encoder    // set by load; nil without their flag
+	rows                              *codec.RowEncoder // set by expectRows
 }
 
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
@@ -67,6 +68,13 @@ func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error
 
 func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil }
 
+// expectRows makes encode convert the cells of CSV rows to the types of their fields.
+func (e *schemaEncoder) expectRows() {
+	if e.encodesValues() {
+		e.rows = codec.NewRowEncoder(e.value)
+	}
+}
+
 // encode replaces the JSON of a line's record. It returns errBlank for a line to ignore.
 func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 	if e == nil {
@@ -76,7 +84,11 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 		if len(bytes.TrimSpace(line)) == 0 {
 			return errBlank
 		}
-		if r.Value, err = e.value.Encode(r.Value); err != nil {
+		encode := e.value.Encode
+		if e.rows != nil {
+			encode = e.rows.Encode
+		}
+		if r.Value, err = encode(r.Value); err != nil {
 			return exit.Usage("the value %w", err)
 		}
 		removeHeader(r, schema.ValueHeader)

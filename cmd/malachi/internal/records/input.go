@@ -50,6 +50,7 @@ func (in *input) open(r io.Reader) lineReader {
 	if in.format == "csv" {
 		in.csv = textinput.NewCSV(r, in.separator, in.keyField)
 		in.csv.Unquoted, in.csv.TimeColumn = in.unquoted, in.timeField
+		in.schemas.expectRows()
 		return in.csv
 	}
 	return textinput.NewLines(r, in.maxLineBytes(), in.raw)

@@ -1,0 +1,179 @@
+package codec
+
+import (
+	"bytes"
+	"encoding/json/jsontext"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/shape"
+)
+
+// RowEncoder encodes the rows of a table, whose cells are all text. It is for one goroutine.
+type RowEncoder struct {
+	encoder *Encoder
+	record  *shape.Type
+	columns map[string]*column
+}
+
+// column is what the field of a column accepts.
+type column struct {
+	key   []byte // the JSON that precedes its value
+	field string
+	// takesText and takesLiteral are both set if the type leaves it open.
+	takesText, takesLiteral bool
+	takesEmpty, isBoolean   bool
+}
+
+// cell has the JSON that its text can stand for, the likeliest first. "" omits the field.
+type cell struct {
+	*column
+	readings []string
+}
+
+// NewRowEncoder returns an encoder for the message that e has now.
+func NewRowEncoder(e *Encoder) *RowEncoder {
+	r := &RowEncoder{encoder: e, record: &shape.Type{Kind: shape.JSON}, columns: map[string]*column{}}
+	if d, ok := e.Schema.(shape.Describer); ok {
+		message := e.Message
+		if payload, err := e.AppendPayload(nil, []byte("{}"), message, new(schema.Budget)); err == nil {
+			message = d.NameMessage(payload) // with its package
+		}
+		r.record = shape.Merge(d.Describe(message).ListAlternatives())
+	}
+	return r
+}
+
+// Encode is Encoder.Encode for a JSON object of strings. A shape does not say whether a field is
+// optional or an enum, so a cell gets its next reading if the schema refuses that field.
+func (r *RowEncoder) Encode(row []byte) ([]byte, error) {
+	cells, err := r.readCells(row)
+	if err != nil {
+		return nil, fmt.Errorf("is not a row: %w", err)
+	}
+	for {
+		data, err := r.encoder.Encode(joinCells(cells))
+		misfit, ok := errors.AsType[*schema.Mismatch](err)
+		if !ok {
+			return data, err
+		}
+		i := slices.IndexFunc(cells, func(c cell) bool { return c.field == misfit.Field && len(c.readings) > 1 })
+		if i < 0 {
+			return nil, err
+		}
+		cells[i].readings = cells[i].readings[1:]
+	}
+}
+
+func (r *RowEncoder) readCells(row []byte) (cells []cell, _ error) {
+	in := jsontext.NewDecoder(bytes.NewBuffer(row))
+	_, _ = in.ReadToken() // the brace
+	for in.PeekKind() == '"' {
+		name, err := in.ReadToken()
+		if err != nil {
+			return nil, err
+		}
+		c := r.findColumn(name.String())
+		text, err := in.ReadToken()
+		if err != nil {
+			return nil, err
+		}
+		cells = append(cells, cell{c, c.listReadings(text.String())})
+	}
+	return cells, nil
+}
+
+func joinCells(cells []cell) []byte {
+	object := []byte{'{'}
+	for _, c := range cells {
+		if c.readings[0] != "" {
+			object = append(append(append(object, c.key...), c.readings[0]...), ',')
+		}
+	}
+	return append(bytes.TrimSuffix(object, []byte(",")), '}')
+}
+
+func (r *RowEncoder) findColumn(name string) *column {
+	if c := r.columns[name]; c != nil {
+		return c
+	}
+	f := r.findField(name)
+	c := &column{key: append([]byte(quote(name)), ':'), field: f.Name}
+	for _, t := range f.Type.ListAlternatives() {
+		switch t.Kind {
+		case shape.String, shape.Bytes:
+			c.takesText, c.takesEmpty = true, true
+		case shape.JSON:
+			c.takesText, c.takesEmpty, c.takesLiteral = true, true, true
+		case shape.Date, shape.Time, shape.Timestamp, shape.LocalTimestamp: // Avro also takes their numbers
+			c.takesText, c.takesLiteral = true, true
+		default:
+			c.takesLiteral = true
+		}
+	}
+	c.isBoolean = shape.Merge(f.Type.ListAlternatives()).Kind == shape.Boolean
+	r.columns[name] = c
+	return c
+}
+
+func (r *RowEncoder) findField(name string) shape.Field {
+	i := slices.IndexFunc(r.record.Fields, func(f shape.Field) bool { return f.Name == name })
+	if i < 0 && r.encoder.Type == schema.Protobuf { // it also takes isPaid for is_paid
+		i = slices.IndexFunc(r.record.Fields, func(f shape.Field) bool {
+			return strings.EqualFold(strings.ReplaceAll(f.Name, "_", ""), name)
+		})
+	}
+	switch {
+	case i >= 0:
+		return r.record.Fields[i]
+	case r.record.Kind == shape.Map:
+		return shape.Field{Name: name, Type: r.record.Items}
+	}
+	return shape.Field{Name: name, Type: &shape.Type{Kind: shape.JSON}}
+}
+
+func (c *column) listReadings(text string) []string {
+	switch literal := c.parseLiteral(strings.TrimSpace(text)); {
+	case text == "" && c.takesEmpty:
+		return []string{`""`, "null", ""}
+	case strings.TrimSpace(text) == "" && !c.takesEmpty:
+		return []string{"null", ""}
+	case literal == "":
+		return []string{quote(text)}
+	case c.takesText:
+		return []string{quote(text), literal}
+	default:
+		return []string{literal}
+	}
+}
+
+// padding matches what a number can begin with in a table, but not in JSON.
+var padding = regexp.MustCompile(`^(?:\+|(-))?0*(\d)`)
+
+// parseLiteral returns the JSON of a number, a boolean, null, an array or an object, or else "".
+func (c *column) parseLiteral(text string) string {
+	switch {
+	case !c.takesLiteral:
+		return ""
+	case strings.EqualFold(text, "true"), c.isBoolean && text == "1":
+		return "true"
+	case strings.EqualFold(text, "false"), c.isBoolean && text == "0":
+		return "false"
+	}
+	if !jsontext.Value(text).IsValid() {
+		text = padding.ReplaceAllString(text, "$1$2")
+	}
+	if value := jsontext.Value(text); value.Kind() == '"' || !value.IsValid() {
+		return ""
+	}
+	return text
+}
+
+func quote(text string) string {
+	quoted, _ := jsontext.AppendQuote(nil, text) // it comes from JSON, so it is UTF-8
+	return string(quoted)
+}
