@@ -143,8 +143,12 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	if f.data == "" {
 		return exit.Usage("--data is empty: name a directory")
 	}
-	if err := checkNoOutsideRegistry(); err != nil {
-		return err
+	if name := envPrefix + "SCHEMA_REGISTRY_URL"; os.Getenv(name) != "" { // only flags configure dev
+		terminal.Say(
+			std.Err,
+			"%s is ignored, because dev uses the built-in registry. Use malachi server for that.",
+			name,
+		)
 	}
 	if f.ops == "" {
 		if f.ops, err = offsetPort(f.api, 1); err != nil {
@@ -194,19 +198,6 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
 		greet:   func(b *broker.Broker) { f.printGreeting(b, std) },
 	}.run(ctx, std)
-}
-
-// checkNoOutsideRegistry refuses the variables of an outside registry. Only flags configure dev, and
-// the built-in registry would give the same IDs other meanings.
-func checkNoOutsideRegistry() error {
-	for _, key := range keyNames() {
-		name := envPrefix + strings.ToUpper(key)
-		if strings.HasPrefix(key, "schema_registry_") && os.Getenv(name) != "" {
-			return exit.Usage("%s is set, but dev uses only the built-in schema registry: "+
-				"unset it, or use malachi server", name)
-		}
-	}
-	return nil
 }
 
 // noBucket is the value of --bucket that disables tiered storage.
