@@ -44,10 +44,7 @@ func (s *Service) readSchemas(ctx context.Context, url string, cluster storage.C
 	if err != nil {
 		return nil, err
 	}
-	table, merged, err := registry.Combine(all...)
-	if err != nil {
-		return nil, err
-	}
+	table, merged := registry.Combine(all...)
 	src.table, src.notes = table, append(notes, describeLeftOut(merged)...)
 	s.schemas.Store(src)
 	return src, nil
@@ -169,6 +166,9 @@ func describeLeftOut(m registry.Merged) (notices []string) {
 		notices = append(notices, "these schemas were permanently deleted here, so their records do not decode "+
 			"until they are registered again: "+listSome(m.Retired))
 	}
+	if m.Unmerged > 0 {
+		notices = append(notices, "the registry has no room for the schemas that only its older backups have")
+	}
 	return notices
 }
 
@@ -198,14 +198,12 @@ func (m *merger) mergeSchemas(v *metadata.View, b *metadata.Rebuild) error {
 	if !v.Owns(metadata.SchemasName) || own.Version() == 0 && len(m.schemas) == 0 {
 		return nil
 	}
-	table, merged, err := registry.Combine(append([]*registry.Table{own}, m.schemas...)...)
-	if err != nil {
-		return err
-	}
+	table, merged := registry.Combine(append([]*registry.Table{own}, m.schemas...)...)
 	if m.out.Notes = append(m.out.Notes, describeLeftOut(merged)...); table.Version() > own.Version() {
 		m.notef("the schema registry returns to the state of its newest backup")
 	}
-	if table, err = table.ApplyEdit(table.PlanEdit(table, m.Now)); err == nil {
+	table, err := table.ApplyEdit(table.PlanEdit(table, m.Now))
+	if err == nil {
 		b.SetSchemas(table)
 	}
 	return err

@@ -2,7 +2,6 @@ package registry
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 
 	"github.com/malachilog/malachi/storage/schema"
@@ -19,6 +18,8 @@ type Merged struct {
 	// Kept are the subjects that have other versions here. They keep them, and get the added
 	// schemas as soft-deleted versions, which decode but constrain nothing.
 	Kept []string
+	// Unmerged counts the older states for which Combine has had no room.
+	Unmerged int
 }
 
 // Knows reports whether t has every ID of other, even if it has retired it.
@@ -143,8 +144,8 @@ func insertVersion(versions []Version, v Version) []Version {
 }
 
 // Combine returns the newest of several states of one registry, with the schemas that only older
-// ones have. That happens after a recovery has lost registrations. Errors: those of Merge.
-func Combine(states ...*Table) (*Table, Merged, error) {
+// ones have. That happens after a recovery has lost registrations.
+func Combine(states ...*Table) (*Table, Merged) {
 	slices.SortStableFunc(states, func(a, b *Table) int { return cmp.Compare(b.version, a.version) })
 	newest, total := NewTable(), Merged{}
 	for i, state := range states {
@@ -153,10 +154,11 @@ func Combine(states ...*Table) (*Table, Merged, error) {
 		} else if !newest.Knows(state) {
 			next, m, err := newest.Merge(state)
 			if err != nil {
-				return nil, total, fmt.Errorf("combine the backups of the schema registry: %w", err)
+				total.Unmerged++
+				continue
 			}
 			newest, total.Conflicts = next, append(total.Conflicts, m.Conflicts...)
 		}
 	}
-	return newest, total, nil
+	return newest, total
 }

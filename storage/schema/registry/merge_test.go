@@ -103,13 +103,16 @@ func TestCombineTakesTheNewestStateAndLostSchemas(t *testing.T) {
 	id := lost.register("lost", record("Lost")).ID
 	s.purge("purged")
 	newest := s.stamp(3)
-	if got, _, err := Combine(old, newest); err != nil || !proto.Equal(got.ToProto(), newest.ToProto()) {
-		t.Errorf("an older state has changed the newest: %v", err)
+	if got, _ := Combine(old, newest); !proto.Equal(got.ToProto(), newest.ToProto()) {
+		t.Error("an older state has changed the newest")
 	}
-	got, _, err := Combine(old, newest, lost.stamp(2))
-	s.expect(err, nil)
+	got, _ := Combine(old, newest, lost.stamp(2))
 	if _, err := got.FindEntry(schema.Name{ID: id}); err != nil || got.Version() != 3 {
 		t.Errorf("version %d: %v", got.Version(), err)
+	}
+	newest.bytes = MaxBytes
+	if got, m := Combine(newest, lost.stamp(2)); got != newest || m.Unmerged != 1 {
+		t.Errorf("without room, the result is %+v", m)
 	}
 }
 

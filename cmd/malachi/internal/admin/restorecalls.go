@@ -98,11 +98,9 @@ func restoreTopic(
 			&v1.RestoreTopicRequest{
 				From: f.from, Cluster: cluster, Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
 			})
-		// Another restore can have added the schemas since the plan.
-		if e, ok := errors.AsType[*client.Error](
-			err,
-		); !t.GetAlreadyRestored() || !ok ||
-			e.Reason != v1.Reason_TOPIC_EXISTS {
+		e, ok := errors.AsType[*client.Error](err)
+		isComplete := ok && e.Reason == v1.Reason_TOPIC_EXISTS // another restore has added them
+		if !t.GetAlreadyRestored() || !isComplete {
 			return resp, err
 		}
 	}

@@ -140,9 +140,9 @@ func (j *job) restorePolicy(ctx context.Context, saved *v1.Policy) error {
 }
 
 func (j *job) restoreSchemas(ctx context.Context) error {
-	saved, _, err := registry.Combine(j.schemas...)
-	if err != nil {
-		return err
+	saved, merged := registry.Combine(j.schemas...)
+	if merged.Unmerged > 0 {
+		terminal.Say(j.std.Out, "the older schemas do not fit beside the newest: salvage each directory separately")
 	}
 	return subjects.Salvage(ctx, j.std, j.session.Registry(), saved, j.plan, func(text string) {
 		j.report("registered", "register", "%s", text)
