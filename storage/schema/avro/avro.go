@@ -8,8 +8,8 @@
 // a union as {"branch": value}, which chooses among branches that look alike. A map takes that
 // form as one of its entries.
 //
-// A map that repeats a key has a repeated name in its JSON, in the stored order, so parsers keep the
-// last value as Avro's libraries do. Finding repetitions would need a table for every map.
+// A map that repeats a key has a repeated name in its JSON, in the stored order, so parsers keep
+// the last value as Avro's libraries do. Finding repetitions would need a table for every map.
 package avro
 
 import "strings"

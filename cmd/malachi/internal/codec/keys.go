@@ -31,8 +31,8 @@ type KeyForms struct {
 	Versions map[string]int32
 	// Misfit is the error of the newest version, if the key does not fit it.
 	Misfit error
-	// IsPartial means that a version has no form here: it is deleted or too old, or the key does not
-	// fit it.
+	// IsPartial means that a version has no form here: it is deleted or too old, or the key does
+	// not fit it.
 	IsPartial bool
 }
 
