@@ -19,6 +19,7 @@ package produce
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -117,6 +118,8 @@ type Deps struct {
 type Service struct {
 	deps    Deps
 	holders *holders.Finder
+	// unbound has a binding for each topic whose policy is known not to exist.
+	unbound sync.Map
 }
 
 // New returns the service.

@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -34,7 +35,9 @@ func (s *Service) validate(ctx context.Context, t *metadata.Topic, records int, 
 		if err != nil {
 			return err
 		}
-		cached, _ = state.PolicyOf(t)
+		if cached, isKnown = state.PolicyOf(t); !isKnown {
+			s.unbound.Store(binding{t.UID, t.Policy}, nil)
+		}
 	}
 	if !cached.ValidateKeys && !cached.ValidateValues {
 		return nil
@@ -76,8 +79,17 @@ func (s *Service) isValidated(t *metadata.Topic) bool {
 // this broker's policies, which are in another Raft group.
 func (s *Service) findValidation(t *metadata.Topic) (_ root.Policy, isKnown bool) {
 	state := s.deps.Cluster.CachedState()
-	p, exists := state.PolicyOf(t)
-	return p, exists || state.Level < schema.Level
+	p, isKnown := state.PolicyOf(t)
+	if !isKnown {
+		_, isKnown = s.unbound.Load(binding{t.UID, t.Policy})
+	}
+	return p, isKnown || state.Level < schema.Level
+}
+
+// binding is a topic and the name of its policy.
+type binding struct {
+	topic  storage.TopicUID
+	policy string
 }
 
 // ValidateBatch returns the error with which Append would refuse the records of a batch.

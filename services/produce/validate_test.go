@@ -44,6 +44,17 @@ func TestPolicyThatIsNotCachedStillValidates(t *testing.T) {
 	}
 }
 
+func TestAbsenceOfAPolicyIsReadOnce(t *testing.T) {
+	w, topic := newWorld(t, 1), &metadata.Topic{}
+	topic.Policy = "deleted"
+	s := w.service()
+	s.deps.Cluster, s.deps.Schemas = atLevel(storage.CurrentLevel), validating(nil)
+	waits := s.isValidated(topic)
+	if err := s.ValidateBatch(t.Context(), topic, w.batch("k", "k")); err != nil || !waits || s.isValidated(topic) {
+		t.Errorf("the first write waits: %v, the next: %v; %v", waits, s.isValidated(topic), err)
+	}
+}
+
 func TestItemThatWaitsForASchemaDelaysNoOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, answered := newWorld(t, 1), make(chan struct{})
