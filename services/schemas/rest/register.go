@@ -82,22 +82,34 @@ func (c *call) register(ctx context.Context) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	for {
-		t, v, err := c.tryRegister(ctx, d)
-		if errors.Is(err, registry.ErrOvertaken) {
-			if err = ctx.Err(); err == nil {
-				continue
-			}
-		}
-		if err != nil {
-			return nil, err
-		}
-		e, err := t.FindEntry(schema.Name{ID: v.ID})
-		if err != nil {
-			return nil, err
-		}
-		return described{ID: v.ID, GUID: formatGUID(e.Digest), Version: v.Number}, nil
+	t, v, err := c.tryRegister(ctx, d)
+	if errors.Is(err, registry.ErrOvertaken) {
+		t, v, err = c.repeatRegister(ctx, d)
 	}
+	if err != nil {
+		return nil, err
+	}
+	e, err := t.FindEntry(schema.Name{ID: v.ID})
+	if err != nil {
+		return nil, err
+	}
+	return described{ID: v.ID, GUID: formatGUID(e.Digest), Version: v.Number}, nil
+}
+
+// repeatRegister checks the schema during its turn. Otherwise each registration in a subject would
+// overtake all that wait.
+func (c *call) repeatRegister(ctx context.Context, d *registry.Draft) (_ *registry.Table, v registry.Version, _ error) {
+	release, err := c.awaitTurn(ctx)
+	if err != nil {
+		return nil, v, err
+	}
+	defer release()
+	for ctx.Err() == nil {
+		if t, v, err := c.tryRegister(ctx, d); !errors.Is(err, registry.ErrOvertaken) {
+			return t, v, err
+		}
+	}
+	return nil, v, ctx.Err()
 }
 
 // tryRegister returns a table that has the version.

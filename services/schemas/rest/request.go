@@ -35,6 +35,7 @@ type call struct {
 	version       int32
 	offset, limit int // limit is negative if there is none
 
+	hasTurn bool // to change the registry
 	changed bool // the registry has what the call asked for
 }
 

@@ -170,9 +170,19 @@ func setHeaders(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 }
 
+// awaitTurn is schemas.Service.AwaitTurn, unless the call has its turn already.
+func (c *call) awaitTurn(ctx context.Context) (release func(), _ error) {
+	if c.hasTurn {
+		return func() {}, nil
+	}
+	end, err := c.Schemas.AwaitTurn(ctx)
+	c.hasTurn = err == nil
+	return func() { c.hasTurn = false; end() }, err
+}
+
 // change is Store.ChangeSchemas.
 func (c *call) change(ctx context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
-	release, err := c.Schemas.AwaitTurn(ctx)
+	release, err := c.awaitTurn(ctx)
 	if err != nil {
 		return err
 	}
