@@ -449,10 +449,14 @@ func TestSalvageWritesTheRecordsOfValidatedTopics(t *testing.T) {
 func TestSalvageReturnsTheSchemasOfItsRecords(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{}, func(f *fixture) {
-		var lost, imported int32 = 0, 7
+		var lost, referring, imported int32 = 0, 0, 7
 		f.register(valueSubject, orderSchema("known"))
 		stale, gone, joiners := f.leaveBehind(func() {
 			lost = f.register(valueSubject, orderSchema("lost"))
+			referring = f.register("orders", schemaclient.Schema{
+				Text:       `{"type":"array","items":"Order"}`,
+				References: []schemaclient.Reference{{Name: "Order", Subject: valueSubject, Version: 2}},
+			})
 			f.importSchema("note", imported, schemaclient.Schema{Text: `{"type":"fixed","name":"Note","size":2}`})
 			f.register("notes", schemaclient.Schema{
 				Text:       `{"type":"array","items":"Note"}`,
@@ -464,7 +468,11 @@ func TestSalvageReturnsTheSchemasOfItsRecords(t *testing.T) {
 		newer := f.register(valueSubject, orderSchema("newer"))
 		_, copies := f.awaitSalvage(joiners,
 			fmt.Sprintf("would register schema %d as version 3 of subject t-value, soft-deleted", lost))
-		f.run(append([]string{"cluster", "salvage"}, copies...)...)
+		result := f.RunCommand(f.ctx, append([]string{"cluster", "salvage"}, copies...)...)
+		if result.ExitCode != 5 ||
+			!strings.Contains(result.Stderr, fmt.Sprint(referring, " of subject orders is left out")) {
+			f.t.Errorf("the result is %+v", result)
+		}
 
 		f.writeBytes(order(lost, 1))
 		if records, _ := f.fetchDecoded(&v1.Filter{Contains: text("note")}); len(records) != 1 {

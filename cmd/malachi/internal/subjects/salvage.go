@@ -20,7 +20,7 @@ func Salvage(
 	ctx context.Context, std terminal.Streams, to *schemaclient.Client, saved *registry.Table,
 	isPlan bool, report func(text string),
 ) error {
-	missing, err := findMissing(ctx, to, saved)
+	missing, leftOut, err := findMissing(ctx, to, saved)
 	if err != nil {
 		return fmt.Errorf("compare the saved schemas: %w", explainRefusal(err))
 	}
@@ -30,6 +30,7 @@ func Salvage(
 			return fmt.Errorf("import the saved schemas: %w", explainRefusal(err))
 		}
 	}
+	err = errors.Join(leftOut...)
 	for _, v := range missing.sortVersions() {
 		text := fmt.Sprintf("schema %d as version %d of subject %s", v.ID, v.Number, v.Subject)
 		i := slices.IndexFunc(
@@ -54,13 +55,17 @@ type versionName struct {
 	number  int32
 }
 
-// findMissing returns the versions to import, with the numbers that they get in the cluster.
-func findMissing(ctx context.Context, to *schemaclient.Client, saved *registry.Table) (missing contents, _ error) {
-	numbers := map[versionName]int32{}
+// findMissing returns the versions to import, with the numbers that they get in the cluster. It
+// leaves out a schema whose reference is displaced: another number would change its GUID, and it
+// would keep the reference from being soft-deleted.
+func findMissing(
+	ctx context.Context, to *schemaclient.Client, saved *registry.Table,
+) (missing contents, leftOut []error, _ error) {
+	displaced := map[versionName]bool{}
 	for s := range saved.Subjects() {
 		here, err := readHistory(ctx, to, s.Name)
 		if err != nil {
-			return missing, err
+			return missing, nil, err
 		}
 		h, last, hasDiverged := &history{name: s.Name}, int32(0), false
 		for _, own := range here.versions {
@@ -71,16 +76,16 @@ func findMissing(ctx context.Context, to *schemaclient.Client, saved *registry.T
 		for _, v := range s.Versions {
 			name := versionName{s.Name, v.Number}
 			if i := slices.IndexFunc(here.versions, func(own stored) bool { return own.ID == int32(v.ID) }); i >= 0 {
-				numbers[name] = here.versions[i].Number
+				displaced[name] = here.versions[i].Number != v.Number
 				continue
 			}
 			content, err := readSaved(saved, v.ID)
 			if err != nil {
-				return missing, err
+				return missing, nil, err
 			}
 			isDeleted := v.Deleted || hasDiverged || v.Number <= last
 			last = max(last+1, v.Number)
-			numbers[name] = last
+			displaced[name] = last != v.Number || isDeleted != v.Deleted
 			h.versions = append(
 				h.versions,
 				stored{
@@ -94,13 +99,21 @@ func findMissing(ctx context.Context, to *schemaclient.Client, saved *registry.T
 		}
 	}
 	for _, h := range missing.subjects {
-		for _, v := range h.versions {
-			for i, r := range v.References {
-				v.References[i].Version = numbers[versionName{r.Subject, r.Version}]
+		h.versions = slices.DeleteFunc(h.versions, func(v stored) bool {
+			i := slices.IndexFunc(v.References, func(r schemaclient.Reference) bool {
+				return displaced[versionName{r.Subject, r.Version}]
+			})
+			if i >= 0 {
+				leftOut = append(
+					leftOut,
+					fmt.Errorf("schema %d of subject %s is left out, because subject %s, to which "+
+						"it refers, has changed since the recovery: %w", v.ID, v.Subject, v.References[i].Subject, storage.ErrConflict),
+				)
 			}
-		}
+			return i >= 0
+		})
 	}
-	return missing, nil
+	return missing, leftOut, nil
 }
 
 func readSaved(saved *registry.Table, id schema.ID) (s schemaclient.Schema, _ error) {
