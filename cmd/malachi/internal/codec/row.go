@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/shape"
 )
@@ -27,6 +28,7 @@ type column struct {
 	// takesText and takesLiteral are both set if the type leaves it open.
 	takesText, takesLiteral bool
 	takesEmpty, isBoolean   bool
+	isInteger               bool
 }
 
 // cell has the JSON that its text can stand for, the likeliest first. "" omits the field.
@@ -54,6 +56,12 @@ func (r *RowEncoder) Encode(row []byte) ([]byte, error) {
 	cells, err := r.readCells(row)
 	if err != nil {
 		return nil, fmt.Errorf("is not a row: %w", err)
+	}
+	for _, c := range cells {
+		if c.isInteger && ambiguous.MatchString(c.readings[0]) && !strings.HasSuffix(c.readings[0], ".0") {
+			return nil, exit.Usage("has %.40s in the integer field %s, which may be rounded or have a thousands "+
+				"separator: write only its digits", c.readings[0], c.field)
+		}
 	}
 	for {
 		data, err := r.encoder.Encode(joinCells(cells))
@@ -115,7 +123,8 @@ func (r *RowEncoder) findColumn(name string) *column {
 			c.takesLiteral = true
 		}
 	}
-	c.isBoolean = shape.Merge(f.Type.ListAlternatives()).Kind == shape.Boolean
+	kind := shape.Merge(f.Type.ListAlternatives()).Kind
+	c.isBoolean, c.isInteger = kind == shape.Boolean, kind == shape.Integer || kind == shape.Unsigned
 	r.columns[name] = c
 	return c
 }
@@ -150,6 +159,9 @@ func (c *column) listReadings(text string) []string {
 		return []string{literal}
 	}
 }
+
+// ambiguous matches numbers such as 1.000 and 1.23457E+15.
+var ambiguous = regexp.MustCompile(`^-?\d+[.eE]`)
 
 // padding matches what a number can begin with in a table, but not in JSON.
 var padding = regexp.MustCompile(`^(?:\+|(-))?0*(\d)`)

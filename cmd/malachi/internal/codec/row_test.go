@@ -25,13 +25,15 @@ func TestCellsGetTheTypesOfTheirFields(t *testing.T) {
 			`{"n":"0","s":"true","b":"0","d":"NaN","t":"1"}`:                                      `{"n":0,"s":"true","b":false,"d":"NaN","e":null,"t":"1970-01-02"}`,
 			`{"n":""}`:              "field n: it is missing",
 			`{"n":"1,\"s\":\"x\""}`: "field n: want a value of type long",
+			`{"n":"1.000"}`:         "has 1.000 in the integer field n",
 			`{"n":"1","x":""}`:      `has no field "x"`,
 		}},
 		{schema.Protobuf, `syntax = "proto3"; package shop; message First {}
 			message R { int32 n = 1; string s = 2; bool is_paid = 3; repeated int32 all = 4; E e = 5; }
 			enum E { A = 0; B = 1; }`, "R", map[string]string{
 			`{"n":"07","s":"1","is_paid":"1","all":"[1, 2]","e":"B"}`: `{"n":7,"s":"1","is_paid":true,"all":[1,2],"e":"B"}`,
-			`{"n":"","s":"x","isPaid":"True","all":"","e":""}`:        `"s":"x","is_paid":true`,
+			`{"n":"1.23457E+5"}`: "integer field n",
+			`{"n":"","s":"x","isPaid":"True","all":"","e":""}`: `"s":"x","is_paid":true`,
 		}},
 		{schema.Protobuf, `syntax = "proto2"; message R { required bool b = 1; optional int32 n = 2; }`, "",
 			map[string]string{`{"b":"true","n":""}`: `{"b":true}`}},
@@ -40,6 +42,7 @@ func TestCellsGetTheTypesOfTheirFields(t *testing.T) {
 			"s":{"type":"string","maxLength":2}, "u":{"type":["integer","boolean"]}}}`, "", map[string]string{
 			`{"s":"12","n":"1","o":"2.50","b":"false","u":"3","x":"4"}`: `{"s":"12","n":1,"o":2.50,"b":false,"u":3,"x":"4"}`,
 			`{"n":"1","o":"","b":"","s":"","u":""}`:                     `{"n":1,"o":null,"s":""}`,
+			`{"n":"1.000","o":""}`:                                      "integer field n",
 			`{"n":"one","o":""}`:                                        "field n: ",
 		}},
 	} {
