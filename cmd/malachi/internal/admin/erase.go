@@ -110,7 +110,7 @@ func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Strea
 			exit.Message(err))
 	}
 	if forms.IsPartial {
-		warnOfUnknownForms(std, topic)
+		codec.WarnOfUnknownKeyForms(std.Err, topic)
 	}
 	if len(forms.Prefixed) == 0 {
 		return nil
@@ -141,8 +141,11 @@ func warnOfOtherForms(ctx context.Context, s *session.Session, std terminal.Stre
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	stored, _, unread := findValue(ctx, s, topic, key) // a header can name its schema
-	stored.Key = key
+	stored, _, unread := findValue(ctx, s, topic, key)                    // a header can name its schema
+	if stored.Key = key; unread != nil && !codec.HasEncodedKey(&stored) { // it can be text or a payload
+		codec.WarnOfUnknownKeyForms(std.Err, topic)
+		return
+	}
 	forms, err := codec.ReencodeKey(ctx, s, topic, stored)
 	var options []string
 	verb := "has"
@@ -162,14 +165,9 @@ func warnOfOtherForms(ctx context.Context, s *session.Session, std terminal.Stre
 		terminal.Say(std.Err, "warning: this key also %s records in other encodings, which this erasure leaves: "+
 			"erase those with %s", verb, strings.Join(options, ", and then "))
 	}
-	if err != nil || forms.IsPartial || unread != nil && !codec.HasEncodedKey(&stored) {
-		warnOfUnknownForms(std, topic)
+	if err != nil || forms.IsPartial {
+		codec.WarnOfUnknownKeyForms(std.Err, topic)
 	}
-}
-
-func warnOfUnknownForms(std terminal.Streams, topic string) {
-	terminal.Say(std.Err, "warning: this key could not be encoded with every version of the subject %s-key, so "+
-		"records of it may remain: look for them with `malachi consume %[1]s --decode --exit-at-end`", topic)
 }
 
 // findValue returns a key's first record that is not a tombstone, because an erasure leaves one.

@@ -6,11 +6,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -67,6 +69,13 @@ func EncodeKeys(ctx context.Context, s *session.Session, topic string, text []by
 	}
 	forms.Bare, forms.IsPartial = addKey(forms.Bare, text), forms.IsPartial || version > 0
 	return forms, nil
+}
+
+// WarnOfUnknownKeyForms is for a key whose forms are partial.
+func WarnOfUnknownKeyForms(w io.Writer, topic string) {
+	terminal.Say(w, "warning: this key could not be encoded with every version of the subject %s-key, so records "+
+		"of it may remain: look for them with `malachi consume %[1]s --decode --exit-at-end -o json`. "+
+		"Without --decode, that shows the stored keys for --key-base64", topic)
 }
 
 func (f *KeyForms) addEncoded(e *Encoder, text []byte) error {

@@ -165,6 +165,10 @@ func (f *finder) warnOfLiveForms(text []byte, forms codec.KeyForms, last []clien
 		terminal.Say(f.std.Err, "malachi: warning: the key still has the record %s, which stores it %s deletes it",
 			r.ID, advice)
 	}
+	if forms.IsPartial {
+		f.clearProgress()
+		codec.WarnOfUnknownKeyForms(f.std.Err, f.topic)
+	}
 }
 
 // mergeByArrival yields the records of several keys, oldest first. An error ends it.
