@@ -1,6 +1,8 @@
 package schema
 
 import (
+	"bytes"
+	"encoding/json/jsontext"
 	"errors"
 	"math"
 	"strings"
@@ -90,6 +92,21 @@ func TestDecoderRemembersLightSchemasButNotAllHeavyOnes(t *testing.T) {
 		}
 		if len(d.known) != want {
 			t.Errorf("it holds %d schemas of weight %d", len(d.known), weight)
+		}
+	}
+}
+
+func TestStringIsQuotedAsByTheLibrary(t *testing.T) {
+	for size := range 26 {
+		for at := range size {
+			for c := range 256 {
+				text := bytes.Repeat([]byte(" !#]"), size)[:size] // the neighbors of what needs an escape
+				text[at] = byte(c)
+				want, err := jsontext.AppendQuote([]byte("x"), text)
+				if got, isValid := AppendString([]byte("x"), text); !bytes.Equal(got, want) || isValid != (err == nil) {
+					t.Fatalf("%q gives %s and %v", text, got, isValid)
+				}
+			}
 		}
 	}
 }

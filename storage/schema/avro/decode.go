@@ -232,11 +232,14 @@ func (d *decoder) readString() error {
 	if err != nil {
 		return err
 	}
-	if !utf8.Valid(b) {
-		return schema.Mismatchf("a string must be UTF-8")
-	}
+	var isValid bool
 	if d.prints {
-		d.out, _ = jsontext.AppendQuote(d.out, b) // it is valid
+		d.out, isValid = schema.AppendString(d.out, b)
+	} else {
+		isValid = utf8.Valid(b)
+	}
+	if !isValid {
+		return schema.Mismatchf("a string must be UTF-8")
 	}
 	return nil
 }

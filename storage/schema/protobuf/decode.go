@@ -258,10 +258,11 @@ func (d *decoder) readScalar(it item) (err error) {
 	return err
 }
 
-func (d *decoder) appendScalar(out []byte, it item) (_ []byte, err error) {
+func (d *decoder) appendScalar(out []byte, it item) ([]byte, error) {
 	switch it.field.kind {
 	case protoreflect.StringKind:
-		if out, err = jsontext.AppendQuote(out, d.bytesOf(it)); err != nil {
+		var isValid bool
+		if out, isValid = schema.AppendString(out, d.bytesOf(it)); !isValid {
 			return out, errNotUTF8
 		}
 	case protoreflect.BytesKind:
