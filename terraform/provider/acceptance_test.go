@@ -110,6 +110,7 @@ func TestPolicySettingsUpdateInPlace(t *testing.T) {
 		"split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
 		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"}, "key_index": {"true", "false"},
 		"compaction": {"false", "false"}, "tombstone_retention": {"7 days", "off"},
+		"validate_keys": {"true", "false"}, "validate_values": {"false", "true"},
 	}
 	if names := slices.Sorted(maps.Keys(values)); len(names) != len(settings.All) {
 		t.Fatalf("%d settings are tried, of %d", len(names), len(settings.All))
