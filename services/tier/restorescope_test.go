@@ -282,7 +282,11 @@ func TestFlushUpdatesTheFormerBucketOfATopic(t *testing.T) {
 		must(t, err)
 		w.Seal(clicks, 0, 2, BrokerA)
 		s := w.Brokers[BrokerA].Service
+		// The upload also wakes the background writer, which must not do the work of FlushMetadata.
+		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put})
 		must(t, s.Flush(t.Context(), "clicks", nil))
+		Pass(time.Second)
+		w.Store.Heal()
 		must(t, s.FlushMetadata(t.Context()))
 		w.KillAll()
 		n := newTarget(w)
