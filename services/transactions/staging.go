@@ -65,16 +65,25 @@ func (s *Service) CheckRoom(r *transaction.Record) error {
 	return nil
 }
 
+// findHeldRange returns the range that has the batches of a transaction, or nil. staging may be nil.
+func findHeldRange(staging *metadata.Topic, r *transaction.Record) *metadata.Range {
+	if staging == nil || !r.HoldsSpan() {
+		return nil
+	}
+	return staging.Range(r.Span.Range)
+}
+
 // measureSpan estimates the sealed bytes in the span of a transaction. staging may be nil.
 func measureSpan(staging *metadata.Topic, r *transaction.Record) uint64 {
-	if staging == nil || !r.HoldsSpan() || staging.Range(r.Span.Range) == nil {
+	held := findHeldRange(staging, r)
+	if held == nil {
 		return 0
 	}
 	end := r.Span.End
 	if r.State == transaction.Open {
 		end = storage.MaxOffset
 	}
-	return staging.Range(r.Span.Range).CountBytes(r.Span.Start, end)
+	return held.CountBytes(r.Span.Start, end)
 }
 
 // Stage appends batches to the staging topic, in any order. They are pinned to their partition.
@@ -114,7 +123,8 @@ func (s *Service) chooseNativePartition(staging *metadata.Topic) int32 {
 // findStuckNative returns a bit for each native partition that a delayed publication holds.
 func findStuckNative(staging *metadata.Topic, table *transaction.Table) (stuck uint64) {
 	for r := range table.Unfinished("") {
-		if held := staging.Range(r.Span.Range); r.Native && r.Cause != "" && held != nil {
+		held := findHeldRange(staging, r)
+		if r.Cause != "" && held != nil && held.Partition.Number >= transaction.KafkaPartitions {
 			stuck |= 1 << (held.Partition.Number - transaction.KafkaPartitions)
 		}
 	}

@@ -68,7 +68,7 @@ func RecordFromProto(p *intrav1.TransactionRecord, staging storage.TopicUID) (r 
 			Cause: p.GetCause(), Recovered: p.GetRecovered(),
 		},
 	}
-	if r.HoldsSpan() {
+	if r.hasSpan() {
 		id := storage.RangeID{Topic: staging, Timeline: storage.Timeline(p.GetTimeline()), Seq: p.GetRangeSeq()}
 		r.Span = Span{id, storage.Offset(p.GetStart()), storage.Offset(p.GetEnd())}
 	}

@@ -264,6 +264,9 @@ func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, b
 // decide returns the record that commits a transaction.
 func (c Coordinator) decide(r Record) Record {
 	r.State, r.Decided, r.Publisher = Committing, c.Now(), c.Self
+	if !r.HoldsSpan() {
+		r.Span = noSpan
+	}
 	return r
 }
 

@@ -17,6 +17,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -105,6 +106,10 @@ type Span struct {
 	// End is set by the commit.
 	Start, End storage.Offset
 }
+
+// noSpan is the span of a commit without batches. No range has its ID, whereas the zero Span is
+// decoded as the start of the first staging partition.
+var noSpan = Span{Range: storage.RangeID{Seq: math.MaxUint32}}
 
 // Target is a topic that a transaction writes to.
 type Target struct {
@@ -223,9 +228,17 @@ func (r *Record) FindPosition(topic storage.TopicUID, name string) *Position {
 	return nil
 }
 
-// HoldsSpan reports whether the staging topic must keep its batches from Span.Start on. A native
-// transaction has no span before its commit, which fails if the batches are gone.
-func (r *Record) HoldsSpan() bool { return r.State == Committing || r.State == Open && !r.Native }
+// hasSpan reports whether Span is set. A native transaction has no span before its commit, which
+// fails if the batches are gone. The outcomes of commands depend on it, so a change needs a new
+// feature level.
+func (r *Record) hasSpan() bool { return r.State == Committing || (r.State == Open && !r.Native) }
+
+// HoldsSpan reports whether the transaction can have batches in Span.Range, from Span.Start on.
+// Otherwise Span.Range has no meaning.
+func (r *Record) HoldsSpan() bool {
+	isEmpty := r.State == Committing && r.Span.Start == r.Span.End
+	return r.hasSpan() && !isEmpty
+}
 
 // checkIdentity returns nil if a Kafka producer is the current one.
 func (r *Record) checkIdentity(who Identity) error {

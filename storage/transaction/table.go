@@ -178,7 +178,7 @@ func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error)
 		if err := c.assignCommit(&next); err != nil {
 			return nil, err
 		}
-	case next.HoldsSpan() && !old.HoldsSpan():
+	case next.hasSpan() && !old.hasSpan():
 		start, active := staging.FindStart(next.Span.Range)
 		if !active {
 			return nil, ErrOvertaken
@@ -258,11 +258,12 @@ func (t *Table) AfterRecovery() *Table {
 	return NewTable(Commit{}, records)
 }
 
-// FindFirstHeld returns the lowest offset of a staging range that must not be trimmed.
+// FindFirstHeld returns the lowest offset of a staging range that must not be trimmed. It
+// decides the outcome of a command, so it counts an empty span that is not noSpan, as 0.5.0 does.
 func (t *Table) FindFirstHeld(id storage.RangeID) storage.Offset {
 	first := storage.MaxOffset
 	for r := range t.Unfinished("") {
-		if r.HoldsSpan() && r.Span.Range == id {
+		if r.hasSpan() && r.Span.Range == id {
 			first = min(first, r.Span.Start)
 		}
 	}

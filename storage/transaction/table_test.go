@@ -318,3 +318,19 @@ func TestUsersDoNotShareStagingPartitions(t *testing.T) {
 		}
 	}
 }
+
+func TestCommitWithoutBatchesHoldsNoRange(t *testing.T) {
+	s, c := newShard()
+	for name, span := range map[string]Span{"native": {}, "kafka": {Start: 7, End: 7}} {
+		decided := c.decide(Record{ID: name, Stamp: 1, Native: name == "native", Unfinished: Unfinished{Span: span}})
+		stored, _ := RecordFromProto(decided.ToProto(), storage.TopicUID{})
+		expect(t, name, s.store(stored), nil)
+		if first := s.table.FindFirstHeld(storage.RangeID{}); first != storage.MaxOffset || stored.HoldsSpan() {
+			t.Errorf("the %s commit holds the first range from offset %d", name, first)
+		}
+	}
+	released := Record{Native: true, State: Committing}
+	if released.HoldsSpan() {
+		t.Error("the zero span, which 0.5.0 stores, holds a range")
+	}
+}
