@@ -139,7 +139,7 @@ func TestBadInputSparesOtherRequests(t *testing.T) {
 	for input, cause := range map[string]string{
 		"GET / HTTP/1.1\r\n\r\n":                           "an HTTP client called the Kafka port",
 		"\x16\x03\x01 a client hello":                      "a peer with TLS called a port without TLS",
-		"\x7f\x00\x00\x00\x00\x00\x00\x08\x00\x00\x00\x01": "oversized request",
+		"\x7f\x00\x00\x00\x00\x03\x00\x08\x00\x00\x00\x01": "oversized request",
 	} {
 		conn, err := net.Dial("tcp", c.seeds[0])
 		check(t, err)

@@ -2,8 +2,8 @@ package kafka
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"strconv"
@@ -72,10 +72,10 @@ func (c *cluster) resize(topic string, ranges int32) {
 func TestBadInputStoresNothing(t *testing.T) {
 	inv.Covers(t, "INV-W2")
 	t.Parallel()
-	c, good := start(t, testcluster.New(t, 1), "t"), kmsg.Record{Value: []byte("v")}
+	c, good := start(t, testcluster.New(t, 1), "t", "other"), kmsg.Record{Value: []byte("v")}
 	corrupt := request("t", 0, 0, good)
 	corrupt.Topics[0].Partitions[0].Records[62]++
-	for want, req := range map[error]kmsg.Request{
+	for want, req := range map[error]*kmsg.ProduceRequest{
 		kerr.CorruptMessage:          corrupt,
 		kerr.MessageTooLarge:         request("t", 0, 0, good, kmsg.Record{Value: make([]byte, 2<<20)}),
 		kerr.InvalidRecord:           request("t", 0, 0, good, kmsg.Record{Key: make([]byte, 65<<10)}),
@@ -83,9 +83,16 @@ func TestBadInputStoresNothing(t *testing.T) {
 		kerr.UnknownTopicOrPartition: request("missing", 0, 0, good),
 		kerr.InvalidTopicException:   request("a b", 0, 0, good),
 	} {
-		w, next := c.dial(0), request("t", 0, 2, good)
-		wantError(t, w.produce(req, next), want)
-		wantError(t, w.produce(next), io.EOF) // a later batch does not pass the failed one
+		w := c.dial(0)
+		wantError(t, w.produce(req), want)
+		// A later batch does not pass the failed one, and the connection still serves other topics.
+		if errors.Is(want, kerr.CorruptMessage) {
+			want = kerr.NotLeaderForPartition // the client will retry both
+		} else if req.Topics[0].Topic == "t" {
+			want = kerr.OutOfOrderSequenceNumber
+		}
+		wantError(t, w.produce(request(req.Topics[0].Topic, 0, 2, good)), want)
+		check(t, w.produce(request("other", 0, 0, good)))
 	}
 	wantError(t, c.connect(kgo.ConsumeTopics("t")).PollFetches(t.Context()).Err(), kerr.TopicAuthorizationFailed)
 	c.awaitLog("cannot read an elastic topic")

@@ -35,6 +35,9 @@ type API struct {
 	CountOpaqueBytes func(kmsg.Request, []byte) (int, error)
 
 	public bool // it precedes authentication
+	// inPortions means that the handler gets an empty request, and itself reads, limits and
+	// authorizes the body.
+	inPortions bool
 
 	route string
 	serve func(context.Context, *Call, kmsg.Request, kmsg.Response) error

@@ -66,6 +66,7 @@ type conn struct {
 	peer    string
 	idle    time.Duration // the longest wait for the next request; 0 before the first
 	overlap overlap
+	gaps    pipeline.Gaps // only the newest request uses them
 	library library       // by its own account
 	advised bool          // it was told to use the classic group protocol
 	fetches *fetchSession // may be nil
@@ -146,9 +147,13 @@ func (c *conn) setReadTimeout(d time.Duration) {
 	}
 }
 
+func timeoutOfBody(size int) time.Duration {
+	return bodyTimeout + time.Duration(size/minBodyRate)*time.Second
+}
+
 func (c *conn) readBody(b []byte) error {
 	if c.in.Buffered() < len(b) {
-		c.setReadTimeout(bodyTimeout + time.Duration(len(b)/minBodyRate)*time.Second)
+		c.setReadTimeout(timeoutOfBody(len(b)))
 	}
 	_, err := io.ReadFull(c.in, b)
 	return err
@@ -174,7 +179,7 @@ func (c *conn) readPrefix() (f frame, _ error) {
 	key, version := kmsg.Key(in.Int16()), in.Int16()
 	f.api, f.correlation = c.server.findAPI(key, version), in.Int32()
 	switch {
-	case prefix[0] == 0x16: // a TLS handshake, which the listener has logged
+	case prefix[0] == 0x16 && prefix[1] == 3: // a TLS handshake, which the listener has logged
 		return f, errHangUp
 	case len(bytes.TrimLeft(prefix[:3], "ABCDEFGHIJKLMNOPQRSTUVWXYZ")) == 0:
 		return f, errHTTP
@@ -182,7 +187,7 @@ func (c *conn) readPrefix() (f frame, _ error) {
 		return f, ErrMalformed
 	case f.api == nil: // the format of its response is unknown too
 		return f, fmt.Errorf("version %d of API %d (%s) is not supported", version, key, key.Name())
-	case f.size > f.api.MaxBytes:
+	case f.size > f.api.MaxBytes && !f.api.inPortions:
 		return f, limitRequest(key.Name(), f.api.MaxBytes).Exceeded(f.size)
 	case c.mechanism != "" && key != kmsg.SASLAuthenticate:
 		return f, fmt.Errorf("the client sent %s during SASL authentication", key.Name())
@@ -248,6 +253,10 @@ func (c *conn) serveFrame(ctx context.Context, f frame, turn *pipeline.Request) 
 	if f.api.CountOpaqueBytes != nil {
 		described.Workspace = 2 * described.Size
 	}
+	if f.api.inPortions {
+		described.Size = -1
+		described.Limit.Max = f.api.MaxBytes
+	}
 	var admitted context.Context
 	if err := c.delayWhileOverloaded(ctx, func() (err error) {
 		admitted, call.Ticket, err = c.server.deps.Admission.Admit(ctx, described)
@@ -302,20 +311,30 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 			release()
 		}
 	}()
-	if err := c.readRequest(ctx, call, f); err != nil {
-		return err
-	}
-	// A degraded broker still responds, so that each partition gets its error.
-	err := c.delayWhileOverloaded(ctx, func() error { return call.Ticket.Received(ctx, f.request) })
-	if err != nil && !errors.Is(err, call.Ticket.CheckHealth()) {
-		return err
+	if !f.api.inPortions {
+		if err := c.readRequest(ctx, call, f); err != nil {
+			return err
+		}
+		if err := call.authorize(ctx, f.request); err != nil {
+			return err
+		}
 	}
 	response := f.request.ResponseKind()
-	if err = f.api.serve(ctx, call, f.request, response); err == nil && !call.silent {
+	err := f.api.serve(ctx, call, f.request, response)
+	if err == nil && !call.silent {
 		err = c.writeResponse(ctx, call, f.correlation, response)
 	}
 	if err == nil && call.hangUp {
 		return errHangUp
+	}
+	return err
+}
+
+// authorize admits a request that has arrived.
+func (c *Call) authorize(ctx context.Context, request kmsg.Request) error {
+	err := c.conn.delayWhileOverloaded(ctx, func() error { return c.Ticket.Received(ctx, request) })
+	if err != nil && errors.Is(err, c.Ticket.CheckHealth()) {
+		return nil // a degraded broker still responds, so that each partition gets its error
 	}
 	return err
 }
@@ -338,13 +357,8 @@ func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 	if err != nil || f.request.GetVersion() > f.api.Max {
 		return err
 	}
-	in := kbin.Reader{Src: body}
-	if id := in.NullableString(); id != nil {
-		call.ClientID = *id
-	}
-	if f.request.IsFlexible() {
-		kmsg.SkipTags(&in)
-	}
+	in := Walker{kbin.Reader{Src: body}, f.request.IsFlexible()}
+	call.ClientID = in.readClientID()
 	fields := len(in.Src)
 	if f.api.CountOpaqueBytes != nil {
 		n, err := f.api.CountOpaqueBytes(f.request, in.Src)

@@ -134,6 +134,9 @@ func TestEveryAPIRefusesOversizedAndStalledRequests(t *testing.T) {
 			t.Errorf("%x got no response: %v", b, err)
 		}
 		for size, want := range map[uint32]error{9 << 20: storage.ErrTooLarge, 1 << 31: ErrMalformed, 4000: os.ErrDeadlineExceeded} {
+			if isProduce := b[5] == byte(kmsg.Produce); isProduce && size == 9<<20 {
+				want = os.ErrDeadlineExceeded
+			}
 			binary.BigEndian.PutUint32(b, size)
 			if written, err := play(t, s, b); written > 0 || !errors.Is(err, want) {
 				t.Errorf("%x: got %v, want %v", b, err, want)

@@ -4,7 +4,10 @@
 //   - lists.go bounds the lists of requests and responses.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
-//   - produce.go appends, and overlap.go lets consecutive Produce requests share an fsync.
+//   - portions.go reads a Produce request in portions, scanner.go decodes them, workspace.go
+//     converts their batches, and produce.go appends those.
+//   - overlap.go lets consecutive Produce requests share an fsync, and refusals.go keeps their
+//     order after a failure.
 //   - transactions.go coordinates transactions, staging.go takes their batches, and
 //     transactionlist.go describes them.
 //   - unsupported.go refuses the calls without a handler.
@@ -21,6 +24,7 @@ package kafka
 import (
 	"context"
 	"errors"
+	"hash/maphash"
 	"log/slog"
 	"net"
 	"sync"
@@ -94,6 +98,7 @@ type Server struct {
 	latencies   sync.Map       // *latency by storage.BrokerID
 	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
 	sessions    sessionBudget
+	topicSeed   maphash.Seed
 	estimates   estimates
 	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
 
@@ -106,7 +111,7 @@ type Server struct {
 func New(cfg Config, deps Deps) *Server {
 	s := &Server{
 		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
-		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics},
+		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics}, topicSeed: maphash.MakeSeed(),
 	}
 	s.draining, s.startDrain = context.WithCancel(context.Background())
 	Register(s, API{Max: 5, public: true}, s.listVersions)
@@ -116,7 +121,7 @@ func New(cfg Config, deps Deps) *Server {
 	Register(s, API{Max: 13}, s.describeTopics)
 	Register(s, API{Max: 5}, s.initProducer)
 	// librdkafka compresses only if Produce starts at version 0.
-	Register(s, API{Max: 13, MaxBytes: storage.MaxRequestBytes, CountOpaqueBytes: countRecordBytes}, s.produce)
+	Register(s, API{Max: 13, MaxBytes: maxProduceBytes, inPortions: true}, s.produce)
 	Register(s, API{Min: 4, Max: 18}, s.fetch)
 	Register(s, API{Min: 1, Max: 11}, s.listOffsets)
 	s.registerTransactions()

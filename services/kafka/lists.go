@@ -39,10 +39,20 @@ func boundLists(request kmsg.Request) error {
 		mergeOffsetFetch(r)
 	}
 	for _, field := range reflect.ValueOf(request).Elem().Fields() {
-		if field.Kind() == reflect.Slice && field.Type().Elem().Kind() != reflect.Uint8 && field.Len() > maxListed {
-			return fmt.Errorf("a request names %d topics, groups or other resources, but at most %d are allowed: %w",
-				field.Len(), maxListed, storage.ErrTooLarge)
+		if field.Kind() != reflect.Slice || field.Type().Elem().Kind() == reflect.Uint8 {
+			continue
 		}
+		if err := checkListed(field.Len()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func checkListed(n int) error {
+	if n > maxListed {
+		return fmt.Errorf("a request names %d topics, groups or other resources, but at most %d are allowed: %w",
+			n, maxListed, storage.ErrTooLarge)
 	}
 	return nil
 }
@@ -128,16 +138,29 @@ func (w *Walker) Length() int32 {
 func (w *Walker) SkipBytes() int { return len(w.Span(int(max(w.Length(), 0)))) }
 
 // SkipString is like SkipBytes.
-func (w *Walker) SkipString() int {
+func (w *Walker) SkipString() int { return len(w.readString()) }
+
+func (w *Walker) readString() []byte {
 	if w.Flexible {
-		return w.SkipBytes()
+		return w.Span(int(max(w.Length(), 0)))
 	}
-	return len(w.Span(int(max(w.Int16(), 0))))
+	return w.Span(int(max(w.Int16(), 0)))
+}
+
+// readClientID reads the rest of a request's header, whose string is never compact.
+func (w *Walker) readClientID() string {
+	id := w.Span(int(max(w.Int16(), 0)))
+	w.SkipTags()
+	return string(id)
 }
 
 // SkipTags skips the end of a structure.
 func (w *Walker) SkipTags() {
-	if w.Flexible {
-		kmsg.SkipTags(&w.Reader)
+	if !w.Flexible {
+		return
+	}
+	for left := w.Uvarint(); left > 0 && w.Ok(); left-- {
+		w.Uvarint() // the tag
+		w.Span(int(w.Uvarint()))
 	}
 }

@@ -77,19 +77,11 @@ func (c *conn) serveOverlapped(ctx context.Context, f frame) error {
 
 // allowOverlap lets the next request begin once all batches are appended, unless that would take
 // too much memory, or open calls that the user's other connections need.
-func (c *Call) allowOverlap(batches, decodedBytes int) {
-	if max(c.size, decodedBytes) <= maxOverlappedBytes && !c.Ticket.HasCallLimit() {
-		c.conn.overlap.update(func() { c.turn.Expect(batches) })
+func (p *produceCall) allowOverlap(batches int) {
+	isSmall := !p.isSplit && max(p.size, p.decoded) <= maxOverlappedBytes
+	if isSmall && !p.Ticket.HasCallLimit() {
+		p.conn.overlap.update(func() { p.turn.Expect(batches) })
 	}
-}
-
-// reserveOverlapped is Ticket.Reserve, but does not fail while earlier requests hold memory.
-func (c *Call) reserveOverlapped(ctx context.Context, n int) error {
-	o := &c.conn.overlap
-	if unfinished, _ := o.status(); unfinished > 1 && c.Ticket.Prepay(ctx, int64(n)) != nil && o.awaitAtMost(1) != nil {
-		return errEarlierRequest
-	}
-	return c.Ticket.Reserve(ctx, n)
 }
 
 // batchOrder implements produce.Order for one batch.

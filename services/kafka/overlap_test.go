@@ -120,8 +120,8 @@ func produceRequests(n, records int) (out []kmsg.Request) {
 	return out
 }
 
-// connect sends all requests without waiting for responses.
-func (p *manualPrimary) connect(requests []kmsg.Request) *Server {
+// newServer returns a server with the topic "t", which has one partition.
+func (p *manualPrimary) newServer(router produce.Router) *Server {
 	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
 	w := fakecluster.New(p.t, brokers...)
 	created := w.AddTopic("t")
@@ -136,9 +136,15 @@ func (p *manualPrimary) connect(requests []kmsg.Request) *Server {
 	s := newServer()
 	s.deps.ControlPlane = staleCache{cached: p.topic}
 	s.deps.Produce = produce.New(produce.Deps{
-		Self: fakecluster.BrokerA, Topics: p, Heads: p, Router: p, Cluster: p,
+		Self: fakecluster.BrokerA, Topics: p, Heads: p, Router: router, Cluster: p,
 		IsUncommitted: func(storage.SegmentID, []byte) bool { return !p.holding },
 	})
+	return s
+}
+
+// connect sends all requests without waiting for responses.
+func (p *manualPrimary) connect(requests []kmsg.Request) *Server {
+	s := p.newServer(p)
 	client := dialPipe(p.t, s)
 	go func() {
 		for i, req := range requests {
@@ -177,6 +183,14 @@ func TestOverlappingRequestsKeepTheirOrder(t *testing.T) {
 			p.expect("append 0", "append 1")
 			p.decide(1, storage.ErrFenced)
 			p.decide(0, storage.ErrOutcomeUnknown, "respond 0", "shut down")
+		},
+		"a refusal keeps the connection": func(p *manualPrimary) {
+			p.holding = true
+			requests := produceRequests(3, 1)
+			p.connect(append(requests, requests[:2]...))
+			p.expect("append 0")
+			p.decide(0, storage.ErrInvalid, "append 0", "respond 0", "respond 1", "respond 2")
+			p.decide(0, nil, "append 1", "respond 3")
 		},
 		"nothing passes an overloaded batch": func(p *manualPrimary) {
 			p.refusals = 2

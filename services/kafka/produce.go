@@ -6,14 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/kafka/records"
@@ -23,7 +22,7 @@ import (
 
 const (
 	// maxDecodedBytes limits the work for one request. The client retries the batches beyond it.
-	maxDecodedBytes = 64 << 20
+	maxDecodedBytes = 128 << 20
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
 	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
@@ -31,6 +30,9 @@ const (
 	// it during blockedMemory, because each wait delays the other partitions of its connection.
 	failoverWait, blockedMemory = 5 * time.Second, time.Minute
 )
+
+var errLongRequest = fmt.Errorf("the earlier batches of the request took too long: send this one again: %w",
+	storage.ErrUnavailable)
 
 // initProducer serves InitProducerId. Without a transactional ID, the producer ID is random, and
 // nothing is stored.
@@ -54,32 +56,6 @@ func (s *Server) initProducer(
 	return nil
 }
 
-// countRecordBytes is API.CountOpaqueBytes for Produce.
-func countRecordBytes(req kmsg.Request, body []byte) (n int, _ error) {
-	in := &Walker{kbin.Reader{Src: body}, req.IsFlexible()}
-	if req.GetVersion() >= 3 {
-		in.SkipString() // the transactional ID
-	}
-	in.Span(2 + 4) // acks and the timeout
-	for topics := in.Length(); topics > 0 && in.Ok(); topics-- {
-		if req.GetVersion() >= topicIDVersion {
-			in.Span(len(storage.TopicUID{}))
-		} else {
-			in.SkipString()
-		}
-		for partitions := in.Length(); partitions > 0 && in.Ok(); partitions-- {
-			in.Span(4)
-			n += in.SkipBytes()
-			in.SkipTags()
-		}
-		in.SkipTags()
-	}
-	if !in.Ok() {
-		return 0, ErrMalformed
-	}
-	return n, nil
-}
-
 // write is the batch for one partition of a request.
 type write struct {
 	topic      string
@@ -89,40 +65,141 @@ type write struct {
 	batch      []byte // as it was sent, until it is converted
 	order      batchOrder
 	idempotent bool
-	response   *kmsg.ProduceResponseTopicPartition
+	place      pipeline.Batch // if it is idempotent
+	response   kmsg.ProduceResponseTopicPartition
 	err        error
 }
 
-// produce serves Produce. Every value of acks waits for a quorum.
+func newWrite(topicHash uint64, partition int32, batch []byte) *write {
+	w := &write{batch: batch, idempotent: records.IsIdempotent(batch)}
+	w.response.Default()
+	w.response.Partition = partition
+	w.response.BaseOffset = -1 // an elastic topic has no offsets
+	if w.idempotent {
+		w.place.Stream = pipeline.Stream{Topic: topicHash, Partition: partition}
+		w.place.Producer, w.place.Epoch, w.place.Sequence, w.place.Records = records.ReadSequence(batch)
+	}
+	return w
+}
+
+// produceCall is one Produce request in progress.
+type produceCall struct {
+	*Call
+	server  *Server
+	request *kmsg.ProduceRequest // without its topics
+	timeout time.Duration        // of each step that waits for other brokers
+	// refusal is the error of all batches that are still to come, or nil.
+	refusal error
+
+	isSplit      bool          // its batches are not all appended together
+	decoded      int           // bytes so far
+	busy         time.Duration // spent on lookups and appends
+	waitedInVain bool          // for a blocked partition
+}
+
+// produce serves Produce. It stores each portion before it reads the next, so a burst waits in the
+// client. Every value of acks waits for a quorum.
 func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest, res *kmsg.ProduceResponse) error {
-	timeout := time.Duration(req.TimeoutMillis) * time.Millisecond
-	ctx, cancel := context.WithTimeout(ctx, min(max(timeout, minProduceTimeout), maxProduceTimeout))
-	defer cancel()
-	writes := s.prepareWrites(ctx, c, req, res)
-	if req.TransactionID != nil && *req.TransactionID != "" {
-		s.stageBatches(ctx, c, req, writes)
-	} else {
-		s.convertBatches(ctx, c, writes)
-		s.appendBatches(ctx, c, writes)
+	portions, err := openPortions(ctx, c, req)
+	if err != nil {
+		return err
+	}
+	timeout := min(max(time.Duration(req.TimeoutMillis)*time.Millisecond, minProduceTimeout), maxProduceTimeout)
+	p := &produceCall{Call: c, server: s, request: req, timeout: timeout, refusal: portions.refusal}
+	if req.Acks < -1 || req.Acks > 1 {
+		p.refusal = kerr.InvalidRequiredAcks
 	}
 	c.silent = req.Acks == 0
-	for _, w := range writes {
-		if w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err); w.err == nil {
-			continue
+	for !portions.isDone() {
+		topics, err := portions.next(ctx)
+		if err != nil {
+			return err
 		}
-		// The producer's next batches may be on this connection, and must not pass this one.
-		// It resends them in order on a new connection, unless it is fenced, which they are too.
-		// Without acks, only this signals a failure.
-		isFenced := errors.Is(w.err, kerr.InvalidProducerEpoch)
-		c.hangUp = c.hangUp || w.idempotent && !isFenced || c.silent
-		c.Warn(ctx, "a batch of a Kafka producer failed",
-			"topic", fmt.Sprintf("%.300s", access.Redact(w.topic)), "error", *w.response.ErrorMessage)
+		// Each portion is authorized, because a client can hold it back until its credential ends.
+		if err := c.authorize(ctx, req); err != nil {
+			return err
+		}
+		p.isSplit = p.isSplit || !portions.isDone()
+		p.storePortion(ctx, topics)
+		p.addResponses(ctx, res, topics)
 	}
 	return nil
 }
 
+// storePortion gives each write its outcome. It takes several rounds if the batches expand, or if
+// memory is short.
+func (p *produceCall) storePortion(ctx context.Context, topics []topicWrites) {
+	var writes []*write
+	var wanted int
+	p.runStep(ctx, func(ctx context.Context) {
+		writes, wanted = p.storeRound(ctx, p.prepareWrites(ctx, topics))
+	})
+	for len(writes) > 0 && p.refusal == nil {
+		p.refusal = p.conn.delayWhileOverloaded(ctx, func() error { return p.Ticket.Prepay(ctx, int64(wanted)) })
+		if p.refusal == nil {
+			p.runStep(ctx, func(ctx context.Context) { writes, wanted = p.storeRound(ctx, writes) })
+		}
+	}
+	for _, w := range writes {
+		w.err = p.refusal
+	}
+}
+
+// runStep applies the request's timeout to one step. After too much work in total, the remaining
+// batches are refused, so that the client learns which are stored before it gives up.
+func (p *produceCall) runStep(ctx context.Context, step func(context.Context)) {
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, p.timeout)
+	defer cancel()
+	step(ctx)
+	p.busy += time.Since(began)
+	if p.busy >= maxProduceTimeout || p.decoded > maxDecodedBytes {
+		p.refusal = cmp.Or(p.refusal, errLongRequest)
+	}
+}
+
+// storeRound stores the writes that fit one workspace. It returns the others, and the memory to
+// wait for before the next round.
+func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postponed []*write, wanted int) {
+	space := p.server.newWorkspace(p.Ticket)
+	defer space.release()
+	if p.request.TransactionID != nil {
+		p.stageBatches(ctx, space, writes)
+	} else {
+		p.convertBatches(space, writes)
+		p.appendBatches(ctx, writes)
+	}
+	for _, w := range writes {
+		if errors.Is(w.err, errPostponed) {
+			w.err = nil
+			postponed = append(postponed, w)
+		} else {
+			w.batch = nil // its memory is no longer reserved
+		}
+	}
+	return postponed, space.wanted
+}
+
+// addResponses adds the outcomes of a portion to res.
+func (p *produceCall) addResponses(ctx context.Context, res *kmsg.ProduceResponse, topics []topicWrites) {
+	for _, topic := range topics {
+		if !topic.continued {
+			res.Topics = append(res.Topics, kmsg.ProduceResponseTopic{Topic: topic.key.name, TopicID: topic.key.id})
+		}
+		entry := &res.Topics[len(res.Topics)-1]
+		entry.Partitions = slices.Grow(entry.Partitions, len(topic.writes))
+		for _, w := range topic.writes {
+			if w.err != nil {
+				p.reportFailure(ctx, w)
+			}
+			entry.Partitions = append(entry.Partitions, w.response)
+		}
+	}
+}
+
 // appendBatches appends the writes that have no error yet.
-func (s *Server) appendBatches(ctx context.Context, c *Call, all []*write) {
+func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
+	s := p.server
 	began := time.Now()
 	writes, items := make([]*write, 0, len(all)), make([]produce.Item, 0, len(all))
 	for _, w := range all {
@@ -130,17 +207,17 @@ func (s *Server) appendBatches(ctx context.Context, c *Call, all []*write) {
 			continue
 		}
 		id := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}
-		w.order = batchOrder{overlap: &c.conn.overlap, request: c.turn, partition: id}
+		w.order = batchOrder{overlap: &p.conn.overlap, request: p.turn, partition: id}
 		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Order: &w.order, WaitUntil: began}
-		if _, blocked := s.blocked.Load(id); !blocked {
+		if _, blocked := s.blocked.Load(id); !blocked && !p.waitedInVain {
 			request.WaitUntil = began.Add(failoverWait)
 		}
 		writes, items = append(writes, w), append(items, produce.Item{Topic: w.topic, Request: request})
 	}
-	s.deps.Produce.AppendEach(ctx, c.Ticket.Prepaid(), items, func(finished []int) {
+	s.deps.Produce.AppendEach(ctx, p.Ticket.Prepaid(), items, func(finished []int) {
 		took := time.Since(began)
 		for _, i := range finished {
-			s.recordOutcome(writes[i], &items[i], took)
+			p.recordOutcome(writes[i], &items[i], took)
 		}
 	})
 }
@@ -155,12 +232,13 @@ func (w *write) checkRange(t *metadata.Topic, r *metadata.Range) error {
 	return nil
 }
 
-func (s *Server) recordOutcome(w *write, item *produce.Item, took time.Duration) {
-	id := w.order.partition
+func (p *produceCall) recordOutcome(w *write, item *produce.Item, took time.Duration) {
+	s, id := p.server, w.order.partition
 	if w.err = item.Err; w.err != nil {
 		if took-w.order.waited < failoverWait {
 			return
 		}
+		p.waitedInVain = true
 		if _, known := s.blocked.LoadOrStore(id, true); !known {
 			time.AfterFunc(blockedMemory, func() { s.blocked.Delete(id) })
 		}
@@ -181,92 +259,60 @@ func (s *Server) recordOutcome(w *write, item *produce.Item, took time.Duration)
 	}
 }
 
-// prepareWrites authorizes the batches, finds their topics, and adds their entries to res.
-func (s *Server) prepareWrites(
-	ctx context.Context,
-	c *Call,
-	req *kmsg.ProduceRequest,
-	res *kmsg.ProduceResponse,
-) (writes []*write) {
-	var refusal error
-	if req.Acks < -1 || req.Acks > 1 {
-		refusal = kerr.InvalidRequiredAcks
-	}
-	for _, topic := range req.Topics {
-		var t *metadata.Topic
-		var err error
-		if req.Version >= topicIDVersion {
-			topic.Topic, err = c.NameTopic(ctx, topic.TopicID)
-		}
-		if err = cmp.Or(refusal, c.checkServing(topic.Topic), err); err == nil {
-			t, err = s.findTarget(ctx, c, topic)
-		}
-		entries := make([]kmsg.ProduceResponseTopicPartition, len(topic.Partitions))
-		res.Topics = append(res.Topics,
-			kmsg.ProduceResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: entries})
-		for i, p := range topic.Partitions {
-			entries[i].Default()
-			entries[i].Partition, entries[i].BaseOffset = p.Partition, -1 // an elastic topic has no offsets
-			w := &write{
-				topic:      topic.Topic,
-				target:     t,
-				batch:      p.Records,
-				idempotent: records.IsIdempotent(p.Records),
-				response:   &entries[i],
-				err:        err,
-			}
-			if writes = append(writes, w); err == nil {
-				w.err = checkNumber(t, p.Partition)
+// prepareWrites authorizes the batches of a portion, and finds their topics.
+func (p *produceCall) prepareWrites(ctx context.Context, topics []topicWrites) (writes []*write) {
+	for _, topic := range topics {
+		name, t, err := p.findTarget(ctx, topic)
+		for _, w := range topic.writes {
+			w.topic, w.target = name, t
+			w.err = cmp.Or(err, w.err)
+			if w.err == nil {
+				w.err = cmp.Or(checkNumber(t, w.response.Partition), p.conn.checkSequence(w))
 			}
 		}
+		writes = append(writes, topic.writes...)
 	}
 	return writes
 }
 
 // findTarget returns the topic to write to. The cache may lack a new partition.
-func (s *Server) findTarget(ctx context.Context, c *Call, topic kmsg.ProduceRequestTopic) (*metadata.Topic, error) {
-	t, err := c.FindTopic(ctx, topic.Topic, access.Write)
-	for _, p := range topic.Partitions {
-		if err == nil && p.Partition >= countShown(t) {
-			return s.ReadTopic(ctx, topic.Topic)
-		}
+func (p *produceCall) findTarget(ctx context.Context, topic topicWrites) (name string, t *metadata.Topic, err error) {
+	name = topic.key.name
+	if p.refusal != nil {
+		return name, nil, p.refusal
 	}
-	return t, err
-}
-
-func (s *Server) newImporter(ctx context.Context, c *Call) *records.Importer {
-	return &records.Importer{
-		Decoders: s.decoders, Borrow: c.borrow, Now: storage.Time(time.Now().UnixNano()),
-		Reserve: func(n int) error { return c.reserveOverlapped(ctx, n) },
+	if p.request.Version >= topicIDVersion {
+		name, err = p.NameTopic(ctx, topic.key.id)
 	}
+	if err = cmp.Or(p.checkServing(name), err); err != nil {
+		return name, nil, err
+	}
+	t, err = p.FindTopic(ctx, name, access.Write)
+	isUnknown := func(w *write) bool { return w.response.Partition >= countShown(t) }
+	if err == nil && slices.ContainsFunc(topic.writes, isUnknown) {
+		t, err = p.server.ReadTopic(ctx, name)
+	}
+	return name, t, err
 }
 
 // convertBatches converts and charges the writes that have no error yet.
-func (s *Server) convertBatches(ctx context.Context, c *Call, writes []*write) {
-	importer, scope := s.newImporter(ctx, c), c.Ticket.ProducerScope()
+func (p *produceCall) convertBatches(space *workspace, writes []*write) {
+	scope := p.Ticket.ProducerScope()
 	for _, w := range writes {
 		if w.err == nil {
 			layout := w.target.Partitions
-			w.convert(
-				importer,
-				records.Target{
-					Pinned:    layout.Count > 0,
-					Partition: w.response.Partition,
-					Epoch:     layout.Epoch,
-					Scope:     scope,
-				},
-			)
+			space.convert(w, records.Target{
+				Pinned: layout.Count > 0, Partition: w.response.Partition, Epoch: layout.Epoch, Scope: scope,
+			})
 		}
 	}
-	c.Ticket.Charge(importer.Decoded)
-	c.allowOverlap(len(writes), importer.Decoded)
+	p.finishConversion(space)
+	p.allowOverlap(len(writes))
 }
 
-func (w *write) convert(importer *records.Importer, to records.Target) {
-	if importer.Decoded > maxDecodedBytes {
-		w.err = admission.ErrBudget
-		return
-	}
-	w.batch, w.err = importer.Import(w.batch, to)
-	w.err = wrapBatchError(w.err)
+// finishConversion accounts for the batches in a workspace.
+func (p *produceCall) finishConversion(space *workspace) {
+	p.isSplit = p.isSplit || space.isFull
+	p.decoded += space.importer.Decoded
+	p.Ticket.Charge(p.decoded)
 }

@@ -53,7 +53,8 @@ func (w *write) destination() transaction.Destination {
 }
 
 // stageBatches stages the writes of a transactional Produce request that have no error yet.
-func (s *Server) stageBatches(ctx context.Context, c *Call, req *kmsg.ProduceRequest, all []*write) {
+func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []*write) {
+	s, req := p.server, p.request
 	var who transaction.Identity
 	writes := slices.DeleteFunc(slices.Clone(all), func(w *write) bool {
 		producer, epoch, ok := records.ReadTransactional(w.batch)
@@ -68,14 +69,14 @@ func (s *Server) stageBatches(ctx context.Context, c *Call, req *kmsg.ProduceReq
 	if len(writes) == 0 {
 		return
 	}
-	r, err := s.findTransaction(ctx, c, req, who, writes)
+	r, err := s.findTransaction(ctx, p.Call, req, who, writes)
 	if err == nil {
 		err = s.deps.Transactions.CheckRoom(&r)
 	}
 	if err == nil {
-		err = s.stageInto(ctx, c, &r, writes, len(all))
+		err = p.stageInto(ctx, space, &r, writes, len(all))
 	}
-	err = c.CodeTransaction(ctx, *req.TransactionID, err, kerr.InvalidProducerEpoch, kerr.NotEnoughReplicas)
+	err = p.CodeTransaction(ctx, *req.TransactionID, err, kerr.InvalidProducerEpoch, kerr.NotEnoughReplicas)
 	for _, w := range writes {
 		w.err = cmp.Or(w.err, err)
 	}
@@ -134,14 +135,17 @@ func (s *Server) isNearStaging(number int32) bool {
 }
 
 // stageInto lets the connection's next request overlap this one if it stages all its sent batches.
-func (s *Server) stageInto(ctx context.Context, c *Call, r *transaction.Record, all []*write, sent int) error {
-	importer := s.newImporter(ctx, c)
+func (p *produceCall) stageInto(
+	ctx context.Context, space *workspace, r *transaction.Record, all []*write, sent int,
+) error {
+	s := p.server
 	var writes []*write
 	var batches [][]byte
 	var headers []batch.Header
 	for _, w := range all {
 		producer := transaction.KafkaProducer(r.Producer, w.destination())
-		if w.convert(importer, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer}); w.err == nil {
+		space.convert(w, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer})
+		if w.err == nil {
 			w.err = s.deps.Produce.ValidateBatch(ctx, w.target, w.batch)
 		}
 		if w.err == nil {
@@ -149,12 +153,17 @@ func (s *Server) stageInto(ctx context.Context, c *Call, r *transaction.Record, 
 			writes, batches, headers = append(writes, w), append(batches, w.batch), append(headers, h)
 		}
 	}
-	if c.Ticket.Charge(importer.Decoded); len(batches) == sent {
-		c.allowOverlap(1, importer.Decoded)
+	p.finishConversion(space)
+	if len(batches) == sent {
+		p.allowOverlap(1)
 	}
 	// All staged batches of a connection stay in order, so they count as one partition.
-	results, err := s.deps.Transactions.Stage(ctx, batches, &batchOrder{overlap: &c.conn.overlap, request: c.turn})
-	_ = c.conn.overlap.awaitTurn(c.turn) // an estimate continues the previous one
+	order := batchOrder{overlap: &p.conn.overlap, request: p.turn}
+	results, err := s.deps.Transactions.Stage(ctx, batches, &order)
+	for _, w := range writes {
+		w.order = order
+	}
+	_ = p.conn.overlap.awaitTurn(p.turn) // an estimate continues the previous one
 	for i := range results {
 		if w := writes[i]; results[i].Err != nil {
 			w.err = results[i].Err

@@ -31,9 +31,9 @@ func (f Format) MaxExportBytes(h *batch.Header) int {
 	// lengths are signed, which can add a byte to a field of 63 bytes or more.
 	perRecord := 4 + 5 + 2 + 7
 	if f.AppendTime && h.Kind == batch.KindSparse { // each can have its own time, and so its own batch
-		perRecord += headerBytes
+		perRecord += HeaderBytes
 	}
-	return headerBytes + int(h.PlainBytes) + int(h.PlainBytes)/63 + perRecord*int(h.Stored())
+	return HeaderBytes + int(h.PlainBytes) + int(h.PlainBytes)/63 + perRecord*int(h.Stored())
 }
 
 // HasRecords reports whether Exporter.Append finds a record, or an error, from an offset on.
@@ -104,7 +104,7 @@ func (w *writer) add(offset int64, r *batch.Record) {
 	millis := toMillis(r.Time)
 	if w.count == 0 {
 		w.start, w.first, w.firstTime = len(w.out), offset, millis
-		w.out = append(w.out, make([]byte, headerBytes)...)
+		w.out = append(w.out, make([]byte, HeaderBytes)...)
 	}
 	w.count++
 	w.last, w.maxTime = offset, max(w.maxTime, millis)
@@ -138,7 +138,7 @@ func (w *writer) finish(attributes uint16) []byte {
 		return w.out
 	}
 	b, be := w.out[w.start:], binary.BigEndian
-	for i := range headerBytes {
+	for i := range HeaderBytes {
 		b[i] = 0xff // the leader epoch, producer, epoch and sequence stay -1
 	}
 	be.PutUint64(b, uint64(w.first))

@@ -76,7 +76,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 		return nil, invalid("a transactional batch needs a producer ID, and a request with its transactional ID")
 	}
 	be, codec := binary.BigEndian, b[offAttributes+1]&codecMask
-	payload, err := im.decompress(codec, b[headerBytes:])
+	payload, err := im.decompress(codec, b[HeaderBytes:])
 	if err != nil {
 		return nil, err
 	}
@@ -143,7 +143,7 @@ func checkHeader(b []byte) error {
 	if len(b) > offMagic && b[offMagic] < magic {
 		return ErrOldFormat
 	}
-	if len(b) < headerBytes {
+	if len(b) < HeaderBytes {
 		return ErrChecksum
 	}
 	be := binary.BigEndian

@@ -24,8 +24,10 @@ const (
 	offEpoch       = 51
 	offSequence    = 53
 	offCount       = 57
-	headerBytes    = 61
 )
+
+// HeaderBytes is what a Kafka batch has before its records.
+const HeaderBytes = 61
 
 // The attributes of a Kafka batch.
 const (
@@ -54,7 +56,15 @@ func invalid(text string) error { return fmt.Errorf("%s: %w", text, storage.ErrI
 
 // IsIdempotent reports whether a Kafka batch names a producer. The batch need not be valid.
 func IsIdempotent(b []byte) bool {
-	return len(b) >= headerBytes && int64(binary.BigEndian.Uint64(b[offProducer:])) >= 0
+	return len(b) >= HeaderBytes && int64(binary.BigEndian.Uint64(b[offProducer:])) >= 0
+}
+
+// ReadSequence returns the place of a batch among those of its producer. The batch must pass
+// IsIdempotent, but need not be valid.
+func ReadSequence(b []byte) (producer int64, epoch int16, sequence, count int32) {
+	be := binary.BigEndian
+	return int64(be.Uint64(b[offProducer:])), int16(be.Uint16(b[offEpoch:])),
+		int32(be.Uint32(b[offSequence:])), int32(be.Uint32(b[offCount:]))
 }
 
 // ReadTransactional returns the producer of a Kafka batch, if the batch belongs to a transaction.

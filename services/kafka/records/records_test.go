@@ -43,7 +43,7 @@ func encode(producer int64, all ...kmsg.Record) []byte {
 }
 
 func seal(b []byte) []byte {
-	if len(b) >= headerBytes {
+	if len(b) >= HeaderBytes {
 		binary.BigEndian.PutUint32(b[8:], uint32(len(b)-12))
 		binary.BigEndian.PutUint32(b[17:], crc32.Checksum(b[21:], castagnoli))
 	}
@@ -59,13 +59,13 @@ func set(b []byte, at int, value byte) []byte {
 // compressAll returns a batch in each codec, and in Java's framing of Snappy.
 func compressAll(b []byte) (out [][]byte) {
 	add := func(data []byte, codec kgo.CompressionCodecType) {
-		out = append(out, seal(append(set(b[:headerBytes], 22, byte(codec)), data...)))
+		out = append(out, seal(append(set(b[:HeaderBytes], 22, byte(codec)), data...)))
 	}
 	for _, codec := range []kgo.CompressionCodec{kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression()} {
 		c, _ := kgo.DefaultCompressor(codec)
-		add(c.Compress(new(bytes.Buffer), b[headerBytes:]))
+		add(c.Compress(new(bytes.Buffer), b[HeaderBytes:]))
 	}
-	add(xerial.Encode(nil, b[headerBytes:]), kgo.CodecSnappy)
+	add(xerial.Encode(nil, b[HeaderBytes:]), kgo.CodecSnappy)
 	return out
 }
 

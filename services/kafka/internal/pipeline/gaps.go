@@ -1,0 +1,81 @@
+package pipeline
+
+// MaxGaps limits the memory of Gaps.
+const MaxGaps = 1024
+
+// sequenceMask is the highest sequence. The next one is 0.
+const sequenceMask = 1<<31 - 1
+
+// Stream identifies the batches that an idempotent producer numbers consecutively.
+type Stream struct {
+	Producer int64
+	// Topic is a hash of the name or ID in the request, because the topic's lookup can fail too.
+	Topic     uint64
+	Partition int32
+}
+
+// Batch is the place of a batch in its stream.
+type Batch struct {
+	Stream
+	Epoch             int16
+	Sequence, Records int32
+}
+
+// Verdict says whether a batch may be appended.
+type Verdict uint8
+
+const (
+	// Proceed means that the batch overtakes no failed batch of its connection.
+	Proceed Verdict = iota
+	// Retry means that an earlier batch has failed, and may still be missing.
+	Retry
+	// OutOfOrder means that the batch directly follows one that was refused with a final error.
+	OutOfOrder
+)
+
+// Gaps keeps the batches that a producer has in flight from overtaking a failed one (INV-W10). The
+// primary cannot always do that: it may not know the producer, and a range of an elastic topic sees
+// only some sequences. The zero value is empty.
+//
+// Once a producer learns of the failure, it starts a new epoch, or goes back to its oldest
+// unacknowledged batch. Either ends the gap. That batch need not be the one that failed first,
+// which another broker may have stored meanwhile.
+type Gaps struct{ newest map[Stream]failure }
+
+type failure struct {
+	epoch             int16
+	sequence, records int32
+	final             bool
+}
+
+// Check decides about the next batch of the connection. Unless the batch is then stored, Fail must
+// be called before the next one is checked.
+func (g *Gaps) Check(b Batch) Verdict {
+	failed, found := g.newest[b.Stream]
+	if !found {
+		return Proceed
+	}
+	ahead := (b.Sequence - failed.sequence) & sequenceMask
+	wentBack := ahead == 0 || ahead > sequenceMask/2
+	switch {
+	case wentBack || b.Epoch != failed.epoch:
+		delete(g.newest, b.Stream)
+		return Proceed
+	case failed.final && ahead == failed.records:
+		return OutOfOrder
+	}
+	return Retry
+}
+
+// Fail records that a batch has failed, with a final or a retryable error. It returns false if
+// there is no room for that, and the connection must end instead.
+func (g *Gaps) Fail(b Batch, final bool) bool {
+	if _, found := g.newest[b.Stream]; !found && len(g.newest) == MaxGaps {
+		return false
+	}
+	if g.newest == nil {
+		g.newest = map[Stream]failure{}
+	}
+	g.newest[b.Stream] = failure{b.Epoch, b.Sequence, b.Records, final}
+	return true
+}

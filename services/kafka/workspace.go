@@ -1,0 +1,80 @@
+package kafka
+
+import (
+	"errors"
+	"time"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/kafka/records"
+	"github.com/malachilog/malachi/storage"
+)
+
+// maxBatchWorkspace bounds the memory for converting one batch: two buffers to decompress it, and
+// two copies in which its records can grow.
+const maxBatchWorkspace = 4*storage.MaxBatchBytes + 2<<20
+
+// errPostponed marks a write that needs the next workspace. It never reaches a client.
+var errPostponed = errors.New("the workspace is full")
+
+// workspace is the memory of the converted batches that are appended together. It never waits to
+// grow, because requests that each held a part of theirs would wait for each other. It postpones
+// the remaining batches instead.
+type workspace struct {
+	ticket   *admission.Ticket
+	importer records.Importer
+	reserved int
+	releases []func()
+
+	isFull bool
+	// wanted is what the first postponed batch is known to need.
+	wanted int
+}
+
+func (s *Server) newWorkspace(ticket *admission.Ticket) *workspace {
+	space := &workspace{ticket: ticket}
+	space.importer = records.Importer{
+		Decoders: s.decoders, Reserve: space.reserve, Borrow: space.borrow, Now: storage.Time(time.Now().UnixNano()),
+	}
+	return space
+}
+
+func (s *workspace) reserve(n int) error {
+	s.wanted += n
+	if !s.ticket.TryReserve(n, 0) {
+		return errPostponed
+	}
+	s.reserved += n
+	return nil
+}
+
+func (s *workspace) borrow(n int) []byte {
+	b, release := admission.Borrow(n)
+	s.releases = append(s.releases, release)
+	return b
+}
+
+// convert replaces the batch of a write with its stored form, or sets its error.
+func (s *workspace) convert(w *write, to records.Target) {
+	decoded := s.importer.Decoded
+	if s.isFull || decoded >= portionBytes {
+		s.isFull = true
+		w.err = errPostponed
+		return
+	}
+	converted, err := s.importer.Import(w.batch, to)
+	if errors.Is(err, errPostponed) {
+		s.isFull = true
+		s.importer.Decoded = decoded // the batch is charged only once
+		w.err = errPostponed
+		return
+	}
+	s.wanted = 0
+	w.batch, w.err = converted, wrapBatchError(err)
+}
+
+func (s *workspace) release() {
+	for _, release := range s.releases {
+		release()
+	}
+	s.ticket.Release(s.reserved)
+}
