@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -41,7 +41,7 @@ func (s *Service) GetClusterStatus(
 	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
 	e.Transactions, e.Now = s.deps.Examiner.Transactions(), now()
-	var calls errgroup.Group // in an outage, each call uses up its timeout
+	var calls each.ErrGroup // in an outage, each call uses up its timeout
 	calls.Go(func() (err error) {
 		e.Status, err = s.describeCluster(ctx, nil)
 		return err

@@ -13,6 +13,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -146,7 +147,7 @@ func (cv *ClusterView) AllBlocked(
 	var mu sync.Mutex // guards blocked and answered
 	// Concurrently, because one silent broker uses up the whole timeout.
 	var led map[uint32]bool
-	var quorums sync.WaitGroup
+	var quorums each.Group
 	quorums.Go(func() { led = cv.probeShardQuorums(ctx) })
 	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
 		part, err := fetchBlocked(ctx, c)
@@ -195,7 +196,7 @@ func fetchBlocked(ctx context.Context, c *connect.Client) (map[storage.RangeID]s
 
 // callLivePeers calls f concurrently for every other online broker, and waits for all calls.
 func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) {
-	var group sync.WaitGroup
+	var group each.Group
 	defer group.Wait()
 	for _, id := range cv.deps.LivePeers() {
 		if c, err := cv.deps.Peers.Client(id); err == nil {
@@ -218,7 +219,7 @@ func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
 // probeShardQuorums returns the shards on which a linearizable read succeeds.
 func (cv *ClusterView) probeShardQuorums(ctx context.Context) map[uint32]bool {
 	var mu sync.Mutex
-	var group sync.WaitGroup
+	var group each.Group
 	out := map[uint32]bool{}
 	for _, v := range cv.deps.ControlPlane.Vnodes() {
 		group.Go(func() {

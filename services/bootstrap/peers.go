@@ -13,6 +13,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -98,7 +99,7 @@ func (n *Node) callAllPeers(
 	slices.Sort(addresses)
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
-	var group sync.WaitGroup
+	var group each.Group
 	defer group.Wait()
 	for _, at := range slices.Compact(addresses) {
 		if at != self && at != "" {

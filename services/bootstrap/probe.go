@@ -3,10 +3,10 @@ package bootstrap
 import (
 	"bytes"
 	"context"
-	"sync"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/rpc"
@@ -20,7 +20,7 @@ func FindRunning(
 	ctx context.Context, dial machine.DialFunc, peers *rpc.Peers, cluster storage.ClusterID, brokers []root.Broker,
 ) (running, unidentified []root.Broker) {
 	responds, listens := make([]bool, len(brokers)), make([]bool, len(brokers))
-	var calls sync.WaitGroup
+	var calls each.Group
 	for i, b := range brokers {
 		at := b.Addresses["rpc"]
 		if at == "" {

@@ -19,6 +19,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/admission"
@@ -118,6 +119,8 @@ type Broker struct {
 	net          network
 	frontend     frontend
 
+	supervisor *jobs.Supervisor
+
 	// Goroutines that start before Run: the listeners and gossip.
 	background     *errgroup.Group
 	backgroundCtx  context.Context
@@ -174,7 +177,8 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 			err = errors.Join(err, b.close())
 		}
 	}()
-	b.background, b.backgroundCtx = errgroup.WithContext(context.Background())
+	b.supervisor = b.newSupervisor()
+	b.background, b.backgroundCtx = errgroup.WithContext(b.supervisor.Attach(context.Background()))
 	b.backgroundCtx, b.stopBackground = context.WithCancel(b.backgroundCtx)
 	b.net.cfg = b.cfg
 	b.net.sockets = deps.Network

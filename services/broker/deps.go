@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/broker/heaptrim"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/membership"
@@ -24,6 +25,8 @@ type Deps struct {
 	Buckets bucketurl.Opener
 	// TrimHeap has the contract of heaptrim.Run, which acts on the whole process.
 	TrimHeap func(ctx context.Context, appended func() uint64)
+	// InterceptJob is for tests that inject panics. In other tests, a job's panic ends the process.
+	InterceptJob jobs.Interceptor
 }
 
 // WithDefaults returns the effective collaborators.

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/health"
 	"github.com/malachilog/malachi/services/placement"
@@ -39,13 +39,13 @@ func (b *Broker) newMonitor() *monitor {
 }
 
 func (b *Broker) monitorHealth(ctx context.Context) {
-	var disks sync.WaitGroup
-	defer disks.Wait()
-	disks.Go(func() { b.health.data.Run(ctx, b.deps.Disks, b.cfg.Data) })
+	var loops jobs.Group
+	loops.Start(ctx, "disk-probes", func(ctx context.Context) { b.health.data.Run(ctx, b.deps.Disks, b.cfg.Data) })
 	if dir := b.cfg.RaftPath(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
-		disks.Go(func() { b.health.raft.Run(ctx, b.deps.Disks, dir) })
+		loops.Start(ctx, "disk-probes", func(ctx context.Context) { b.health.raft.Run(ctx, b.deps.Disks, dir) })
 	}
-	b.health.Run(ctx)
+	loops.Start(ctx, "broker-probes", b.health.Run)
+	loops.Wait()
 }
 
 // listPeers returns the other registered brokers.

@@ -58,7 +58,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 		cfg.MutualTLS = &b.cfg.TLS
 	}
 	n.peers = rpc.NewPeers(b.rpcAddress, n.peerTransport())
-	b.background.Go(func() error { return n.dialer.Run(b.backgroundCtx) })
+	b.startEarlyJob("dns-check", n.dialer.Run)
 	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
 		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.advertisedAddresses,
 		Network: b.deps.Network, Buckets: b.deps.Buckets,
@@ -111,12 +111,14 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
 	}
-	b.background.Go(func() error { return b.members.Run(b.backgroundCtx) })
+	b.startEarlyJob("gossip", b.members.Run)
 	if n.keys != nil {
-		b.background.Go(func() error { return n.keys.Run(b.backgroundCtx, b.members.SetKeys) })
+		b.startEarlyJob("gossip-key-reload", func(ctx context.Context) error {
+			return n.keys.Run(ctx, b.members.SetKeys)
+		})
 	}
 	if n.source != nil {
-		b.background.Go(func() error { return n.source.Run(b.backgroundCtx) })
+		b.startEarlyJob("certificate-reload", n.source.Run)
 	}
 	return nil
 }
@@ -199,8 +201,8 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.background.Go(func() error { return b.presence.Run(b.backgroundCtx) })
-	b.background.Go(b.gossipStorageState)
+	b.startEarlyJob("presence-probes", b.presence.Run)
+	b.startEarlyJob("storage-state-gossip", b.gossipStorageState)
 	b.node.StartAdmitting(b.cp)
 	if err := b.cp.Register(ctx, b.boot, m.Proof, b.advertisedAddresses()); err != nil {
 		return err

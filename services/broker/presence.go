@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"context"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -33,12 +34,12 @@ func (b *Broker) newPresence() *membership.Presence {
 }
 
 // gossipStorageState publishes changes of this broker's storage state.
-func (b *Broker) gossipStorageState() error {
+func (b *Broker) gossipStorageState(ctx context.Context) error {
 	look := time.NewTicker(time.Second)
 	defer look.Stop()
 	for {
 		select {
-		case <-b.backgroundCtx.Done():
+		case <-ctx.Done():
 			return nil
 		case <-look.C:
 		}
@@ -49,7 +50,7 @@ func (b *Broker) gossipStorageState() error {
 		}
 		b.meta.State = state
 		if err := b.members.Update(b.meta); err != nil {
-			b.log.Warn("failed to gossip the storage state", "state", state, "error", err)
+			b.log.WarnContext(ctx, "failed to gossip the storage state", "state", state, "error", err)
 		}
 	}
 }

@@ -3,9 +3,9 @@ package controlplane
 import (
 	"context"
 	"fmt"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -22,14 +22,16 @@ const (
 // Knowing a leader proves less: a non-voting replica never forgets its leader,
 // and neither does one whose disk hangs.
 func (c *Core) monitorContact(ctx context.Context) {
-	var probes sync.WaitGroup
+	var probes jobs.Group
 	defer probes.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
 	probed, epoch := map[*vnodeReplica]bool{}, time.Now()
 	for pause.For(ctx, contactInterval) == nil {
 		for _, r := range c.routes.Load().vnodes {
 			if r.started.Load() && !probed[r] {
 				probed[r] = true
-				probes.Go(func() { c.probeLeader(ctx, r, epoch) })
+				probes.Start(ctx, "shard-probes", func(ctx context.Context) { c.probeLeader(ctx, r, epoch) })
 			}
 		}
 	}

@@ -13,8 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -198,33 +197,27 @@ func (d Deps) withDefaults() Deps {
 // storage.ErrNewerFormat if a replica stopped at an unsupported feature level. All calls then fail,
 // and the process must exit with code 78.
 func (c *Core) Run(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return c.Reconciler.Run(ctx) })
-	g.Go(func() error { return c.awaitVnodesLoop(ctx) })
-	loops := []func(context.Context){c.monitorContact, c.host.Reserve.Run, c.followRing}
+	var loops jobs.Group
+	defer loops.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	loops.Start(ctx, "raft-membership", c.Reconciler.membershipLoop)
+	loops.Start(ctx, "raft-rejoin", c.Reconciler.rejoinLoop)
+	loops.Start(ctx, "raft-disk-reserve", c.host.Reserve.Run)
+	loops.Start(ctx, "shard-catch-up", c.awaitVnodesLoop)
+	loops.Start(ctx, "shard-probes", c.monitorContact)
+	loops.Start(ctx, "shard-replicas", c.followRing)
 	if !c.deps.manualSplits {
-		loops = append(loops, c.Splitter.Run)
+		loops.Start(ctx, "shard-split", c.Splitter.Run)
 	}
-	for _, loop := range loops {
-		g.Go(func() error {
-			loop(ctx)
-			return nil
-		})
+	select {
+	case <-ctx.Done():
+		return nil
+	case <-c.closed:
+		return nil
+	case <-c.stopped:
+		return c.stopErr
 	}
-	g.Go(func() error {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-c.closed:
-			return errClosed // ends the loop too
-		case <-c.stopped:
-			return c.stopErr
-		}
-	})
-	if err := g.Wait(); !errors.Is(err, errClosed) {
-		return err
-	}
-	return nil
 }
 
 var errClosed = errors.New("closed")

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -22,7 +23,9 @@ func (c ConsumerGroups) ExpireGroups(ctx context.Context) error {
 		}
 		view := r.view.Load()
 		for t := range view.Topics {
-			if err := c.expireTopicGroups(ctx, view, t); err != nil {
+			var err error
+			jobs.Try(ctx, jobs.Topic(t.UID), func() { err = c.expireTopicGroups(ctx, view, t) })
+			if err != nil {
 				return fmt.Errorf("expire consumer groups of topic %s: %w", t.Name, err)
 			}
 		}

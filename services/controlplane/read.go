@@ -6,8 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -71,7 +70,7 @@ func (c *Core) readVnodes(ctx context.Context) ([]*metadata.View, error) {
 		return c.registered.Load() && !c.replicaOf(v).started.Load()
 	})
 	views := make([]*metadata.View, len(vnodes))
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := each.WithContext(ctx)
 	for i, vnode := range vnodes {
 		g.Go(func() (err error) {
 			views[i], err = c.ReadVnode(ctx, vnode)

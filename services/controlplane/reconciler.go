@@ -1,7 +1,6 @@
 package controlplane
 
 import (
-	"context"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -26,9 +25,6 @@ type Reconciler struct {
 	askedAt time.Time     // when peers were last asked for this broker's replica numbers
 	askWait time.Duration // delay before they are asked again
 }
-
-// Run reconciles until ctx is done or the node stops.
-func (rc *Reconciler) Run(ctx context.Context) error { return rc.WithRejoin(ctx, rc.membershipLoop) }
 
 // Invalidate notes that the members or the leader of a group may have changed. It does not block.
 func (rc *Reconciler) Invalidate(shard uint64) { rc.groups.markDirty(shard) }

@@ -7,8 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -33,7 +32,7 @@ const (
 )
 
 // membershipLoop reconciles all groups after every change, and periodically.
-func (rc *Reconciler) membershipLoop(ctx context.Context) error {
+func (rc *Reconciler) membershipLoop(ctx context.Context) {
 	rootChanged, done := rc.core.roots.Wait()
 	defer done()
 	woken, done := rc.groups.wake.Wait()
@@ -43,9 +42,9 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-rc.core.stopped:
-			return nil
+			return
 		case <-rootChanged:
 		case <-woken:
 		case <-t.C:
@@ -66,7 +65,7 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	}
 	rc.syncLeaders()
 	var retry sync.Map
-	var g errgroup.Group
+	var g each.ErrGroup
 	g.SetLimit(4)
 	for _, r := range rc.core.listReplicas() {
 		g.Go(func() error {
@@ -217,7 +216,7 @@ func (rc *Reconciler) probeMembers(
 	ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 	defer cancel()
 	var mu sync.Mutex
-	var group sync.WaitGroup
+	var group each.Group
 	running := map[voters.Replica]bool{}
 	for _, r := range slices.Concat(ms.Voters, ms.Followers) {
 		if r.Broker == rc.core.id.Broker {

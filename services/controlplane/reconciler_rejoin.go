@@ -9,8 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/voters"
@@ -58,7 +57,7 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 // ReadAllMembers reads the members of all groups concurrently. Groups without a quorum are omitted.
 func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Members {
 	var mu sync.Mutex
-	var group sync.WaitGroup
+	var group each.Group
 	out := map[uint64]voters.Members{}
 	for _, r := range rc.core.listReplicas() {
 		group.Go(func() {
@@ -98,7 +97,7 @@ func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) 
 func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var beside sync.WaitGroup
+	var beside each.Group
 	defer beside.Wait()
 	defer cancel()
 	beside.Go(func() { rc.rejoinLoop(ctx) })
@@ -227,7 +226,7 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 	rc.askWait = 0
 	ctx, cancel := rc.core.host.WithCommandTimeout(ctx)
 	defer cancel()
-	var g errgroup.Group
+	var g each.ErrGroup
 	for shard, was := range old {
 		g.Go(func() error {
 			rc.rejoining.Store(shard, true)
@@ -283,7 +282,7 @@ func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 // never recreated empty.
 func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var mu sync.Mutex
-	var group sync.WaitGroup
+	var group each.Group
 	complete := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
 		own, later := rc.core.host.Numbers.Override(shard)

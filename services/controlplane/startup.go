@@ -8,8 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -195,7 +194,7 @@ const startupElections = 10
 // awaitVnodes waits until all shards are readable, and then reports this broker as ready.
 func (c *Core) awaitVnodes(ctx context.Context) error {
 	st := c.root.state.Load()
-	g, all := errgroup.WithContext(ctx)
+	g, all := each.WithContext(ctx)
 	for _, r := range c.routes.Load().vnodes {
 		i := slices.IndexFunc(st.Ring.Vnodes, func(v root.Vnode) bool { return v.ID == r.vnode })
 		// A split that is preparing may never get a quorum, and must not delay this broker.
@@ -240,15 +239,15 @@ func (c *Core) settleVnode(ctx context.Context, st *root.State, rec root.Vnode, 
 }
 
 // awaitVnodesLoop keeps waiting for the shards that had no quorum during Register.
-func (c *Core) awaitVnodesLoop(ctx context.Context) error {
+func (c *Core) awaitVnodesLoop(ctx context.Context) {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-c.stopped:
-			return nil
+			return
 		case <-t.C:
 		}
 		if !c.registered.Load() { // awaitVnodes writes files, so it must not overlap with Register

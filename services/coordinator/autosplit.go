@@ -23,7 +23,7 @@ func (c *Coordinator) splitThresholds(topic storage.TopicUID) (r autosplit.Rates
 
 // startAutoSplit splits a range that is too busy, in the background.
 func (c *Coordinator) startAutoSplit(id storage.RangeID) {
-	c.spawnOne("split "+id.String(), func(ctx context.Context) {
+	c.spawnOne(id.Topic, "split "+id.String(), func(ctx context.Context) {
 		t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Topic)
 		if !ok {
 			return

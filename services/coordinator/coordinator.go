@@ -25,9 +25,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -166,7 +166,7 @@ type Coordinator struct {
 	sealFailed   atomic.Bool // a background seal has left its segment open since the last full pass
 
 	mu          sync.Mutex
-	group       *errgroup.Group // of Run; nil before it
+	group       *jobs.Group     // of Run; nil before it
 	ctx         context.Context // of Run
 	blocked     map[storage.RangeID]string
 	busy        map[string]bool                   // names of the running spawnOne tasks
@@ -215,17 +215,17 @@ func New(cfg Config, deps Deps) *Coordinator {
 
 // Run runs the loops until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
-	g, ctx := c.startGroup(ctx)
+	g := c.startGroup(ctx)
 	close(c.running)
-	g.Go(func() error { c.reconcileLoop(ctx); return nil })
-	g.Go(func() error { c.rollLoop(ctx); return nil })
-	g.Go(func() error {
+	g.Start(ctx, "segment-reconciliation", c.reconcileLoop)
+	g.Start(ctx, "segment-roll", c.rollLoop)
+	g.Start(ctx, "automatic-split", func(ctx context.Context) {
 		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{
 			Traffic: c.deps.Local.Traffic, Rates: c.splitThresholds, Split: c.startAutoSplit, Now: c.deps.Now,
 		}).Run(ctx)
-		return nil
 	})
-	return g.Wait()
+	g.Wait()
+	return nil
 }
 
 // Running returns a channel that is closed once Run has begun. Until then, seals and splits fail
@@ -234,22 +234,22 @@ func (c *Coordinator) Running() <-chan struct{} { return c.running }
 
 // startGroup enables spawn until ctx is done. One goroutine stays in the group until spawn is
 // disabled, so that nothing is added to an empty group during Wait.
-func (c *Coordinator) startGroup(ctx context.Context) (*errgroup.Group, context.Context) {
-	g, ctx := errgroup.WithContext(ctx)
+func (c *Coordinator) startGroup(ctx context.Context) *jobs.Group {
+	g := new(jobs.Group)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.group, c.ctx = g, ctx
-	g.Go(func() error {
+	c.group, c.ctx = g, jobs.WithName(ctx, "segment-change")
+	g.Go(ctx, func() {
 		<-ctx.Done()
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.group = nil
-		return nil
 	})
-	return g, ctx
+	return g
 }
 
-// spawn runs f in a goroutine owned by Run. It returns false if Run is not active.
+// spawn runs f in a goroutine owned by Run. It returns false if Run is not active. A panic of f is
+// recovered, so f must send any result that is awaited in a deferred call.
 func (c *Coordinator) spawn(f func(ctx context.Context)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -257,12 +257,12 @@ func (c *Coordinator) spawn(f func(ctx context.Context)) bool {
 		return false
 	}
 	ctx := c.ctx
-	c.group.Go(func() error { f(ctx); return nil })
+	c.group.Go(ctx, func() { f(ctx) })
 	return true
 }
 
 // spawnOne is like spawn, but does nothing if a task with that name is running.
-func (c *Coordinator) spawnOne(name string, f func(ctx context.Context)) {
+func (c *Coordinator) spawnOne(uid storage.TopicUID, name string, f func(ctx context.Context)) {
 	c.mu.Lock()
 	busy := c.busy[name]
 	c.busy[name] = true
@@ -277,7 +277,9 @@ func (c *Coordinator) spawnOne(name string, f func(ctx context.Context)) {
 	}
 	if !c.spawn(func(ctx context.Context) {
 		defer end()
-		f(ctx)
+		if !jobs.Try(ctx, jobs.Subject{Topic: uid, Name: name}, func() { f(ctx) }) {
+			c.sealFailed.Store(true) // the next pass starts the task again
+		}
 	}) {
 		end()
 	}

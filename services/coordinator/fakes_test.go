@@ -30,12 +30,10 @@ func newWorld(t testing.TB, ids ...storage.BrokerID) *world {
 func (w *world) coordinator() *Coordinator {
 	c := New(Config{Self: w.Self, Boot: 1}, w.deps())
 	ctx, cancel := context.WithCancel(context.WithoutCancel(w.T.Context()))
-	g, _ := c.startGroup(ctx)
+	g := c.startGroup(ctx)
 	w.T.Cleanup(func() {
 		cancel()
-		if err := g.Wait(); err != nil {
-			w.T.Error(err)
-		}
+		g.Wait()
 	})
 	return c
 }

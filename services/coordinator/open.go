@@ -8,8 +8,9 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -34,13 +35,14 @@ const (
 // ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none,
 // and replaces one that can no longer be served.
 func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
-	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
+	ch := c.once.DoChan("head "+id.String(), panics.AsError(func() (any, error) {
 		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
 		defer cancel()
 		return c.openOrReplaceSegment(work, id)
-	})
+	}))
 	select {
 	case r := <-ch:
+		panics.Raise(r.Err)
 		if r.Err != nil {
 			return nil, r.Err
 		}
@@ -193,7 +195,11 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	o := wire.Open{Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot()}
 	answers := make(chan openResult, len(seg.Replicas))
 	for _, b := range seg.Replicas[1:] {
-		if !c.spawn(func(ctx context.Context) { answers <- openResult{b, c.openReplica(ctx, b, o)} }) {
+		if !c.spawn(func(ctx context.Context) {
+			err := jobs.ErrPanicked
+			defer func() { answers <- openResult{b, err} }()
+			err = c.openReplica(ctx, b, o)
+		}) {
 			return "", storage.ErrClosed
 		}
 	}
@@ -308,7 +314,7 @@ func (c *Coordinator) addLateOpen(b storage.BrokerID, id storage.SegmentID, o wi
 	if first {
 		c.spawn(func(ctx context.Context) {
 			for more := true; more && pause.For(ctx, openRetryDelay) == nil; {
-				more = c.retryLateOpens(ctx, b)
+				jobs.Guard(ctx, func() { more = c.retryLateOpens(ctx, b) })
 			}
 		})
 	}
@@ -326,7 +332,7 @@ func (c *Coordinator) retryLateOpens(ctx context.Context, b storage.BrokerID) (m
 		delete(c.lateOpens[b], id)
 	}
 	absent := c.brokersByID()[b].Absent
-	calls, failed := errgroup.WithContext(ctx)
+	calls, failed := each.WithContext(ctx)
 	calls.SetLimit(maxLateOpens)
 	for id, o := range opens {
 		if !c.stillOpen(id) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -49,10 +50,10 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-all.C:
-			c.reconcileUnlessSteady(&steady)
+			c.reconcileUnlessSteady(ctx, &steady)
 			c.sealLog.summarize(ctx, c.log)
 		case <-w.C():
-			if c.reconcileChanges(w.Take()) {
+			if c.reconcileChanges(ctx, w.Take()) {
 				steady = steadyState{}
 			}
 		}
@@ -61,10 +62,10 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 
 // reconcileChanges reconciles the topics and ranges that changed. It reports whether work is
 // left.
-func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
+func (c *Coordinator) reconcileChanges(ctx context.Context, changes watch.Changes) (busy bool) {
 	c.noteChange(0)
 	if changes.All {
-		return c.reconcileAll()
+		return c.reconcileAll(ctx)
 	}
 	brokers := c.brokersByID()
 	for _, uid := range changes.Topics {
@@ -72,22 +73,33 @@ func (c *Coordinator) reconcileChanges(changes watch.Changes) (busy bool) {
 		if !ok || !c.isCoordinatorOf(uid) {
 			continue
 		}
-		if changes.Segments[uid] == nil || t.State != metadata.TopicActive {
-			busy = c.reconcileTopic(t, brokers) || busy
-			continue
-		}
-		for _, id := range changes.Segments[uid] {
-			if r := t.Range(id.Range); r != nil && r.Open != nil && r.Open.ID == id {
-				busy = c.reconcileRange(r, brokers) || busy
-			}
-		}
+		busy = c.tryReconcile(ctx, t, changes.Segments[uid], brokers) || busy
 	}
 	return busy
 }
 
+// tryReconcile reconciles the ranges of the changed segments, or the whole topic if changed is nil.
+// It reports whether work is left, which it is after a panic.
+func (c *Coordinator) tryReconcile(
+	ctx context.Context, t *metadata.Topic, changed []storage.SegmentID, brokers map[storage.BrokerID]placement.Broker,
+) (busy bool) {
+	returned := jobs.Try(ctx, jobs.Topic(t.UID), func() {
+		if changed == nil || t.State != metadata.TopicActive {
+			busy = c.reconcileTopic(t, brokers)
+			return
+		}
+		for _, id := range changed {
+			if r := t.Range(id.Range); r != nil && r.Open != nil && r.Open.ID == id {
+				busy = c.reconcileRange(r, brokers) || busy
+			}
+		}
+	})
+	return busy || !returned
+}
+
 // reconcileUnlessSteady reconciles all topics, unless the brokers and the root state are unchanged,
 // and no work has been left in the last pass or since. A seal in progress needs no further pass.
-func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
+func (c *Coordinator) reconcileUnlessSteady(ctx context.Context, last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
 	same := func(a, b placement.Broker) bool {
 		return reflect.DeepEqual(a, b) && int64(a.SettledAt) <= last.at.UnixNano()
@@ -98,7 +110,7 @@ func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 		return
 	}
 	*last = now
-	if busy := c.reconcileAll(); c.rollToLeaders(now.brokers) || busy {
+	if busy := c.reconcileAll(ctx); c.rollToLeaders(now.brokers) || busy {
 		*last = steadyState{}
 	}
 }
@@ -123,7 +135,7 @@ func (c *Coordinator) choosePassInterval(last time.Time) time.Duration {
 }
 
 // reconcileAll reports whether work is left.
-func (c *Coordinator) reconcileAll() (busy bool) {
+func (c *Coordinator) reconcileAll(ctx context.Context) (busy bool) {
 	cp, brokers := c.deps.ControlPlane, c.brokersByID()
 	c.retryUnconfirmed()
 	for _, v := range cp.Vnodes() {
@@ -131,10 +143,10 @@ func (c *Coordinator) reconcileAll() (busy bool) {
 			continue
 		}
 		for _, t := range cp.CachedTopics(v) {
-			busy = c.reconcileTopic(t, brokers) || busy
+			busy = c.tryReconcile(ctx, t, nil, brokers) || busy
 		}
 		for _, t := range cp.CachedDeleting(v) {
-			busy = c.reconcileTopic(t, brokers) || busy
+			busy = c.tryReconcile(ctx, t, nil, brokers) || busy
 		}
 	}
 	return busy
@@ -210,7 +222,7 @@ func (c *Coordinator) findSealReason(
 
 // startOpen opens a segment for a range in the background, unless that is in progress.
 func (c *Coordinator) startOpen(id storage.RangeID) {
-	c.spawnOne("head "+id.String(), func(ctx context.Context) {
+	c.spawnOne(id.Topic, "head "+id.String(), func(ctx context.Context) {
 		select { // any number of topics can be created concurrently
 		case c.eagerOpens <- struct{}{}:
 		case <-ctx.Done():
@@ -242,7 +254,7 @@ func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 }
 
 func (c *Coordinator) startSealIf(id storage.SegmentID, why replication.Reason, needed func() bool) {
-	c.spawnOne("pass "+id.String(), func(ctx context.Context) {
+	c.spawnOne(id.Range.Topic, "pass "+id.String(), func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // the next reconcile restarts a blocked seal
 		defer cancel()
 		c.awaitReplacement(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
@@ -267,13 +279,13 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 		case <-next.C:
 		case <-c.deps.Local.Full():
 		}
-		next.Reset(c.rollDueSegments())
+		next.Reset(c.rollDueSegments(ctx))
 	}
 }
 
 // rollDueSegments returns the delay before the next check. While nothing is due, it grows with the
 // number of segments, up to maxRollDelay. A segment that fills up does not wait for it.
-func (c *Coordinator) rollDueSegments() time.Duration {
+func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 	now, serving := c.deps.Now(), c.deps.Local.Serving()
 	wait := min(time.Duration(len(serving))*rollDelayPerSegment, maxRollDelay)
 	leastBytes, leastAge := findLowestLimits(c.deps.ControlPlane.CachedState())
@@ -285,17 +297,19 @@ func (c *Coordinator) rollDueSegments() time.Duration {
 		if !ok {
 			continue
 		}
-		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
-		left := policy.SegmentMaxAge - now.Sub(l.Opened)
-		switch {
-		case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
-			c.RequestSeal(l.Segment, replication.ReasonSize)
-			wait = 0
-		case policy.SegmentMaxAge > 0:
-			if wait = min(wait, left); left <= 0 {
-				c.RequestSeal(l.Segment, replication.ReasonAge)
+		jobs.Try(ctx, jobs.Topic(t.UID), func() {
+			policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
+			left := policy.SegmentMaxAge - now.Sub(l.Opened)
+			switch {
+			case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
+				c.RequestSeal(l.Segment, replication.ReasonSize)
+				wait = 0
+			case policy.SegmentMaxAge > 0:
+				if wait = min(wait, left); left <= 0 {
+					c.RequestSeal(l.Segment, replication.ReasonAge)
+				}
 			}
-		}
+		})
 	}
 	return max(wait, c.cfg.RollInterval)
 }

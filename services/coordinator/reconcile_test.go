@@ -53,11 +53,11 @@ func TestAllTopicsAreScannedOnlyAfterAChangeOrAFailure(t *testing.T) {
 			coordinator, plane := w.coordinator(), &countedScans{ControlPlane: w}
 			coordinator.deps.ControlPlane = plane
 			var steady steadyState
-			coordinator.reconcileUnlessSteady(&steady)
+			coordinator.reconcileUnlessSteady(t.Context(), &steady)
 			c.change(w)
 			for range seconds {
 				after(time.Second)
-				coordinator.reconcileUnlessSteady(&steady)
+				coordinator.reconcileUnlessSteady(t.Context(), &steady)
 			}
 			if got := plane.scans - 1; got != c.want {
 				t.Errorf("%s: %d scans, want %d", name, got, c.want)
@@ -74,7 +74,7 @@ func TestIdleTopicsAreScannedLessOften(t *testing.T) {
 	}{
 		"idle": {func(*Coordinator, storage.RangeID) {}, 0},
 		"changed topic": {func(c *Coordinator, id storage.RangeID) {
-			c.reconcileChanges(watch.Changes{Topics: []storage.TopicUID{id.Topic}})
+			c.reconcileChanges(t.Context(), watch.Changes{Topics: []storage.TopicUID{id.Topic}})
 		}, 1},
 		"avoided broker":  {func(c *Coordinator, id storage.RangeID) { c.avoidBrokers(id, brokerB) }, untilExpired},
 		"stopping broker": {func(c *Coordinator, _ storage.RangeID) { c.avoidStopping(brokerB) }, untilExpired},
@@ -85,11 +85,11 @@ func TestIdleTopicsAreScannedLessOften(t *testing.T) {
 			coordinator, plane := w.coordinator(), &countedScans{ControlPlane: w}
 			coordinator.deps.ControlPlane = plane
 			var steady steadyState
-			coordinator.reconcileUnlessSteady(&steady)
+			coordinator.reconcileUnlessSteady(t.Context(), &steady)
 			c.change(coordinator, seg.ID.Range)
 			for range idleInterval/time.Second - 1 {
 				after(time.Second)
-				coordinator.reconcileUnlessSteady(&steady)
+				coordinator.reconcileUnlessSteady(t.Context(), &steady)
 			}
 			if got := plane.scans - 1; got != c.want {
 				t.Errorf("%s: %d scans, want %d", name, got, c.want)
@@ -142,7 +142,7 @@ func TestManySegmentsAreCheckedLessOftenUntilOneIsDue(t *testing.T) {
 			coordinator := w.coordinator()
 			load := replica.Load{Segment: seg.ID, Bytes: c.bytes, Opened: time.Now().Add(-c.age)}
 			coordinator.deps.Local = servedSegments{loads: slices.Repeat([]replica.Load{load}, c.segments)}
-			if got := coordinator.rollDueSegments(); got != c.want {
+			if got := coordinator.rollDueSegments(t.Context()); got != c.want {
 				t.Errorf("%s: the next check is in %v, want %v", name, got, c.want)
 			}
 		})
@@ -156,11 +156,11 @@ func TestSegmentOpenedDuringAnOutageIsShortForTheSettleTime(t *testing.T) {
 		w.Absent[brokerC] = time.Second
 		c := w.coordinator()
 		var steady steadyState
-		c.reconcileUnlessSteady(&steady)
+		c.reconcileUnlessSteady(t.Context(), &steady)
 		w.Do(func() { w.Absent[brokerC] = 0 })
 		passes := 0
 		for ; w.repair(c).CountUnderReplicated(false).Open > 0 && passes < 1000; passes++ {
-			c.reconcileUnlessSteady(&steady)
+			c.reconcileUnlessSteady(t.Context(), &steady)
 			after(time.Second)
 		}
 		if want := int(redundancy.SettleDelay(fakecluster.ReplaceAfter)/time.Second) + 1; passes != want {
@@ -199,18 +199,18 @@ func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
 			plane.lookups = 0
 		}
 		changes := watch.Changes{Topics: []storage.TopicUID{uid}}
-		c.reconcileChanges(changes)
+		c.reconcileChanges(t.Context(), changes)
 		expect("a changed topic", 2)
 		changes.Segments = map[storage.TopicUID][]storage.SegmentID{uid: {id}}
-		c.reconcileChanges(changes)
+		c.reconcileChanges(t.Context(), changes)
 		expect("a changed segment", 1)
 		c.deps.Local = servedSegments{loads: []replica.Load{{Segment: id, Bytes: 1, Opened: time.Now()}}}
-		c.rollDueSegments()
+		c.rollDueSegments(t.Context())
 		expect("a young segment", 0)
 		w.State.Policies = []root.NamedPolicy{
 			{Policy: root.Policy{SegmentMaxAge: time.Second, SegmentMaxBytes: 1 << 30}},
 		}
-		c.rollDueSegments()
+		c.rollDueSegments(t.Context())
 		expect("a segment that another policy would roll", 1)
 	})
 }
@@ -235,13 +235,13 @@ func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 		synctest.Wait()
 		plane := &countedPolicies{ControlPlane: w}
 		c.deps.ControlPlane = plane
-		if c.reconcileAll(); plane.lookups > orders {
+		if c.reconcileAll(t.Context()); plane.lookups > orders {
 			t.Errorf("%d ranges were judged", plane.lookups)
 		}
 		c.deps.ControlPlane = w
 		w.Do(func() { w.Absent[brokerB] = time.Second })
 		before := w.Topic(uid).Owners()
-		c.reconcileAll()
+		c.reconcileAll(t.Context())
 		synctest.Wait()
 		for _, r := range before {
 			if sealed := c.isSealed(r.Open.ID); sealed != (r.Open.Primary() == brokerB) {
@@ -293,7 +293,7 @@ func TestQueuedSealIsDroppedIfItsPrimaryHasRecovered(t *testing.T) {
 			id, c := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC).ID, w.coordinator()
 			c.sealQueue = sealqueue.New(0)
 			w.Brokers[brokerB].Degraded = true
-			c.reconcileAll()
+			c.reconcileAll(t.Context())
 			synctest.Wait()
 			w.Do(func() { w.Brokers[brokerB].Degraded = !recovers })
 			c.sealQueue.Release()

@@ -6,11 +6,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -31,7 +29,7 @@ const (
 
 // startRemove removes a deleted topic in the background, unless that is in progress.
 func (c *Coordinator) startRemove(uid storage.TopicUID) {
-	c.spawnOne("remove "+uid.String(), func(ctx context.Context) {
+	c.spawnOne(uid, "remove "+uid.String(), func(ctx context.Context) {
 		recorded := c.deps.BeforeTopicRemoval == nil
 		for tries := 0; ; tries++ {
 			t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
@@ -39,7 +37,7 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 				return
 			}
 			// An offline broker must not block the record, nor a bucket outage the drops.
-			var recording errgroup.Group
+			var recording each.ErrGroup
 			if !recorded {
 				recording.Go(func() error { return c.deps.BeforeTopicRemoval(ctx, t) })
 			}
@@ -120,7 +118,7 @@ func (c *Coordinator) dropReplica(ctx context.Context, b storage.BrokerID, id st
 // append. Any broker may call it. It returns storage.ErrUnavailable if ctx ends
 // first.
 func (c *Coordinator) FenceTopic(ctx context.Context, t *metadata.Topic) error {
-	var segments errgroup.Group
+	var segments each.ErrGroup
 	segments.SetLimit(fenceConcurrency)
 	for _, r := range t.Ranges() {
 		if r.Open != nil {
@@ -132,7 +130,7 @@ func (c *Coordinator) FenceTopic(ctx context.Context, t *metadata.Topic) error {
 
 // fenceSegment fences replicas until fewer than a write quorum are left.
 func (c *Coordinator) fenceSegment(ctx context.Context, seg *metadata.Segment) error {
-	var calls sync.WaitGroup
+	var calls each.Group
 	defer calls.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

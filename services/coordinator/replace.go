@@ -7,6 +7,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -162,6 +163,7 @@ func (c *Coordinator) replaceOnce(
 	defer c.markReplacing(ids)()
 	found, err := c.sealTogether(ctx, open)
 	for _, f := range found {
+		defer close(f.recorded) // after a panic, the seal learns that it was not recorded
 		cmd.Seals = append(cmd.Seals, f.seal)
 	}
 	if err == nil {
@@ -237,7 +239,11 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 				return false
 			}
 		}
-		if !c.spawn(func(ctx context.Context) { over <- c.runSealProtocol(ctx, id, why, sealOptions{hook: hold}) }) {
+		if !c.spawn(func(ctx context.Context) {
+			err := jobs.ErrPanicked
+			defer func() { over <- err }()
+			err = c.runSealProtocol(ctx, id, why, sealOptions{hook: hold})
+		}) {
 			return nil, storage.ErrClosed
 		}
 	}
@@ -264,8 +270,9 @@ func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.Range
 	over := make(chan error, len(ids))
 	for _, id := range ids {
 		if !c.spawn(func(ctx context.Context) {
-			_, err := c.ensureOpenLocally(ctx, id)
-			over <- err
+			err := jobs.ErrPanicked
+			defer func() { over <- err }()
+			_, err = c.ensureOpenLocally(ctx, id)
 		}) {
 			return
 		}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator/sealqueue"
@@ -328,10 +329,15 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 	p.pending++
 	if !p.c.spawn(func(context.Context) {
 		event := p.machine.More
-		if o.Kind == replication.OrderMore {
-			p.awaitQuorum(ctx)
-		} else {
-			event = p.callReplica(ctx, o)
+		caught := panics.Catch(func() {
+			if o.Kind == replication.OrderMore {
+				p.awaitQuorum(ctx)
+			} else {
+				event = p.callReplica(ctx, o)
+			}
+		})
+		if caught != nil { // it ends the seal, which would otherwise wait for this event
+			event = func() []replication.Order { panic(caught) }
 		}
 		select {
 		case p.events <- event:

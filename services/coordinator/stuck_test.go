@@ -46,7 +46,7 @@ func TestBlockedRangesDoNotDelayOtherSeals(t *testing.T) {
 		c.spawn(c.reconcileLoop)
 		after(3 * time.Second)
 		fine := w.AddOpen(w.AddTopic("z"), 2, brokerB, brokerA, brokerD)
-		c.reconcileChanges(watch.Changes{Topics: []storage.TopicUID{fine.ID.Range.Topic}})
+		c.reconcileChanges(t.Context(), watch.Changes{Topics: []storage.TopicUID{fine.ID.Range.Topic}})
 		after(3 * time.Second)
 		if s := w.Segment(fine.ID); s.State != metadata.SegmentSealed {
 			t.Errorf("the range that can be closed is %v after 3 s; blocked are %d", s.State, len(c.AllBlocked()))

@@ -5,14 +5,12 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"runtime/debug"
 	"slices"
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -162,15 +160,8 @@ func (b *backwardReader) loadNewestTails(ctx context.Context, tails []*rangeTail
 	if len(tails) == 1 {
 		return b.loadDataBatch(ctx, tails[0], wanted)
 	}
-	loads, ctx := errgroup.WithContext(ctx)
-	load := func(t *rangeTail) (err error) {
-		defer func() {
-			if cause := recover(); cause != nil { // as on the call's own goroutine, it ends only the call
-				err = fmt.Errorf("panic: %v\n%s", cause, debug.Stack())
-			}
-		}()
-		return b.loadDataBatch(ctx, t, wanted)
-	}
+	loads, ctx := each.WithContext(ctx)
+	load := func(t *rangeTail) error { return b.loadDataBatch(ctx, t, wanted) }
 	loads.Go(func() error { return load(tails[0]) })
 	for _, t := range tails[1:min(len(tails), 1+maxTailLoads)] {
 		select {

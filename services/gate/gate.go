@@ -18,6 +18,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/refresh"
@@ -82,9 +83,14 @@ func New(cfg Config, deps Deps) *Gate {
 
 // Run refreshes the state on demand, and summarizes repeated denials, until ctx is done.
 func (g *Gate) Run(ctx context.Context) {
-	var background sync.WaitGroup
-	defer background.Wait()
-	background.Go(func() { g.refresh.Run(ctx) })
+	var loops jobs.Group
+	loops.Start(ctx, "user-refresh", g.refresh.Run)
+	loops.Start(ctx, "audit-summary", g.summaryLoop)
+	loops.Wait()
+}
+
+// summaryLoop logs the repeated denials, and forgets outdated usage and proofs.
+func (g *Gate) summaryLoop(ctx context.Context) {
 	defer g.audit.summarize(context.WithoutCancel(ctx))
 	for pause.For(ctx, time.Minute) == nil {
 		g.audit.summarize(ctx)

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -128,7 +129,7 @@ func (m *Monitor) Run(ctx context.Context) {
 func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) map[storage.BrokerID]Report {
 	answers := make([]Report, len(peers))
 	errs := make([]error, len(peers))
-	var probes sync.WaitGroup
+	var probes each.Group
 	for i, id := range peers {
 		probes.Go(func() { answers[i], errs[i] = m.deps.Probe(ctx, id) })
 	}

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -126,13 +127,13 @@ func (p *Presence) Blind() bool { return p.isolated.Load() }
 // Run probes the brokers that gossip misses until ctx is done. It waits for running probes and
 // returns nil.
 func (p *Presence) Run(ctx context.Context) error {
-	var questions sync.WaitGroup
+	var questions jobs.Group
 	defer questions.Wait()
 	tick := time.NewTicker(presenceEvery)
 	defer tick.Stop()
 	for {
 		for _, id := range p.startDueProbes(p.updateIsolation()) {
-			questions.Go(func() { p.probeBroker(ctx, id) })
+			questions.Go(ctx, func() { p.probeBroker(ctx, id) })
 		}
 		select {
 		case <-ctx.Done():
@@ -191,7 +192,8 @@ func (p *Presence) startDueProbes(now time.Time) (out []storage.BrokerID) {
 func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	began := time.Now()
 	call, cancel := context.WithTimeout(ctx, probeRPCTimeout)
-	err := p.deps.Probe(call, id)
+	err := jobs.ErrPanicked
+	jobs.Guard(ctx, func() { err = p.deps.Probe(call, id) })
 	cancel()
 	responding := p.recordProbe(id, began, err)
 	if missed := p.deps.Missed(id); min(responding, missed) > responseValidFor && // not just rejoining

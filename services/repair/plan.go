@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -72,7 +73,7 @@ func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Top
 				under += weighIncoming(seg)
 			}
 		}
-		cmd := s.planReplicaChange(t, seg, brokers, under)
+		cmd := s.tryPlan(ctx, t, seg, brokers, under)
 		if cmd == nil || dropsReplica(seg, cmd) {
 			continue
 		}
@@ -104,7 +105,7 @@ func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.To
 	defer stop()
 	pool := upkeep.NewPool()
 	for t, seg := range listSealedByRisk(topics) {
-		cmd := s.planReplicaChange(t, seg, brokers, 0)
+		cmd := s.tryPlan(ctx, t, seg, brokers, 0)
 		if cmd == nil {
 			continue
 		}
@@ -140,7 +141,7 @@ func (s *Service) repeatScan(
 	defer queue.Close()
 	for next := interval; pause.For(ctx, next) == nil; {
 		began := time.Now()
-		if scan(ctx, s.listCached(s.takeUnsettled(queue))) { // even with none, which resets releaseFails
+		if scan(ctx, s.listCached(s.takeUnsettled(ctx, queue))) { // even with none, which resets releaseFails
 			next = busyPlanInterval
 		} else {
 			next = pause.ScanInterval(time.Since(began), interval, planInterval)
@@ -148,9 +149,18 @@ func (s *Service) repeatScan(
 	}
 }
 
+// tryPlan is planReplicaChange, but plans no change for a topic that causes a panic.
+func (s *Service) tryPlan(
+	ctx context.Context, t *metadata.Topic, seg *metadata.Segment, brokers map[storage.BrokerID]placement.Broker,
+	incoming uint64,
+) (cmd *metadata.UpdateReplicas) {
+	jobs.Try(ctx, jobs.Topic(t.UID), func() { cmd = s.planReplicaChange(t, seg, brokers, incoming) })
+	return cmd
+}
+
 // takeUnsettled returns the topics that this broker coordinates and whose replica sets may have to
 // change. They stay in the queue, so a scan that ends early loses none.
-func (s *Service) takeUnsettled(queue *due.Queue) (out []storage.TopicUID) {
+func (s *Service) takeUnsettled(ctx context.Context, queue *due.Queue) (out []storage.TopicUID) {
 	cp, brokers := s.deps.ControlPlane, s.brokersByID()
 	changes := queue.Take([]any{due.ReadConditions(cp), brokers})
 	for t, seg := range upkeep.Sealed(due.Topics(changes, cp, s.listTopics(true))) {
@@ -158,7 +168,11 @@ func (s *Service) takeUnsettled(queue *due.Queue) (out []storage.TopicUID) {
 			continue
 		}
 		// The plan for an incoming replica or an urgent segment also depends on the time.
-		if len(seg.Incoming()) > 0 || isUrgent(seg) || s.planReplicaChange(t, seg, brokers, 0) != nil {
+		isUnsettled := true
+		jobs.Try(ctx, jobs.Topic(t.UID), func() {
+			isUnsettled = len(seg.Incoming()) > 0 || isUrgent(seg) || s.planReplicaChange(t, seg, brokers, 0) != nil
+		})
+		if isUnsettled {
 			out = append(out, t.UID)
 			queue.Schedule(t.UID, due.Again)
 		}

@@ -505,13 +505,13 @@ func TestSettledTopicIsPlannedOnlyAfterAChange(t *testing.T) {
 		s.deps.ControlPlane = counter
 		queue := due.NewQueue(w.Watch(), 0)
 		for range 3 {
-			if got := s.takeUnsettled(queue); len(got) > 0 || counter.reads != 1 {
+			if got := s.takeUnsettled(t.Context(), queue); len(got) > 0 || counter.reads != 1 {
 				t.Fatalf("%v are unsettled, after %d visits", got, counter.reads)
 			}
 		}
 		change(w)
 		for range 3 { // as if each command was lost
-			if got := s.takeUnsettled(queue); len(got) != 1 {
+			if got := s.takeUnsettled(t.Context(), queue); len(got) != 1 {
 				t.Errorf("%s: %v are unsettled", name, got)
 			}
 		}

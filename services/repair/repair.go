@@ -22,8 +22,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
@@ -142,11 +141,13 @@ func New(cfg Config, deps Deps) *Service {
 
 // Run repairs segments until ctx is done.
 func (s *Service) Run(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return s.Upkeep.Run(ctx) })
-	g.Go(func() error { s.repeatScan(ctx, minPlanInterval, s.addReplicas); return nil })
-	g.Go(func() error { s.repeatScan(ctx, planInterval, s.dropReplicas); return nil })
-	return g.Wait()
+	var loops jobs.Group
+	defer loops.Wait()
+	loops.Start(ctx, "replica-assignment", func(ctx context.Context) {
+		s.repeatScan(ctx, minPlanInterval, s.addReplicas)
+	})
+	loops.Start(ctx, "replica-removal", func(ctx context.Context) { s.repeatScan(ctx, planInterval, s.dropReplicas) })
+	return s.Upkeep.Run(ctx)
 }
 
 // replicaClient returns a client for a broker's replicas, or storage.ErrUnavailable.

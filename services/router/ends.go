@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -81,7 +82,7 @@ func (r *Router) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.En
 		end, err := r.readLocalEnd(seg)
 		out[seg.ID] = wire.End{Committed: end, Controls: r.deps.Local.ControlOffsets(seg.ID), Err: err}
 	}
-	var calls sync.WaitGroup
+	var calls each.Group
 	var mu sync.Mutex
 	for _, segments := range remote {
 		calls.Go(func() {

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -112,9 +113,11 @@ const pruneInterval = minIsolationTime / 4
 // in flight then have an unknown outcome.
 func (r *Router) Run(ctx context.Context) {
 	defer r.work.Stop()
-	for pause.For(ctx, pruneInterval) == nil {
-		r.pruneForwarders(time.Now())
-	}
+	jobs.Run(ctx, "forwarder-cleanup", func(ctx context.Context) {
+		for pause.For(ctx, pruneInterval) == nil {
+			r.pruneForwarders(time.Now())
+		}
+	})
 }
 
 // Append calls replica.Service.Append on the segment's primary. Rejections by a remote primary are

@@ -11,11 +11,10 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -131,7 +130,7 @@ func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.T
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d topics: want 1 to %d", len(names), maxTopics)
 	}
 	topics := make([]*metadata.Topic, len(names))
-	reads, ctx := errgroup.WithContext(ctx)
+	reads, ctx := each.WithContext(ctx)
 	reads.SetLimit(readConcurrency)
 	for i, name := range names {
 		reads.Go(func() (err error) {
@@ -159,7 +158,7 @@ func (s *Service) askBrokers(
 	defer cancel()
 	reports = map[storage.BrokerID]*intrav1.MeasureResponse{}
 	var mu sync.Mutex
-	var calls sync.WaitGroup
+	var calls each.Group
 	for _, id := range brokers {
 		calls.Go(func() {
 			if report, err := s.askBroker(ctx, id, topics); err == nil && len(report.GetTopics()) == len(topics) {

@@ -31,6 +31,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/audit"
@@ -244,16 +245,20 @@ const shutdownTimeout = 5 * time.Second
 // Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after
 // shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
-	var jobs sync.WaitGroup
+	var running jobs.Group
+	running.Start(ctx, "manifest-sync", s.Manifests.Run)
+	running.Start(ctx, "upload", s.Upload.Run)
+	running.Start(ctx, "metadata-folding", s.Fold.Run)
+	running.Start(ctx, "page-rebuild", s.Rebuild.Run)
+	// Each of these starts several jobs.
 	for _, run := range []func(context.Context){
-		s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Fold.Run, s.Sweep.Run,
-		s.Rebuild.Run, s.Compact.Run,
+		s.Buckets.Run, s.Audit.Run, s.Retention.Run, s.Sweep.Run, s.Compact.Run,
 	} {
-		jobs.Go(func() { run(ctx) })
+		running.Go(ctx, func() { run(ctx) })
 	}
 	ended := make(chan struct{})
 	go func() {
-		jobs.Wait()
+		running.Wait()
 		s.Buckets.Close()
 		close(ended)
 	}()

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/machine"
 )
 
@@ -85,7 +86,7 @@ func (d *Dialer) Run(ctx context.Context) error {
 func (d *Dialer) closeStale(ctx context.Context, now time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	var lookups sync.WaitGroup
+	var lookups each.Group
 	defer lookups.Wait()
 	for host, conns := range d.listOpen() {
 		confirmed := func(ip net.IP) bool { return d.Confirmed(host, ip) }

@@ -15,6 +15,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/gate"
@@ -36,7 +37,7 @@ func (s *Service) askBrokers(
 	defer cancel()
 	brokers := s.deps.ControlPlane.CachedState().Brokers
 	errs := make([]error, len(brokers))
-	var calls sync.WaitGroup
+	var calls each.Group
 	for i, b := range brokers {
 		client, err := s.deps.Peers.Client(b.ID)
 		switch {

@@ -7,6 +7,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"
@@ -75,6 +76,7 @@ func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, l
 	if !landed {
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, context.Cause(ctx))
 	}
+	panics.Raise(s.err)
 	if _, damaged := errors.AsType[*Damage](s.err); damaged && n >= 0 && s.f.slots[0].id.n == footerChunk {
 		// The GET was another reader's, for the whole object. It may have failed on the footer,
 		// which this reader has rebuilt.
@@ -180,7 +182,10 @@ func (r *Reader) chunkBounds(t *segment.Tally, n int64) (pos, size int64) {
 
 // runFlight performs a GET and fails any slots that it did not complete.
 func (r *Reader) runFlight(f *flight, held bool) {
-	err := r.fetchSlots(f, held)
+	var err error
+	if caught := panics.Catch(func() { err = r.fetchSlots(f, held) }); caught != nil {
+		err = caught // getChunk raises it in each reader
+	}
 	f.cancel(nil)
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -3,6 +3,7 @@ package coldread
 import (
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/segment"
 )
@@ -197,7 +198,10 @@ func (r *Reader) PrefetchSmall(o Object) (more bool) { return r.isSmall(&o) && r
 
 // warm fetches an object's footer and then its first chunks.
 func (r *Reader) warm(o *Object, pace Pace) {
-	b, err := r.getChunk(r.ctx, o, nil, footerChunk, footerChunk, chunksWithFooter(r.isSmall(o)))
+	// Like an error, a panic is left to the read that needs the footer.
+	b, err := panics.AsError(func() (*block, error) {
+		return r.getChunk(r.ctx, o, nil, footerChunk, footerChunk, chunksWithFooter(r.isSmall(o)))
+	})()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.warming, o.Key)

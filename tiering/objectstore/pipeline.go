@@ -1,6 +1,10 @@
 package objectstore
 
-import "context"
+import (
+	"context"
+
+	"github.com/malachilog/malachi/internal/panics"
+)
 
 const (
 	// pipelineTasks is half of a bucket's default concurrency limit, so that one operation cannot
@@ -45,7 +49,11 @@ func (p *Pipeline) Add(bytes int64, task Task) error {
 	}
 	use := make(chan func() error, 1)
 	p.started, p.bytes = append(p.started, startedTask{bytes, use}), p.bytes+bytes
-	go func() { use <- task(p.ctx) }()
+	go func() {
+		if caught := panics.Catch(func() { use <- task(p.ctx) }); caught != nil {
+			use <- func() error { panic(caught) } // in the owner's goroutine, which can recover
+		}
+	}()
 	return nil
 }
 

@@ -9,13 +9,13 @@ import (
 	"log/slog"
 	"net/http"
 	"os"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
 	"github.com/go-jose/go-jose/v4"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access/refresh"
 	"github.com/malachilog/malachi/storage"
@@ -48,9 +48,13 @@ func newKeySet(cfg issuerConfig, client *http.Client, log *slog.Logger) *keySet 
 
 // run keeps the keys current until ctx is done.
 func (s *keySet) run(ctx context.Context) {
-	var background sync.WaitGroup
-	defer background.Wait()
-	background.Go(func() { s.refresh.Run(ctx) })
+	var loops jobs.Group
+	loops.Start(ctx, "oidc-key-refresh", s.refresh.Run)
+	loops.Start(ctx, "oidc-key-refresh", s.refetchLoop)
+	loops.Wait()
+}
+
+func (s *keySet) refetchLoop(ctx context.Context) {
 	for {
 		wait := refetchInterval
 		if s.refresh.Wait(ctx) != nil { // logged by update

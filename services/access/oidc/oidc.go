@@ -15,11 +15,11 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/storage"
 )
@@ -62,7 +62,7 @@ func New(cfg Config, log *slog.Logger) *Verifier {
 
 // Run keeps the signing keys current until ctx is done.
 func (v *Verifier) Run(ctx context.Context) {
-	var background sync.WaitGroup
+	var background each.Group
 	for _, is := range v.issuers {
 		background.Go(func() { is.keys.run(ctx) })
 	}

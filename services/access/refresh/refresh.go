@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -76,7 +77,9 @@ func (s *Shared) Run(ctx context.Context) {
 		s.mu.Unlock()
 		began := time.Now()
 		call, cancel := context.WithTimeout(ctx, s.cfg.Timeout)
-		r.err = s.read(call)
+		if !jobs.Guard(ctx, func() { r.err = s.read(call) }) {
+			r.err = fmt.Errorf("%w: %w", jobs.ErrPanicked, storage.ErrUnavailable)
+		}
 		cancel()
 		close(r.done)
 		if pause.For(ctx, s.cfg.Interval-time.Since(began)) != nil {

@@ -7,8 +7,7 @@ import (
 	"errors"
 	"fmt"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -60,7 +59,7 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 
 func (j *Job) applyRound(ctx context.Context, round Round) error {
 	failed := make([]error, len(round.Steps))
-	var group errgroup.Group
+	var group each.ErrGroup
 	group.SetLimit(concurrency)
 	for i, ids := range round.Steps {
 		group.Go(func() error {

@@ -18,10 +18,10 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-	"golang.org/x/sync/errgroup"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -463,7 +463,7 @@ func (s *Service) queryPeers(ctx context.Context) []Response {
 	}
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
-	var group errgroup.Group
+	var group each.ErrGroup
 	alone := s.localState().Intent.Alone
 	for i, a := range answers {
 		if a.Asked == s.cfg.RPC && len(s.list) == 1 { // a single founder cannot be confused with another

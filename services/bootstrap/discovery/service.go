@@ -6,10 +6,9 @@ import (
 	"fmt"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -149,7 +148,7 @@ func (s *Service) GossipAddresses(ctx context.Context) []string {
 	cluster := s.deps.Marker.Cluster()
 	addresses := slices.DeleteFunc(slices.Concat(s.list, s.cfg.Seeds), func(a string) bool { return a == s.cfg.RPC })
 	found := make([]string, len(addresses))
-	var group errgroup.Group
+	var group each.ErrGroup
 	for i, a := range addresses {
 		group.Go(func() error {
 			res, err := intrav1connect.NewClusterServiceClient(s.deps.Dial(a)).Hello(ctx, &intrav1.HelloRequest{

@@ -22,8 +22,8 @@ import (
 	"time"
 
 	sm "github.com/lni/dragonboat/v4/statemachine"
-	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -338,7 +338,7 @@ func (s *survivor) rebuildState(order Request) error {
 
 // recoverGroups makes this broker the only voter of the groups that it recovers.
 func (s *survivor) recoverGroups(ctx context.Context) error {
-	var g errgroup.Group
+	var g each.ErrGroup
 	g.SetLimit(4)
 	for _, shard := range s.out.Recovered {
 		if err := s.prepareElection(ctx, shard); err != nil {

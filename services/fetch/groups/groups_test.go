@@ -240,7 +240,7 @@ func TestSessionChecksSkipGroupsWithoutMembers(t *testing.T) {
 	seen, now := coordinatorState{groups: newOccupancy(c)}, storage.Time(0)
 	check := func() []metadata.GroupChange {
 		now = now.Add(storage.Time(time.Hour))
-		return s.dueChanges(&seen, now)
+		return s.dueChanges(t.Context(), &seen, now)
 	}
 	check()
 	for _, which := range []string{"new", "known"} {
@@ -272,7 +272,7 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 	})
 	seen := coordinatorState{groups: newOccupancy(c)}
 	for range 2 {
-		if due := s.dueChanges(&seen, 1); len(due) != 0 {
+		if due := s.dueChanges(t.Context(), &seen, 1); len(due) != 0 {
 			t.Fatalf("before the split: %+v", due)
 		}
 	}
@@ -283,14 +283,14 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}},
 	})
 	for range 2 { // the first command was lost
-		if due := s.dueChanges(&seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
+		if due := s.dueChanges(t.Context(), &seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
 			t.Fatalf("after the split: %+v", due)
 		}
 	}
-	if _, err := s.deps.Records.ChangeGroup(t.Context(), s.dueChanges(&seen, 3)[0]); err != nil {
+	if _, err := s.deps.Records.ChangeGroup(t.Context(), s.dueChanges(t.Context(), &seen, 3)[0]); err != nil {
 		t.Fatal(err)
 	}
-	if due := s.dueChanges(&seen, 4); len(due) != 0 {
+	if due := s.dueChanges(t.Context(), &seen, 4); len(due) != 0 {
 		t.Errorf("after the group was arranged: %+v", due)
 	}
 }

@@ -8,9 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -149,7 +148,7 @@ func (s *Service) readAllGroups(
 func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup, summaries []*v1.GroupSummary) {
 	ctx, cancel := context.WithTimeout(ctx, listLagTimeout)
 	defer cancel()
-	var all errgroup.Group
+	var all each.ErrGroup
 	all.SetLimit(listLagConcurrency)
 	for i, g := range groups {
 		all.Go(func() error {

@@ -3,9 +3,9 @@ package groups
 import (
 	"context"
 	"errors"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -23,28 +23,37 @@ const (
 // Run expires sessions and rebalances after splits and merges, for the groups that this broker
 // coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
+	var loops jobs.Group
+	loops.Start(ctx, "group-sessions", s.sessionLoop)
+	loops.Start(ctx, "group-progress", s.sampleLoop) // a large sample must not delay evictions
+	loops.Wait()
+}
+
+func (s *Service) sampleLoop(ctx context.Context) {
+	changes := newSampler(s.deps.Records)
+	defer changes.close()
+	for pause.For(ctx, sampleEvery) == nil {
+		s.sampleProgress(changes)
+	}
+}
+
+func (s *Service) sessionLoop(ctx context.Context) {
 	seen := coordinatorState{groups: newOccupancy(s.deps.Records)}
 	defer seen.groups.queue.Close()
 	began := time.Now()
 	tick := time.NewTicker(sessionCheckInterval)
 	defer tick.Stop()
-	var sampling sync.WaitGroup
-	defer sampling.Wait()
-	sampling.Go(func() { // a large sample must not delay evictions
-		changes := newSampler(s.deps.Records)
-		defer changes.close()
-		for pause.For(ctx, sampleEvery) == nil {
-			s.sampleProgress(changes)
-		}
-	})
 	for {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
 			return
 		}
-		for _, c := range s.dueChanges(&seen, storage.Time(time.Since(began))) {
-			_, err := s.deps.Records.ChangeGroup(ctx, c)
+		for _, c := range s.dueChanges(ctx, &seen, storage.Time(time.Since(began))) {
+			var err error
+			if !jobs.Try(ctx, jobs.Topic(c.Topic), func() { _, err = s.deps.Records.ChangeGroup(ctx, c) }) {
+				continue
+			}
 			switch {
 			case err == nil && c.Kind == group.Evict:
 				s.deps.Logger.InfoContext(ctx, "consumer group member removed after its session timed out",
@@ -67,7 +76,9 @@ type coordinatorState struct {
 }
 
 // dueChanges returns the evictions and rebalances that this broker's groups need.
-func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []metadata.GroupChange) {
+func (s *Service) dueChanges(
+	ctx context.Context, seen *coordinatorState, now storage.Time,
+) (out []metadata.GroupChange) {
 	of := make(map[*group.Group]controlplane.NamedGroup, len(seen.arranged))
 	arranged := make(map[*group.Group]*metadata.Topic, len(seen.arranged))
 	add := func(g controlplane.NamedGroup, c group.Change) {
@@ -75,11 +86,13 @@ func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []me
 	}
 	silent, who := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
 		for _, g := range seen.groups.listLed() {
-			if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
-				add(g, group.Change{Kind: group.Arrange})
-			} else {
-				arranged[g.Group] = g.Topic
-			}
+			jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
+				if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
+					add(g, group.Change{Kind: group.Arrange})
+				} else {
+					arranged[g.Group] = g.Topic
+				}
+			})
 			if of[g.Group] = g; !yield(g.Group) {
 				return
 			}

@@ -3,9 +3,9 @@ package groups
 import (
 	"context"
 	"maps"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/storage/group/classic"
@@ -20,24 +20,34 @@ const (
 
 // Run expires the sessions and the unused groups that this broker coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var running sync.WaitGroup
+	var loops jobs.Group
+	loops.Start(ctx, "kafka-group-loading", s.adoptLoop)
+	loops.Start(ctx, "kafka-group-expiry", s.sweepLoop)
+	loops.Start(ctx, "kafka-group-sessions", s.sessionLoop)
+	loops.Wait()
+}
+
+func (s *Service) adoptLoop(ctx context.Context) {
+	changes := due.NewQueue(s.deps.ControlPlane.WatchKafkaGroups(), 0)
+	defer changes.Close()
+	var occupied []string
+	for pause.For(ctx, adoptInterval) == nil {
+		if changes.Take(nil).All {
+			occupied = s.listOccupied()
+		}
+		s.adoptGroups(ctx, occupied)
+	}
+}
+
+func (s *Service) sweepLoop(ctx context.Context) {
+	for unused := map[uint64]bool{}; pause.For(ctx, sweepInterval) == nil; {
+		unused = s.sweep(ctx, unused)
+	}
+}
+
+func (s *Service) sessionLoop(ctx context.Context) {
+	var running jobs.Group
 	defer running.Wait()
-	running.Go(func() {
-		changes := due.NewQueue(s.deps.ControlPlane.WatchKafkaGroups(), 0)
-		defer changes.Close()
-		var occupied []string
-		for pause.For(ctx, adoptInterval) == nil {
-			if changes.Take(nil).All {
-				occupied = s.listOccupied()
-			}
-			s.adoptGroups(ctx, occupied)
-		}
-	})
-	running.Go(func() {
-		for unused := map[uint64]bool{}; pause.For(ctx, sweepInterval) == nil; {
-			unused = s.sweep(ctx, unused)
-		}
-	})
 	for pause.For(ctx, tickInterval) == nil {
 		for _, found := range s.slots.Range {
 			held := found.(*slot)
@@ -51,20 +61,29 @@ func (s *Service) Run(ctx context.Context) {
 }
 
 // tick applies a group's timeouts, and ends the turn.
-func (s *Service) tick(ctx context.Context, held *slot, running *sync.WaitGroup) {
-	if !s.isCurrent(held) {
-		s.endTurn(held, false)
-		return
+func (s *Service) tick(ctx context.Context, held *slot, running *jobs.Group) {
+	isUsable, needsStore := false, false
+	// After a panic, the group is unloaded, because its state can be half changed.
+	jobs.Guard(ctx, func() {
+		if !s.isCurrent(held) {
+			return
+		}
+		if expired := held.group.Tick(s.now()); len(expired) > 0 {
+			s.deps.Logger.InfoContext(ctx, "Kafka group members removed after their session or rebalance timeout",
+				"group", held.name, "members", len(expired), "first", expired[0])
+		}
+		needsStore = held.group.NeedsStore()
+		isUsable = true
+	})
+	finish := func() {
+		keep := false
+		defer func() { s.endTurn(held, keep) }()
+		keep = isUsable && s.flush(ctx, held) == nil
 	}
-	if expired := held.group.Tick(s.now()); len(expired) > 0 {
-		s.deps.Logger.InfoContext(ctx, "Kafka group members removed after their session or rebalance timeout",
-			"group", held.name, "members", len(expired), "first", expired[0])
-	}
-	finish := func() { s.endTurn(held, s.flush(ctx, held) == nil) }
-	if held.group.NeedsStore() {
-		running.Go(finish)
+	if needsStore {
+		running.Go(ctx, finish)
 	} else {
-		finish()
+		jobs.Guard(ctx, finish)
 	}
 }
 
@@ -83,7 +102,9 @@ func (s *Service) listOccupied() (names []string) {
 func (s *Service) adoptGroups(ctx context.Context, names []string) {
 	for _, name := range names {
 		if _, loaded := s.slots.Load(name); !loaded && s.locate(name) == s.self {
-			_ = s.apply(ctx, name, classic.Caller{}, func(*classic.Group) error { return nil }) // retried next time
+			jobs.Try(ctx, jobs.Subject{Name: name}, func() {
+				_ = s.apply(ctx, name, classic.Caller{}, func(*classic.Group) error { return nil }) // retried next time
+			})
 		}
 	}
 }
@@ -101,7 +122,9 @@ func (s *Service) sweep(ctx context.Context, before map[uint64]bool) map[uint64]
 			continue
 		}
 		if unused[record.Stamp] = true; before[record.Stamp] {
-			_ = s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete) // retried next time
+			jobs.Try(ctx, jobs.Subject{Name: name}, func() {
+				_ = s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete) // retried next time
+			})
 		}
 	}
 	return unused

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -130,7 +131,7 @@ func (l *Loader) Run(ctx context.Context) {
 			l.mu.RUnlock()
 		}
 		for _, uid := range changes.Topics {
-			l.refresh(uid)
+			jobs.Guard(ctx, func() { l.refresh(uid) })
 		}
 	}
 }

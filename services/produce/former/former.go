@@ -24,8 +24,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -168,7 +167,7 @@ func (l *Loader) readMissing(ctx context.Context, d *load) error {
 	var mu sync.Mutex // guards read and d.marks
 	read := map[storage.SegmentID]bool{}
 	since := storage.Time(l.Now().Add(-l.History.Window()).UnixNano())
-	var loads errgroup.Group
+	var loads each.ErrGroup
 	loads.SetLimit(maxLoads)
 	for _, next := range d.missing {
 		loads.Go(func() error {

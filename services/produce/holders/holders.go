@@ -17,8 +17,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/services/rpc"
@@ -169,7 +168,7 @@ func parentOf(t *metadata.Topic, r *metadata.Range) *metadata.Range {
 // eachPartition calls do for all ranges: concurrently for the partitions, and oldest first within
 // one.
 func (s *search) eachPartition(ctx context.Context, do func(context.Context, *metadata.Range) error) error {
-	scans, ctx := errgroup.WithContext(ctx)
+	scans, ctx := each.WithContext(ctx)
 	scans.SetLimit(maxScansPerSearch)
 	for n := range int32(s.topic.Partitions.Count) {
 		scans.Go(func() error {

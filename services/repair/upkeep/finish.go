@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/rpc"
@@ -89,17 +89,10 @@ func (u *Upkeep) Finish(ctx context.Context) { u.finishReplicas(ctx, u.deps.Stor
 
 // finishReplicas returns the replicas that must be checked again even if nothing changes.
 func (u *Upkeep) finishReplicas(ctx context.Context, ids []storage.SegmentID) (unfinished []storage.SegmentID) {
-	var next atomic.Int64
-	var workers sync.WaitGroup
 	finished := make([]bool, len(ids))
-	for range min(finishConcurrency, len(ids)) {
-		workers.Go(func() {
-			for i := next.Add(1); i <= int64(len(ids)); i = next.Add(1) {
-				finished[i-1] = u.finishReplica(ctx, ids[i-1])
-			}
-		})
-	}
-	workers.Wait()
+	each.Run(len(ids), finishConcurrency, func(i int) {
+		jobs.Try(ctx, jobs.Topic(ids[i].Range.Topic), func() { finished[i] = u.finishReplica(ctx, ids[i]) })
+	})
 	for i, id := range ids {
 		if !finished[i] {
 			unfinished = append(unfinished, id)

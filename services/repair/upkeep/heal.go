@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -153,9 +155,11 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 			found = append(found, seg.ID)
 		case !mine && held[seg.ID]:
 			found = append(found, seg.ID)
-			if u.confirmReassigned(ctx, t, seg.ID) {
-				u.dropReassigned(ctx, seg.ID)
-			}
+			jobs.Try(ctx, jobs.Topic(t.UID), func() {
+				if u.confirmReassigned(ctx, t, seg.ID) {
+					u.dropReassigned(ctx, seg.ID)
+				}
+			})
 		}
 		if ctx.Err() != nil {
 			break
@@ -237,6 +241,7 @@ type repair struct {
 func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []storage.SegmentID) (busy bool) {
 	var arrived atomic.Bool
 	pool := NewPool()
+	defer pool.Wait() // after a panic, no repair may overlap with the next round
 	start := func(admit, work context.Context, r repair) {
 		size, yields := SizeOf(r.seg), !isUrgent(r.seg)
 		if yields && u.deps.Pacer.Busy() {
@@ -244,8 +249,13 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 		}
 		if !pool.Start(admit, size, func() {
 			began := time.Now()
-			if u.healReplica(work, r.topic, r.seg, r.incoming) {
-				arrived.Store(true)
+			returned := jobs.Try(work, jobs.Topic(r.topic.UID), func() {
+				if u.healReplica(work, r.topic, r.seg, r.incoming) {
+					arrived.Store(true)
+				}
+			})
+			if !returned {
+				u.suspects.retryLater(r.seg.ID)
 			}
 			if yields {
 				u.deps.Pacer.Rest(admit, began)
@@ -268,7 +278,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 		}
 	}
 	slice, interrupt := context.WithCancel(ctx)
-	var watcher sync.WaitGroup
+	var watcher each.Group
 	defer watcher.Wait()
 	defer interrupt()
 	watcher.Go(func() {
@@ -345,7 +355,7 @@ func (u *Upkeep) scrubLoop(ctx context.Context) {
 		scrubbed := 0
 		for _, seg := range Sealed(u.deps.Topics) {
 			if slices.Contains(seg.Replicas, u.deps.Self) && !u.deps.Store.IsLive(seg.ID) {
-				u.scrubReplica(ctx, seg)
+				jobs.Try(ctx, jobs.Topic(seg.ID.Range.Topic), func() { u.scrubReplica(ctx, seg) })
 				scrubbed++
 			}
 			if ctx.Err() != nil {

@@ -2,10 +2,10 @@ package upkeep
 
 import (
 	"context"
-	"sync"
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
@@ -21,7 +21,7 @@ const (
 // for foreground writes. Only one goroutine may use a Pool.
 type Pool struct {
 	slots *semaphore.Weighted
-	tasks sync.WaitGroup
+	tasks jobs.Group
 }
 
 // NewPool returns an empty pool.
@@ -34,7 +34,7 @@ func (p *Pool) Start(ctx context.Context, bytes uint64, task func()) bool {
 	if p.slots.Acquire(ctx, weight) != nil {
 		return false
 	}
-	p.tasks.Go(func() {
+	p.tasks.Go(ctx, func() {
 		defer p.slots.Release(weight)
 		task()
 	})

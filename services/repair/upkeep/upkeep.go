@@ -15,8 +15,7 @@ import (
 	"log/slog"
 	"sync/atomic"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -124,11 +123,12 @@ func New(deps Deps) *Upkeep {
 
 // Run runs the loops until ctx ends.
 func (u *Upkeep) Run(ctx context.Context) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { u.FinishLoop(ctx); return nil })
-	g.Go(func() error { u.healLoop(ctx); return nil })
-	g.Go(func() error { u.scrubLoop(ctx); return nil })
-	return g.Wait()
+	var loops jobs.Group
+	loops.Start(ctx, "replica-sealing", u.FinishLoop)
+	loops.Start(ctx, "replica-repair", u.healLoop)
+	loops.Start(ctx, "replica-scrub", u.scrubLoop)
+	loops.Wait()
+	return nil
 }
 
 // Sealed iterates over the non-empty sealed segments of topics.

@@ -16,10 +16,10 @@ package audit
 import (
 	"context"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
@@ -90,11 +90,11 @@ func New(every time.Duration, deps Deps) *Service {
 
 // Run audits objects until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var loops sync.WaitGroup
-	loops.Go(func() { s.scrubLoop(ctx) })
-	loops.Go(func() { s.foldedLoop(ctx) })
-	loops.Go(func() { s.deepScrubLoop(ctx) })
-	loops.Go(func() { s.rewriteLoop(ctx) })
-	loops.Go(func() { s.repairMissingLoop(ctx) })
+	var loops jobs.Group
+	loops.Start(ctx, "object-check", s.scrubLoop)
+	loops.Start(ctx, "folded-object-check", s.foldedLoop)
+	loops.Start(ctx, "object-scrub", s.deepScrubLoop)
+	loops.Start(ctx, "object-rewrite", s.rewriteLoop)
+	loops.Start(ctx, "object-repair", s.repairMissingLoop)
 	loops.Wait()
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
@@ -32,10 +33,13 @@ func (s *Service) rewriteLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case id := <-s.rewrites:
-			if err := s.rewriteObject(ctx, id); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
-				s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; "+
-					"its records are still readable", "segment", id.String(), "error", err)
-			}
+			jobs.Try(ctx, jobs.Topic(id.Range.Topic), func() {
+				err := s.rewriteObject(ctx, id)
+				if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
+					s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; "+
+						"its records are still readable", "segment", id.String(), "error", err)
+				}
+			})
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
@@ -57,9 +58,11 @@ func (s *Service) repairMissingLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case id := <-s.missing.ids:
-			if err := s.repairMissing(ctx, id); err != nil && ctx.Err() == nil {
-				s.log.WarnContext(ctx, "failed to repair a missing object", "segment", id.String(), "error", err)
-			}
+			jobs.Try(ctx, jobs.Topic(id.Range.Topic), func() {
+				if err := s.repairMissing(ctx, id); err != nil && ctx.Err() == nil {
+					s.log.WarnContext(ctx, "failed to repair a missing object", "segment", id.String(), "error", err)
+				}
+			})
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -37,11 +38,13 @@ func (s *Service) scrubLoop(ctx context.Context) {
 // Scrub checks each page and each unfolded object assigned to this broker once.
 func (s *Service) Scrub(ctx context.Context) {
 	for _, seg := range s.assignedSegments() {
-		if seg.State != metadata.SegmentFolded {
-			s.scrubObject(ctx, seg)
-		} else if s.isRetained(seg) {
-			_, _ = s.buckets.CheckPage(ctx, seg) // it logs and records a bad page
-		}
+		jobs.Try(ctx, jobs.Topic(seg.ID.Range.Topic), func() {
+			if seg.State != metadata.SegmentFolded {
+				s.scrubObject(ctx, seg)
+			} else if s.isRetained(seg) {
+				_, _ = s.buckets.CheckPage(ctx, seg) // it logs and records a bad page
+			}
+		})
 		if pause.For(ctx, scrubPause) != nil {
 			return
 		}
@@ -134,14 +137,16 @@ func (s *Service) deepScrub(ctx context.Context) {
 		if summed[entry.Place().Bucket] || ctx.Err() != nil {
 			continue
 		}
-		if entry.State == metadata.SegmentFolded {
-			p, err := s.buckets.Page(ctx, entry)
-			if err != nil {
-				continue
+		jobs.Try(ctx, jobs.Topic(entry.ID.Range.Topic), func() {
+			if entry.State == metadata.SegmentFolded {
+				p, err := s.buckets.Page(ctx, entry)
+				if err != nil {
+					return
+				}
+				segs = p.Segments()
 			}
-			segs = p.Segments()
-		}
-		s.deepScrubSegments(ctx, segs, summed)
+			s.deepScrubSegments(ctx, segs, summed)
+		})
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -156,11 +157,12 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	case now.Before(bad.until):
 		return nil, bad.err
 	}
-	made := bs.opening.DoChan(fmt.Sprint(at), func() (any, error) {
+	made := bs.opening.DoChan(fmt.Sprint(at), panics.AsError(func() (any, error) {
 		return bs.openAndCache(context.WithoutCancel(ctx), at)
-	})
+	}))
 	select {
 	case r := <-made:
+		panics.Raise(r.Err)
 		if r.Err != nil {
 			return nil, r.Err
 		}

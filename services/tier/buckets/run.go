@@ -7,9 +7,9 @@ import (
 	"iter"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/claim"
@@ -20,9 +20,15 @@ import (
 // Run renews the claims on all of the cluster's buckets and health-checks the default bucket, until
 // ctx is done. Call Close after Run and all users have finished.
 func (bs *Buckets) Run(ctx context.Context) {
-	var running sync.WaitGroup
+	var loops jobs.Group
+	loops.Start(ctx, "bucket-check", bs.checkUntilHealthy)
+	loops.Start(ctx, "bucket-claims", bs.renewLoop)
+	loops.Wait()
+}
+
+func (bs *Buckets) renewLoop(ctx context.Context) {
+	var running jobs.Group
 	defer running.Wait()
-	running.Go(func() { bs.checkUntilHealthy(ctx) })
 	tick := time.NewTicker(topics.PollInterval)
 	defer tick.Stop()
 	scanner := bs.topics.NewScanner()
@@ -34,7 +40,7 @@ func (bs *Buckets) Run(ctx context.Context) {
 		bs.addUsers(users, changed)
 		for _, url := range bs.listClaimed(users) {
 			if b, err := bs.Get(ctx, url); err == nil {
-				running.Go(func() { bs.renewClaim(ctx, b) })
+				running.Go(ctx, func() { bs.renewClaim(ctx, b) })
 			}
 		}
 		select {

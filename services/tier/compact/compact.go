@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/due"
@@ -166,8 +167,8 @@ func New(cfg Config, deps Deps) *Service {
 
 // Run works on the topics that this broker coordinates until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var loops sync.WaitGroup
-	loops.Go(func() {
+	var loops jobs.Group
+	loops.Start(ctx, "compaction", func(ctx context.Context) {
 		s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 			next := s.findNextDue(t)
 			if next == due.Again {
@@ -177,14 +178,16 @@ func (s *Service) Run(ctx context.Context) {
 		}, nil, nil)
 	})
 	// These tasks do not wait for a long pass.
-	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
-		next := s.findNextDue(t)
-		if next == due.Again {
-			s.attempt(ctx, t, taskRoll, s.rollRanges)
-			s.attempt(ctx, t, taskPurge, s.completeErasures)
-		}
-		return next
-	}, func(ctx context.Context, _ watch.Changes) { s.reviewFailures(ctx) }, nil)
+	loops.Start(ctx, "erasure", func(ctx context.Context) {
+		s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
+			next := s.findNextDue(t)
+			if next == due.Again {
+				s.attempt(ctx, t, taskRoll, s.rollRanges)
+				s.attempt(ctx, t, taskPurge, s.completeErasures)
+			}
+			return next
+		}, func(ctx context.Context, _ watch.Changes) { s.reviewFailures(ctx) }, nil)
+	})
 	loops.Wait()
 }
 

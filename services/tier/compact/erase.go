@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
@@ -141,7 +141,7 @@ func (s *Service) completeErasures(ctx context.Context, t *metadata.Topic) error
 		return err
 	}
 	errs := make([]error, len(st.Brokers))
-	var calls sync.WaitGroup
+	var calls each.Group
 	for i, b := range st.Brokers {
 		if b.Boot > 0 { // otherwise it never ran
 			calls.Go(func() { errs[i] = s.purgeBroker(ctx, b.ID, t) })

@@ -7,9 +7,8 @@ import (
 	"sort"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
@@ -87,7 +86,7 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 			return err
 		}
 	}
-	rolls, ctx := errgroup.WithContext(ctx)
+	rolls, ctx := each.WithContext(ctx)
 	rolls.SetLimit(concurrentRolls)
 	for _, r := range ranges {
 		rolls.Go(func() error {
@@ -123,7 +122,7 @@ func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metad
 
 // runEach calls do concurrently for 0 to n-1, until a call fails.
 func runEach(ctx context.Context, n int, do func(context.Context, int) error) error {
-	calls, ctx := errgroup.WithContext(ctx)
+	calls, ctx := each.WithContext(ctx)
 	calls.SetLimit(concurrentWrites)
 	for i := range n {
 		calls.Go(func() error {

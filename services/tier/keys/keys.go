@@ -19,6 +19,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -87,11 +88,17 @@ func New(deps Deps) *Service {
 
 // Run maintains the index until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	s.local.loadFiles(ctx)
+	jobs.Guard(jobs.WithName(ctx, "key-indexing"), func() { s.local.loadFiles(ctx) })
 	ranges := newWorkSet[storage.RangeID]()
-	var loops sync.WaitGroup
-	loops.Go(func() { s.local.run(ctx) })
-	loops.Go(func() { s.maintainRuns(ctx, ranges) })
+	var loops jobs.Group
+	loops.Start(ctx, "key-indexing", s.local.run)
+	loops.Start(ctx, "key-index-merge", func(ctx context.Context) { s.maintainRuns(ctx, ranges) })
+	loops.Start(ctx, "key-index-planning", func(ctx context.Context) { s.planLoop(ctx, ranges) })
+	loops.Wait()
+}
+
+// planLoop finds the segments that need indexing, and the ranges whose runs need a change.
+func (s *Service) planLoop(ctx context.Context, ranges *workSet[storage.RangeID]) {
 	scanner := s.topics.NewScanner()
 	defer scanner.Close()
 	scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
@@ -111,7 +118,6 @@ func (s *Service) Run(ctx context.Context) {
 			scanner.Schedule(uid, due.Again)
 		}
 	}, nil)
-	loops.Wait()
 }
 
 // NotifyWritten schedules the indexing of an open segment's new records. It does not block.

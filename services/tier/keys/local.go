@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -237,7 +238,7 @@ func (l *localIndex) run(ctx context.Context) {
 		open, sealed := l.takePending()
 		behind := false
 		for _, seg := range open {
-			behind = l.step(ctx, seg.ID, maxEntries/max(1, int(l.tables.Load()))) || behind
+			behind = l.tryStep(ctx, seg.ID, maxEntries/max(1, int(l.tables.Load()))) || behind
 			if l.findBacklog(seg).Len() > 0 {
 				l.pending.add(seg.ID)
 			}
@@ -247,7 +248,7 @@ func (l *localIndex) run(ctx context.Context) {
 			l.pending.add(seg.ID)
 			for more := true; more && time.Since(began) < followInterval; {
 				at := time.Now()
-				more = l.step(ctx, seg.ID, 0)
+				more = l.tryStep(ctx, seg.ID, 0)
 				l.s.deps.Rest(ctx, at)
 			}
 		}
@@ -279,6 +280,22 @@ func (l *localIndex) takePending() (open, sealed []*metadata.Segment) {
 	}
 	slices.SortFunc(sealed, func(a, b *metadata.Segment) int { return cmp.Compare(b.SealTime, a.SealTime) })
 	return open, sealed
+}
+
+// tryStep is step for the background job. A panic can leave a table that lacks some keys, which
+// would hide their records, so the segment's index is then rebuilt.
+func (l *localIndex) tryStep(ctx context.Context, id storage.SegmentID, share int) (more bool) {
+	started := false
+	returned := jobs.Try(ctx, jobs.Topic(id.Range.Topic), func() {
+		started = true
+		more = l.step(ctx, id, share)
+	})
+	if started && !returned {
+		if x := l.find(id); x != nil {
+			x.broken.Store(true)
+		}
+	}
+	return more
 }
 
 // step indexes a part of a segment, and reports whether to continue at once. share is how many

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -46,7 +47,8 @@ func (s *Service) maintainRuns(ctx context.Context, due *workSet[storage.RangeID
 		case <-due.added:
 		}
 		for _, id := range due.takeAll() {
-			changed, err := s.changeRuns(ctx, id)
+			changed, err := false, jobs.ErrPanicked
+			jobs.Try(ctx, jobs.Topic(id.Topic), func() { changed, err = s.changeRuns(ctx, id) })
 			if err != nil && !errors.Is(err, storage.ErrConflict) { // the next scan tries again
 				s.failed.add(id)
 				s.warn(ctx, "range "+id.String(), err)

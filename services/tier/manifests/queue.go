@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -17,7 +18,7 @@ type workQueue struct {
 	mu      sync.Mutex
 	buckets map[root.Place]*bucketQueue
 	topics  map[storage.TopicUID]*queuedTopic // waiting or running
-	workers sync.WaitGroup
+	workers jobs.Group
 }
 
 type bucketQueue struct {
@@ -30,7 +31,8 @@ type queuedTopic struct {
 	dirty   bool // added again while running
 }
 
-// add queues a topic, unless it is already waiting. All calls must pass the same ctx and job.
+// add queues a topic, unless it is already waiting. All calls must pass the same ctx and job, which
+// must not panic.
 func (w *workQueue) add(
 	ctx context.Context, uid storage.TopicUID, at root.Place, job func(context.Context, storage.TopicUID),
 ) {
@@ -51,30 +53,49 @@ func (w *workQueue) add(
 	w.topics[uid] = &queuedTopic{}
 	if q.uids = append(q.uids, uid); q.workers < workersPerBucket {
 		q.workers++
-		w.workers.Go(func() { w.drain(ctx, at, q, job) })
+		w.workers.Go(ctx, func() { w.drain(ctx, at, q, job) })
 	}
 }
 
 func (w *workQueue) drain(
 	ctx context.Context, at root.Place, q *bucketQueue, job func(context.Context, storage.TopicUID),
 ) {
+	for {
+		uid, found := w.takeNext(at, q, ctx.Err() != nil)
+		if !found {
+			return
+		}
+		job(ctx, uid)
+		w.finish(q, uid)
+	}
+}
+
+// takeNext returns the next topic of a queue. If it returns none, the worker must end.
+func (w *workQueue) takeNext(at root.Place, q *bucketQueue, isStopping bool) (uid storage.TopicUID, found bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for len(q.uids) > 0 && ctx.Err() == nil {
-		uid := q.uids[0]
-		q.uids = q.uids[1:]
-		state := w.topics[uid]
-		state.running = true
-		w.mu.Unlock()
-		job(ctx, uid)
-		w.mu.Lock()
-		if state.running = false; state.dirty {
-			state.dirty, q.uids = false, append(q.uids, uid)
-		} else {
-			delete(w.topics, uid)
+	if len(q.uids) == 0 || isStopping {
+		q.workers--
+		if q.workers == 0 {
+			delete(w.buckets, at)
 		}
+		return uid, false
 	}
-	if q.workers--; q.workers == 0 {
-		delete(w.buckets, at)
+	uid, q.uids = q.uids[0], q.uids[1:]
+	w.topics[uid].running = true
+	return uid, true
+}
+
+// finish queues a topic again if it was added while its job ran.
+func (w *workQueue) finish(q *bucketQueue, uid storage.TopicUID) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	state := w.topics[uid]
+	state.running = false
+	if !state.dirty {
+		delete(w.topics, uid)
+		return
 	}
+	state.dirty = false
+	q.uids = append(q.uids, uid)
 }

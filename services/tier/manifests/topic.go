@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -232,7 +232,7 @@ func (s *Service) readTopic(ctx context.Context, name string, uid storage.TopicU
 // It skips buckets that a clone owns.
 func (s *Service) writeToAll(ctx context.Context, all []root.Place, t *metadata.Topic) []error {
 	errs := make([]error, len(all))
-	var running sync.WaitGroup
+	var running each.Group
 	for i, at := range all {
 		if !s.buckets.ClaimLost(at.URL) {
 			running.Go(func() { errs[i] = s.openAndWrite(ctx, at, t) })

@@ -18,6 +18,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
@@ -79,7 +80,8 @@ func (s *Service) repairPages(ctx context.Context, due map[string]bool, retryAt 
 			if ctx.Err() != nil || s.Topics.Paused() {
 				return
 			}
-			err := s.Repair(ctx, t, seg)
+			err := jobs.ErrPanicked
+			jobs.Try(ctx, jobs.Topic(t.UID), func() { err = s.Repair(ctx, t, seg) })
 			wait := transientRetryInterval
 			if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrTooLarge) {
 				wait = retryInterval

@@ -9,8 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -61,7 +60,7 @@ func (s *Service) Plans(
 	as := want.As
 	want.As = "" // the plan shows the names in the source
 	out := make([]Restorable, len(listed))
-	running, ctx := errgroup.WithContext(ctx)
+	running, ctx := each.WithContext(ctx)
 	running.SetLimit(concurrentPlans)
 	for i, ref := range listed {
 		running.Go(func() (err error) {
@@ -259,7 +258,7 @@ func (s *Service) listTopics(
 	}
 	listed = slices.DeleteFunc(listed, func(ref manifest.Ref) bool { return seen[ref.Topic] })
 	out := make([]Omitted, len(listed))
-	running, ctx := errgroup.WithContext(ctx)
+	running, ctx := each.WithContext(ctx)
 	running.SetLimit(concurrentPlans)
 	for i, ref := range listed {
 		running.Go(func() error {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -34,7 +35,8 @@ func (s *Service) evictLoop(ctx context.Context) {
 			}
 			next = due.Again
 			stopped := evictions.Add(buckets.BufferBytes(seg), func(ctx context.Context) func() error {
-				err := s.evictIfSafe(ctx, t, seg)
+				var err error
+				jobs.Try(ctx, jobs.Topic(t.UID), func() { err = s.evictIfSafe(ctx, t, seg) })
 				if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) &&
 					!errors.Is(err, claim.ErrWaiting) && s.warnings.Allow("evict") {
 					s.log.WarnContext(ctx, "failed to evict a local replica",
@@ -103,9 +105,11 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	}
 	var all []job
 	for t := range s.topics.All() {
-		for _, a := range s.evictionCandidates(t) {
-			all = append(all, job{t, t.Segment(a.Segment)})
-		}
+		jobs.Try(ctx, jobs.Topic(t.UID), func() {
+			for _, a := range s.evictionCandidates(t) {
+				all = append(all, job{t, t.Segment(a.Segment)})
+			}
+		})
 	}
 	slices.SortStableFunc(all, func(a, b job) int { return cmp.Compare(a.seg.SealTime, b.seg.SealTime) })
 	count, bytes := 0, uint64(0)
@@ -125,14 +129,15 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 		}
 		started += j.seg.Object.Bytes
 		_ = evictions.Add(buckets.BufferBytes(j.seg), func(ctx context.Context) func() error {
-			err := s.evictForSpace(ctx, j.topic, j.seg)
+			err := jobs.ErrPanicked
+			jobs.Try(ctx, jobs.Topic(j.topic.UID), func() { err = s.evictForSpace(ctx, j.topic, j.seg) })
 			return func() error {
 				if err == nil {
 					count, bytes = count+1, bytes+j.seg.Object.Bytes
 				} else if started -= j.seg.Object.Bytes; !errors.Is(err, storage.ErrConflict) {
 					why = err
 					// One bad object does not affect the others.
-					failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt)
+					failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, jobs.ErrPanicked)
 				}
 				return nil
 			}

@@ -14,9 +14,9 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -71,10 +71,10 @@ func New(deps Deps) *Service {
 
 // Run enforces retention until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var loops sync.WaitGroup
-	loops.Go(func() { s.retentionLoop(ctx) })
-	loops.Go(func() { s.evictLoop(ctx) })
-	loops.Go(func() { s.diskPressureLoop(ctx) })
+	var loops jobs.Group
+	loops.Start(ctx, "retention", s.retentionLoop)
+	loops.Start(ctx, "eviction", s.evictLoop)
+	loops.Start(ctx, "disk-pressure-eviction", s.diskPressureLoop)
 	loops.Wait()
 }
 

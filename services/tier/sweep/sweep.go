@@ -16,9 +16,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -82,9 +82,9 @@ func New(cfg Config, deps Deps) *Service {
 
 // Run sweeps until ctx ends.
 func (s *Service) Run(ctx context.Context) {
-	var loops sync.WaitGroup
-	loops.Go(func() { s.sweepLoop(ctx) })
-	loops.Go(func() { s.sweepLocalLoop(ctx) })
+	var loops jobs.Group
+	loops.Start(ctx, "bucket-sweep", s.sweepLoop)
+	loops.Start(ctx, "disk-sweep", s.sweepLocalLoop)
 	loops.Wait()
 }
 
@@ -334,7 +334,11 @@ func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replic
 	}
 	succeeded = true
 	for _, id := range here {
-		why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: id})
+		why := ""
+		findReason := func() { why, _ = s.topics.ObsoleteReason(metadata.Name{Segment: id}) }
+		if !jobs.Try(ctx, jobs.Topic(id.Range.Topic), findReason) {
+			succeeded = false
+		}
 		if why == "" || s.isTopicDeleting(id) {
 			continue
 		}

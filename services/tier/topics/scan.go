@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -95,10 +96,15 @@ func (s Scanner) Run(
 		}
 		changes, topics := s.TakeDue()
 		for t := range topics {
-			if s.view.hasTimedPolicy(t) {
-				s.Schedule(t.UID, due.Again)
-			}
-			if s.Schedule(t.UID, visit(ctx, t)); ctx.Err() != nil {
+			next := due.Again
+			jobs.Try(ctx, jobs.Topic(t.UID), func() {
+				if s.view.hasTimedPolicy(t) {
+					s.Schedule(t.UID, due.Again)
+				}
+				next = visit(ctx, t)
+			})
+			s.Schedule(t.UID, next)
+			if ctx.Err() != nil {
 				return
 			}
 		}

@@ -11,8 +11,8 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/streaming"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
-	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
@@ -156,7 +156,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	if !ok {
 		return errs
 	}
-	var group errgroup.Group
+	var group each.ErrGroup
 	group.SetLimit(parallelDeletes)
 	for i, key := range keys {
 		group.Go(func() error {

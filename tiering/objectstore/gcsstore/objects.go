@@ -11,10 +11,10 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/api/googleapi"
 	gcs "google.golang.org/api/storage/v1"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
@@ -189,7 +189,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	if !ok {
 		return errs
 	}
-	var g errgroup.Group
+	var g each.ErrGroup
 	g.SetLimit(deleteConcurrency)
 	for i, key := range keys {
 		g.Go(func() error {

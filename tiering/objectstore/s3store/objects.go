@@ -11,8 +11,8 @@ import (
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
-	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
@@ -243,7 +243,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		s.deleteMany(ctx, keys, errs)
 		return errs
 	}
-	var g errgroup.Group
+	var g each.ErrGroup
 	g.SetLimit(deleteConcurrency)
 	for i, key := range keys {
 		g.Go(func() error {
