@@ -17,6 +17,9 @@ var (
 	ErrNotFound = errors.New("no such object")
 	// ErrExists means that a put with IfAbsent found an object. Nothing was stored.
 	ErrExists = errors.New("object exists already")
+	// ErrMayBeOwn is the cause of an ErrUnavailable from a put with IfAbsent: the object exists,
+	// but an earlier attempt of the same put may have created it. See Exists.
+	ErrMayBeOwn = errors.New("an earlier attempt may have created the existing object")
 	// ErrNoUpload means that the multipart upload does not exist: it was aborted or completed.
 	ErrNoUpload = errors.New("no such upload")
 	// ErrNoBucket means that the bucket or directory does not exist. It implies nothing about
@@ -118,6 +121,10 @@ func Fail(op, key string, kind, cause error) error {
 func failf(op, key string, kind error, format string, args ...any) error {
 	return Fail(op, key, kind, fmt.Errorf(format, args...))
 }
+
+// Exists reports whether a put with IfAbsent failed because the object exists, whoever created it.
+// It is for callers that compare the content, or that need only the object's presence.
+func Exists(err error) bool { return errors.Is(err, ErrExists) || errors.Is(err, ErrMayBeOwn) }
 
 // Unknown reports whether a request that failed with err may still have taken effect.
 func Unknown(err error) bool {

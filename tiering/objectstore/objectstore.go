@@ -136,7 +136,7 @@ type PutOptions struct {
 	// IfAbsent makes the put conditional: it returns ErrExists if the key exists, and exactly one
 	// of several concurrent puts succeeds. ErrExists always means that another put won. After a
 	// lost response, package retry returns ErrUnavailable instead, because the object may be the
-	// caller's own.
+	// caller's own. Exists recognizes both.
 	IfAbsent bool
 	// StorageClass is store-specific; "" uses the bucket's default. Drivers without classes ignore
 	// it. A multipart upload uses the class given to StartUpload.

@@ -110,7 +110,7 @@ func (s *Store) Close() error {
 type strictTransport struct{ http.RoundTripper }
 
 func (d strictTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	resp, err := d.RoundTripper.RoundTrip(req)
+	resp, err := s3code.Send(req, d.RoundTripper.RoundTrip)
 	if err != nil {
 		return nil, err
 	}

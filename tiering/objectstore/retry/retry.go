@@ -133,7 +133,7 @@ func (b *Bucket) doWithRetry(ctx context.Context, c call, attempt func(ctx conte
 		c.failed++
 		if errors.Is(err, objectstore.ErrExists) && c.unknown {
 			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable,
-				fmt.Errorf("an earlier attempt may have created the existing object: %w", withoutKind(err)))
+				fmt.Errorf("%w: %w", objectstore.ErrMayBeOwn, withoutKind(err)))
 			return withAttempts(err, c.failed)
 		}
 		if !errors.Is(err, objectstore.ErrThrottled) {

@@ -187,7 +187,7 @@ type limitingClient struct{ s3.HTTPClient }
 
 func (b limitingClient) Do(req *http.Request) (*http.Response, error) {
 	req.Header.Set("Accept-Encoding", "identity")
-	resp, err := b.HTTPClient.Do(req)
+	resp, err := s3code.Send(req, b.HTTPClient.Do)
 	if err == nil && req.URL.Query().Get("x-id") != "GetObject" || err == nil && resp.StatusCode >= 300 {
 		s3code.LimitBody(resp)
 	}

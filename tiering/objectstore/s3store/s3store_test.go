@@ -1,6 +1,7 @@
 package s3store_test
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -62,4 +63,15 @@ func TestWire(t *testing.T) {
 			return open(t, g, s3store.Config{Bucket: bucket, Endpoint: url})
 		},
 	})
+}
+
+func TestRefusedPutDoesNotFailTheNextRequestToMinIO(t *testing.T) {
+	g := objecttest.StartMinIO(t)
+	s := open(t, g, s3store.Config{Bucket: g.Bucket(t)})
+	for i := range 200 {
+		_, err := s.Put(t.Context(), "k", objectstore.ContentOf([]byte("v")), objectstore.PutOptions{IfAbsent: true})
+		if i > 0 && !errors.Is(err, objectstore.ErrExists) {
+			t.Errorf("put %d: %v", i, err)
+		}
+	}
 }
