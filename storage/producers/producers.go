@@ -240,16 +240,31 @@ func (t *Table) unlink(s *stream) {
 	}
 }
 
+// inheritedMark is a mark that Join inherits.
+type inheritedMark struct {
+	id storage.ProducerID
+	Mark
+	order storage.Time // its append time, unless that came from a clock that was ahead
+}
+
+// orderEntries sets the order of one table's entries. A mark that is dated after the table's newest
+// one precedes the correction of a clock, and must not make the later producers seem idle.
+func orderEntries(entries []inheritedMark) {
+	for i, e := range slices.Backward(entries) {
+		entries[i].order = e.AppendTime
+		if e.AppendTime > entries[len(entries)-1].AppendTime {
+			entries[i].order = entries[i+1].order
+		}
+	}
+}
+
 // Join builds the initial table for a range with the given slice, from the tables of its parents or
 // previous segment. The inputs are unchanged.
 func Join(of storage.Slice, tables ...*Table) *Table {
-	type entry struct {
-		id storage.ProducerID
-		Mark
-	}
-	var all []entry
+	var all []inheritedMark
 	out := NewTable()
 	for _, t := range tables {
+		first := len(all)
 		for id, m := range t.All() {
 			if m.Fence = m.Fence || !m.Slice.Overlaps(of); m.Fence || m.Slice.Covers(of) {
 				m.Slice = of // otherwise no batch of this range could supersede it
@@ -257,16 +272,17 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 			if IsLane(id) { // even a fence shows that the lower sequences are stored
 				out.addLaneMark(id, m)
 			} else if !m.Fence || m.Epoch > 0 { // otherwise there is no older epoch to fence
-				all = append(all, entry{id, m})
+				all = append(all, inheritedMark{id: id, Mark: m})
 			}
 		}
+		orderEntries(all[first:])
 	}
-	if len(tables) > 1 { // append times never fall within a range: each table is in this order already
-		slices.SortStableFunc(all, func(a, b entry) int { return int(min(max(a.AppendTime-b.AppendTime, -1), 1)) })
+	if len(tables) > 1 { // each table is in this order already
+		slices.SortStableFunc(all, func(a, b inheritedMark) int { return int(min(max(a.order-b.order, -1), 1)) })
 	}
 	newest := storage.Time(0)
 	for _, e := range all {
-		newest = max(newest, e.AppendTime)
+		newest = max(newest, e.order)
 	}
 	for i, e := range all {
 		if len(all)-i <= minInheritedMarks || newest-e.AppendTime <= idleExpiry {

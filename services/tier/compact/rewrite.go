@@ -41,12 +41,15 @@ type run struct {
 	purged    bool
 	// changed is the number of segments up to the last one that loses a record or is outdated.
 	changed int
+	// See tally.
+	firstAppend, lastAppend storage.Time
 }
 
 func (r *run) add(next *run) {
 	if next.changed > 0 {
 		r.changed = len(r.segments) + next.changed
 	}
+	r.firstAppend, r.lastAppend = cmp.Or(r.firstAppend, next.firstAppend), cmp.Or(next.lastAppend, r.lastAppend)
 	r.segments = append(r.segments, next.segments...)
 	r.keptBytes, r.removed, r.purged = r.keptBytes+next.keptBytes, r.removed+next.removed, r.purged || next.purged
 }
@@ -78,6 +81,7 @@ func (p *pass) rewriteRest(ctx context.Context, w *rangeWork) error {
 		w.tombstones = max(w.tombstones, t.tombstones)
 		next := run{
 			segments: []*metadata.Segment{seg.Segment}, keptBytes: t.keptBytes, removed: t.removed, purged: t.purged,
+			firstAppend: t.firstAppend, lastAppend: t.lastAppend,
 		}
 		if t.removed > 0 || seg.Outdated() {
 			next.changed = 1
@@ -97,6 +101,10 @@ func (p *pass) rewriteRest(ctx context.Context, w *rangeWork) error {
 
 // canJoin reports whether the run b may be added to a.
 func (p *pass) canJoin(w *rangeWork, a, b *run) bool {
+	// Append times fall after a clock was corrected. A seek needs them in order within a segment.
+	if b.firstAppend != 0 && b.firstAppend < a.lastAppend {
+		return false
+	}
 	last, next, policy, most := a.segments[len(a.segments)-1], b.segments[0], p.plan.policy, p.cfg.SegmentBytes
 	if policy.RetentionBytes.On {
 		most = min(most, policy.RetentionBytes.Value/retentionShares)

@@ -1,6 +1,7 @@
 package compact
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sort"
@@ -18,6 +19,12 @@ type tally struct {
 	keptBytes  float64        // an estimate
 	tombstones storage.Offset // see metadata.FinishedRange
 	purged     bool
+	// The append times of the first and the last record, or 0 if there is none.
+	firstAppend, lastAppend storage.Time
+}
+
+func (t *tally) noteAppend(at storage.Time) {
+	t.firstAppend, t.lastAppend = cmp.Or(t.firstAppend, at), at
 }
 
 // findTally returns the tally of the scanned segment that has an offset, or nil.
@@ -81,6 +88,7 @@ func (p *pass) scanSegment(ctx context.Context, rules *compaction.Pass, w *range
 	t := tally{base: seg.Base, end: seg.End.Next()}
 	needsSurvey := seg.Base < max(w.FirstDirty(), w.purge) || len(p.plan.erasures) > 0
 	err := p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
+		t.noteAppend(p.decoder.AppendTime())
 		needsSurvey = needsSurvey || h.IsShadow()
 		if h.IsShadow() { // native consumers do not see it, so it must supersede nothing
 			return nil
@@ -123,6 +131,7 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 		return *w.findTally(seg.Base), nil
 	}
 	err = p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
+		t.noteAppend(p.decoder.AppendTime())
 		at := p.decoder.Offset()
 		if verdict := w.rules.Judge(h, rec, at); verdict != compaction.Keep {
 			t.removed++

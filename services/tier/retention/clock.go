@@ -28,7 +28,7 @@ func hasTimeAfter(t *metadata.Topic, beyond storage.Time) bool {
 	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
 		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
-			return max(seg.SealTime, seg.DeleteTime()) > beyond
+			return max(seg.CreateTime, seg.SealTime, seg.DeleteTime()) > beyond
 		})
 	}
 	return wrong
