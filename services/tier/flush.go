@@ -114,8 +114,8 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 	}
 }
 
-// verifyFlushed checks that the bucket has the topic's pages and unfolded objects below until, and
-// then writes the manifests. It schedules the re-upload of missing objects and counts them. Errors:
+// verifyFlushed checks that the bucket has the topic's pages and objects below until, and then
+// backs up the metadata. It schedules the re-upload of missing objects and counts them. Errors:
 // storage.ErrCorrupt (a page is missing, or an object without a replica), storage.ErrUnavailable,
 // or those of manifests.Service.WriteTopic.
 func (s *Service) verifyFlushed(
@@ -124,6 +124,15 @@ func (s *Service) verifyFlushed(
 	missing, err := s.Audit.FindMissing(ctx, t, until)
 	if err != nil {
 		return 0, err
+	}
+	pageErr := s.Audit.FindMissingPage(ctx, t)
+	if pageErr == nil {
+		var folded []*metadata.Segment
+		folded, pageErr = s.Audit.FindMissingFolded(ctx, t)
+		missing = append(missing, folded...)
+	}
+	if pageErr != nil && !errors.Is(pageErr, storage.ErrCorrupt) {
+		return 0, pageErr
 	}
 	var lost []*metadata.Segment
 	for _, seg := range missing {
@@ -140,10 +149,6 @@ func (s *Service) verifyFlushed(
 		if err := s.Audit.ConfirmMissingOnPeers(ctx, lost[0]); err != nil {
 			return 0, fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 		}
-	}
-	pageErr := s.Audit.FindMissingPage(ctx, t)
-	if pageErr != nil && !errors.Is(pageErr, storage.ErrCorrupt) {
-		return 0, pageErr
 	}
 	_, err = s.Manifests.WriteTopic(ctx, t.Name, t.UID)
 	if err == nil {

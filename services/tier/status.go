@@ -34,6 +34,8 @@ type Status struct {
 	// started.
 	Missing  int
 	BadPages []*page.Error
+	// FailingBackups describes the metadata that this broker keeps failing to back up.
+	FailingBackups []string
 	// Clock describes a clock problem that suspends retention, or is empty.
 	Clock string
 	// Buckets are those that this broker has open, or cannot open.
@@ -44,6 +46,7 @@ type Status struct {
 func (s *Service) Status() Status {
 	out := Status{
 		Clock: s.Topics.ClockFault(), BadPages: s.Buckets.BadPages(), FoldedAudit: s.Audit.FoldedRoundAge(),
+		FailingBackups: s.Manifests.ListFailing(),
 	}
 	out.Missing = len(out.BadPages)
 	now := s.Topics.Now()

@@ -114,7 +114,7 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	switch {
 	case err == nil:
 		return nil
-	case !errors.Is(err, objectstore.ErrExists):
+	case !objectstore.Exists(err):
 		return fmt.Errorf("write manifest: %w", err)
 	}
 	there, err := readFile(ctx, b, key)
@@ -130,6 +130,32 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 		return fmt.Errorf("manifest %s exists but is unreadable: %w", key, err)
 	case !same:
 		return fmt.Errorf("manifest %s exists with different content: %w", key, storage.ErrConflict)
+	}
+	return nil
+}
+
+// WriteOrRepair is Write, but replaces an existing object that is corrupt. That loses nothing,
+// because a version has only one content.
+func WriteOrRepair(ctx context.Context, b objectstore.Bucket, m Manifest) error {
+	if err := Write(ctx, b, m); !isUndecodable(err) {
+		return err
+	}
+	file, err := m.Encode()
+	if err != nil {
+		return err
+	}
+	return replaceFile(ctx, b, m.Ref().Key(), file)
+}
+
+// isUndecodable reports whether an object was transferred intact, but its content is corrupt.
+func isUndecodable(err error) bool {
+	return errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrCorrupt)
+}
+
+func replaceFile(ctx context.Context, b objectstore.Bucket, key string, file []byte) error {
+	opts := objectstore.SendOptions{PutOptions: objectstore.PutOptions{Metadata: true}}
+	if _, err := objectstore.Send(ctx, b, key, objectstore.ContentOf(file), opts); err != nil {
+		return fmt.Errorf("replace a corrupt backup: %w", err)
 	}
 	return nil
 }

@@ -65,10 +65,28 @@ func (s Schemas) Write(ctx context.Context, t *registry.Table) error {
 	}
 	opts := objectstore.SendOptions{PutOptions: objectstore.PutOptions{IfAbsent: true, Metadata: true}}
 	_, err = objectstore.Send(ctx, s.Bucket, key, objectstore.ContentOf(file), opts)
-	if errors.Is(err, objectstore.ErrExists) {
+	if objectstore.Exists(err) {
 		return nil
 	}
 	return err
+}
+
+// WriteOrRepair is Write, but downloads an existing backup, and replaces it if it is corrupt.
+func (s Schemas) WriteOrRepair(ctx context.Context, t *registry.Table) error {
+	_, err := s.Read(ctx, t.Version())
+	switch {
+	case errors.Is(err, objectstore.ErrNotFound):
+		return s.Write(ctx, t)
+	case errors.Is(err, storage.ErrNewerFormat):
+		return nil // a newer build has written this version
+	case !isUndecodable(err):
+		return err
+	}
+	file, err := EncodeSchemas(t)
+	if err != nil {
+		return err
+	}
+	return replaceFile(ctx, s.Bucket, s.key(t.Version()), file)
 }
 
 // List returns the versions in ascending order.

@@ -174,3 +174,56 @@ func (s *Service) FindMissingPage(ctx context.Context, t *metadata.Topic) error 
 	}
 	return first
 }
+
+// FindMissingFolded returns folded segments of a topic whose objects are missing. Checking all would
+// take as long as the history is, so it checks those that an audit has reported, and the oldest one,
+// which a lifecycle rule removes first. Errors: those of buckets.Buckets.Page.
+func (s *Service) FindMissingFolded(ctx context.Context, t *metadata.Topic) (missing []*metadata.Segment, _ error) {
+	oldest, err := s.findOldestFolded(ctx, t)
+	if err != nil || oldest == nil {
+		return nil, err
+	}
+	suspects := []*metadata.Segment{oldest}
+	for id := range s.BadObjects() {
+		if id.Range.Topic != t.UID || id == oldest.ID || t.FoldedAt(id) == nil || len(suspects) == missingQueueSize {
+			continue
+		}
+		if seg := s.lookupTiered(ctx, id); seg != nil {
+			suspects = append(suspects, seg)
+		}
+	}
+	for _, seg := range suspects {
+		seen, err := s.objectExists(ctx, seg)
+		if err != nil {
+			return nil, err
+		}
+		if !seen && s.isRetained(seg) {
+			missing = append(missing, seg)
+		}
+	}
+	return missing, nil
+}
+
+// findOldestFolded returns the oldest retained segment with an object in a topic's pages, or nil.
+func (s *Service) findOldestFolded(ctx context.Context, t *metadata.Topic) (*metadata.Segment, error) {
+	var oldest *metadata.Segment
+	for entry := range topics.SealedSegments(t) {
+		isLive := entry.State == metadata.SegmentFolded && entry.DeleteTime() == 0
+		if isLive && (oldest == nil || entry.Folded().FirstSeal < oldest.Folded().FirstSeal) {
+			oldest = entry
+		}
+	}
+	if oldest == nil {
+		return nil, nil
+	}
+	p, err := s.buckets.Page(ctx, oldest)
+	if err != nil {
+		return nil, err
+	}
+	for i := range p.Len() {
+		if seg := p.At(i); seg.Object != nil && s.isRetained(seg) {
+			return seg, nil
+		}
+	}
+	return nil, nil
+}

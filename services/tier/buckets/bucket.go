@@ -23,9 +23,11 @@ type Bucket struct {
 	*claim.Bucket
 	URL  string // current location
 	Cold *coldread.Reader
-	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and
+	// Separate backoffs for uploads, for verification before eviction, and
 	// for manifests of topics that moved to another bucket.
 	Writes, Verifies, FormerTopics pause.Breaker
+	// ClusterManifests is the backoff for the cluster manifest in the default bucket.
+	ClusterManifests pause.Breaker
 	// Backoffs for writing pages, and for reading them in the background.
 	Folds, PageReads pause.Breaker
 	// Reads holds the last read error. Reads never back off.

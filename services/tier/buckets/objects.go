@@ -137,7 +137,7 @@ func (bs *Buckets) Read(
 	o := bs.Object(seg)
 	got, err := b.Cold.Read(ctx, o, from, limit, maxBytes, alloc)
 	if err != nil {
-		if ctx.Err() == nil {
+		if ctx.Err() == nil && isReadFault(err) {
 			b.Reads.Trip(time.Now(), err)
 		}
 		bs.deps.OnReadError(ctx, seg, err)
@@ -153,6 +153,13 @@ func (bs *Buckets) Read(
 		bs.readAhead(ctx, seg, pace)
 	}
 	return got, nil
+}
+
+// isReadFault reports whether the bucket caused the error of a cold read. A lack of memory or an
+// invalid offset says nothing about the bucket.
+func isReadFault(err error) bool {
+	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrCorrupt) ||
+		errors.Is(err, coldread.ErrGone)
 }
 
 // readAhead prefetches the segments after seg, as far as the window extends.

@@ -75,7 +75,7 @@ func (bs *Buckets) WritePage(ctx context.Context, b *Bucket, p *page.Page) (page
 	for _, ifAbsent := range []bool{true, false} {
 		opts := objectstore.PutOptions{IfAbsent: ifAbsent, Metadata: true}
 		_, err = b.Put(ctx, key, objectstore.ContentOf(file), opts)
-		if err != nil && !errors.Is(err, objectstore.ErrExists) {
+		if err != nil && !objectstore.Exists(err) {
 			return ref, fmt.Errorf("write page: %w: %w", storage.ErrUnavailable, err)
 		}
 		if _, err = ReadPage(ctx, b, b.URL, key, ref); !errors.Is(err, storage.ErrCorrupt) {

@@ -3,6 +3,7 @@ package buckets
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -78,9 +79,22 @@ func (bs *Buckets) statusLocked() (out []Status) {
 	return out
 }
 
+// ClusterError marks an error of the metadata or of a local disk. An upload that fails with it backs
+// off, but the bucket is not reported as failing.
+type ClusterError struct{ Err error }
+
+func (e ClusterError) Error() string { return e.Err.Error() }
+
+// Unwrap returns the marked error.
+func (e ClusterError) Unwrap() error { return e.Err }
+
 // describeFailures names the failing requests and their fixes, and then the last failed upload.
 func (b *Bucket) describeFailures(isOwn bool) string {
-	requests, upload := b.faults.describe(time.Now(), isOwn), errorText(b.Writes.LastError())
+	requests := b.faults.describe(time.Now(), isOwn)
+	upload := ""
+	if err := b.Writes.LastError(); !errors.As(err, new(ClusterError)) {
+		upload = errorText(err)
+	}
 	if requests != "" && upload != "" {
 		return requests + "; the last upload failed: " + upload
 	}

@@ -203,7 +203,7 @@ type bucketStore struct {
 func (c bucketStore) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, error) {
 	_, err := c.b.Put(ctx, next.Key(c.cluster), objectstore.ContentOf(next.Encode()),
 		objectstore.PutOptions{IfAbsent: true, Metadata: true})
-	if !errors.Is(err, objectstore.ErrExists) {
+	if !objectstore.Exists(err) {
 		return next, err
 	}
 	there, err := c.Read(ctx, next.Epoch)

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -38,8 +39,8 @@ func (s *Service) brokerAddresses(st *root.State) (out []string) {
 	return out
 }
 
-// syncCluster writes the cluster manifest and broker list to the default bucket if they changed.
-// Only the leader of the first metadata shard does so.
+// syncCluster writes the cluster manifest and broker list to the default bucket if they changed,
+// and every RewriteEvery. Only the leader of the first metadata shard does so.
 func (s *Service) syncCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
 	last := s.syncer.cluster
@@ -50,22 +51,23 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	enforced := st.Access.Mode() == access.Enforce
 	same := last.version == done.version && last.to == done.to && s.syncer.enforced == enforced &&
 		slices.Equal(s.syncer.brokers, s.brokerAddresses(st))
-	if since := done.at.Sub(last.at); same && since >= 0 && since < s.cfg.RewriteEvery {
+	if same && s.isRecent(last.at) {
 		return nil
 	}
 	b, err := s.buckets.Get(ctx, s.topics.Bucket)
 	if err != nil {
 		return err
 	}
-	if b.Writes.IsOpen(time.Now()) || s.buckets.ClaimLost(b.URL) {
+	if b.ClusterManifests.IsOpen(time.Now()) || s.buckets.ClaimLost(b.URL) {
 		return nil
 	}
 	brokers, err := s.writeBrokers(ctx, b)
 	if err == nil {
 		err = s.putCluster(ctx, b, st)
 	}
+	b.ClusterManifests.Observe(time.Now(), err)
+	s.failures.observe(backup{of: ofPolicies, in: done.to}, err)
 	if err != nil {
-		b.Writes.Trip(time.Now(), err)
 		return err
 	}
 	s.syncer.cluster, s.syncer.brokers, s.syncer.enforced = done, brokers, enforced
@@ -82,13 +84,15 @@ func (s *Service) otherBuckets(st *root.State) (out []string) {
 	return out
 }
 
-// syncOtherBuckets writes the cluster manifest to the other buckets if it changed. A restore may
+// syncOtherBuckets writes the cluster manifest to the other buckets when it is due. A restore may
 // start from any of them, and needs the policies to know what each topic kept.
 func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
 	st := s.topics.CachedState()
 	for _, url := range s.otherBuckets(st) {
-		at, want := st.Place(url), clusterState{st.PolicyVersion, st.Access.Mode() == access.Enforce}
-		if s.syncer.others[at] == want || !s.topics.LeadsCluster() || s.checkAvailable(ctx, at) != nil {
+		at := st.Place(url)
+		last, want := s.syncer.others[at], clusterState{st.PolicyVersion, st.Access.Mode() == access.Enforce, time.Now()}
+		isCurrent := last.version == want.version && last.enforced == want.enforced && s.isRecent(last.at)
+		if isCurrent || !s.topics.LeadsCluster() || s.checkAvailable(ctx, at) != nil {
 			continue
 		}
 		b, err := s.buckets.Get(ctx, url)
@@ -98,17 +102,26 @@ func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
 			cancel()
 			b.FormerTopics.Observe(time.Now(), err)
 		}
-		if failed = errors.Join(failed, err); err == nil {
+		s.failures.observe(backup{of: ofPolicies, in: at}, err)
+		failed = errors.Join(failed, err)
+		if err == nil {
 			s.syncer.others[at] = want
 		}
 	}
 	return failed
 }
 
-// clusterState identifies what putCluster writes.
+// clusterState identifies what putCluster has written, and when.
 type clusterState struct {
 	version  uint64
 	enforced bool
+	at       time.Time
+}
+
+// isRecent reports whether a backup that was verified at a time needs no check yet.
+func (s *Service) isRecent(verified time.Time) bool {
+	since := time.Since(verified)
+	return since >= 0 && since < s.cfg.RewriteEvery
 }
 
 // writeBrokers writes the brokers' addresses to a bucket and returns them.
@@ -122,6 +135,16 @@ func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string
 	return brokers, manifest.WriteBrokers(ctx, b, s.buckets.Cluster, brokers)
 }
 
+// repairBrokers writes the broker list if it is missing or corrupt. A restore needs it to find out
+// whether the source is still running.
+func (s *Service) repairBrokers(ctx context.Context, b *buckets.Bucket) error {
+	_, err := manifest.ReadBrokers(ctx, b, s.buckets.Cluster)
+	if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) {
+		_, err = s.writeBrokers(ctx, b)
+	}
+	return err
+}
+
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
 	var err error
 	if b.URL == s.topics.Place(s.topics.Bucket).URL { // a restore recognizes the default bucket by it
@@ -133,14 +156,19 @@ func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.St
 	if err != nil {
 		return err
 	}
-	return manifest.Write(ctx, b, clusterManifest(s.buckets.Cluster, st))
+	return manifest.WriteOrRepair(ctx, b, clusterManifest(s.buckets.Cluster, st))
 }
 
 // putNote writes a notice unless it exists.
 func (s *Service) putNote(ctx context.Context, b *buckets.Bucket, key, format string) error {
-	_, err := b.Put(ctx, key, objectstore.ContentOf(fmt.Appendf(nil, format, s.buckets.Cluster)),
+	// A refused put costs a connection. S3 may deny the request for a key that does not exist.
+	_, err := b.Head(ctx, key)
+	if !errors.Is(err, objectstore.ErrNotFound) && !errors.Is(err, objectstore.ErrDenied) {
+		return err
+	}
+	_, err = b.Put(ctx, key, objectstore.ContentOf(fmt.Appendf(nil, format, s.buckets.Cluster)),
 		objectstore.PutOptions{IfAbsent: true, Metadata: true})
-	if errors.Is(err, objectstore.ErrExists) {
+	if objectstore.Exists(err) {
 		return nil
 	}
 	return err
@@ -160,7 +188,8 @@ func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluste
 	return m
 }
 
-// WriteCluster writes the cluster manifest, which holds the policies, to a bucket.
+// WriteCluster makes sure that a bucket has the current policies and schemas. It asks the bucket,
+// which may have lost what this broker wrote earlier (INV-L5).
 func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
@@ -170,5 +199,12 @@ func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
-	return s.putCluster(ctx, b, st)
+	if err := s.putCluster(ctx, b, st); err != nil || st.Level < schema.Level {
+		return err
+	}
+	t, err := s.deps.ControlPlane.ReadSchemas(ctx)
+	if err != nil || t.Version() == 0 {
+		return err
+	}
+	return s.schemasIn(b).Write(ctx, t)
 }

@@ -35,8 +35,7 @@ func (s *Service) Flush(ctx context.Context) error {
 	current := []string{s.topics.Bucket}
 	var former []string
 	for _, url := range s.otherBuckets(st) {
-		names := func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket).URL == url }
-		if slices.ContainsFunc(st.Policies, names) {
+		if s.isInUse(st, st.Place(url)) {
 			current = append(current, url)
 		} else {
 			former = append(former, url)
@@ -56,6 +55,12 @@ func (s *Service) Flush(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// isInUse reports whether a bucket is the default one, or is named by a policy.
+func (s *Service) isInUse(st *root.State, at root.Place) bool {
+	names := func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket) == at }
+	return at == st.Place(s.topics.Bucket) || slices.ContainsFunc(st.Policies, names)
 }
 
 // flushOrphans updates the manifests of topics without a policy in the default bucket. It skips the
@@ -123,8 +128,13 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	if err := writes.Wait(); err != nil {
 		return err
 	}
-	if err := s.writeSchemas(ctx, b, s.deps.ControlPlane.CachedSchemas()); err != nil {
+	if err := s.verifySchemas(ctx, b, s.deps.ControlPlane.CachedSchemas()); err != nil {
 		return err
+	}
+	if url == s.topics.Bucket {
+		if err := s.repairBrokers(ctx, b); err != nil {
+			return err
+		}
 	}
 	return s.WriteCluster(ctx, url)
 }

@@ -150,6 +150,17 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	return err
 }
 
+// findGroupsDue returns when an unchanged backup of a topic's consumer groups is written again.
+func (s *Service) findGroupsDue(uid storage.TopicUID) storage.Time {
+	s.syncer.mu.Lock()
+	defer s.syncer.mu.Unlock()
+	known := s.syncer.groups[uid]
+	if known == nil || known.version == 0 || !s.isRecent(known.at) {
+		return storage.Never // the topic has no groups, or is no longer backed up
+	}
+	return storage.Time(known.at.Add(s.cfg.RewriteEvery).UnixNano())
+}
+
 // putGroups backs up a topic's consumer groups from a linearizable read. last is the version that
 // this broker wrote before, or 0.
 func (s *Service) putGroups(

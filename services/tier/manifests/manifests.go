@@ -38,8 +38,8 @@ type Config struct {
 	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
 	// published.
 	EphemeralAddress bool
-	// RewriteEvery is the interval for rewriting unchanged manifests, in case the store has lost
-	// them.
+	// RewriteEvery is the interval for verifying unchanged backups, in case the store has lost or
+	// damaged them.
 	RewriteEvery time.Duration
 }
 
@@ -75,12 +75,13 @@ type Deps struct {
 
 // Service writes the manifests that this broker is responsible for.
 type Service struct {
-	cfg     Config
-	deps    Deps
-	log     *slog.Logger
-	topics  *topics.View
-	buckets *buckets.Buckets
-	syncer  syncer
+	cfg      Config
+	deps     Deps
+	log      *slog.Logger
+	topics   *topics.View
+	buckets  *buckets.Buckets
+	syncer   syncer
+	failures failures
 	// Deletions have their own queue, so that they never delay a backup.
 	syncs, removals workQueue
 	ensuring        singleflight.Group // see EnsureManifest
@@ -95,7 +96,7 @@ func New(cfg Config, deps Deps) *Service {
 			synced:         map[storage.TopicUID]map[root.Place]manifestState{},
 			written:        map[storage.TopicUID]map[root.Place]manifestState{},
 			others:         map[root.Place]clusterState{},
-			pruned:         map[root.Place]uint64{},
+			schemas:        map[root.Place]manifestState{},
 			groups:         map[storage.TopicUID]*groupBackup{},
 		},
 	}

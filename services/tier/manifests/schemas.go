@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -42,7 +43,7 @@ func (s *Service) writeSchemas(ctx context.Context, b *buckets.Bucket, t *regist
 		return nil
 	}
 	_, err, _ := s.ensuring.Do(fmt.Sprint(t.Version(), " ", b.URL), func() (any, error) {
-		return nil, manifest.Schemas{Bucket: b, Cluster: s.buckets.Cluster}.Write(ctx, t)
+		return nil, s.schemasIn(b).Write(ctx, t)
 	})
 	if err == nil {
 		b.SchemasVersion.Store(t.Version())
@@ -50,30 +51,56 @@ func (s *Service) writeSchemas(ctx context.Context, b *buckets.Bucket, t *regist
 	return err
 }
 
-// syncSchemas backs up the registry to every bucket after it has changed, and prunes the old
-// backups.
+func (s *Service) schemasIn(b *buckets.Bucket) manifest.Schemas {
+	return manifest.Schemas{Bucket: b, Cluster: s.buckets.Cluster}
+}
+
+// verifySchemas reads the backup of t, and writes it if it is missing or corrupt.
+func (s *Service) verifySchemas(ctx context.Context, b *buckets.Bucket, t *registry.Table) error {
+	if t.Version() == 0 {
+		return nil
+	}
+	if err := s.schemasIn(b).WriteOrRepair(ctx, t); err != nil {
+		b.SchemasVersion.Store(0) // so that uploads ask the bucket again
+		return err
+	}
+	b.SchemasVersion.Store(t.Version())
+	return nil
+}
+
+// syncSchemas verifies the registry's backup in every bucket after a change, and every
+// RewriteEvery. It then prunes the old backups.
 func (s *Service) syncSchemas(ctx context.Context) (failed error) {
 	st, t := s.topics.CachedState(), s.deps.ControlPlane.CachedSchemas()
 	if t.Version() == 0 || !s.topics.LeadsCluster() {
 		return nil
 	}
 	for _, url := range append(s.otherBuckets(st), s.topics.Bucket) {
-		at := st.Place(url)
-		if url == "" || s.checkAvailable(ctx, at) != nil {
-			continue
+		if at := st.Place(url); url != "" && s.checkAvailable(ctx, at) == nil {
+			failed = errors.Join(failed, s.syncSchemasTo(ctx, at, t))
 		}
-		b, err := s.buckets.Get(ctx, url)
-		if err == nil && (b.SchemasVersion.Load() < t.Version() || s.syncer.pruned[at] < t.Version()) {
-			hasty, cancel := context.WithTimeout(ctx, time.Minute)
-			if err = s.writeSchemas(hasty, b, t); err == nil {
-				s.syncer.pruned[at] = t.Version() // the next change repeats a failed deletion
-				err = manifest.Schemas{Bucket: b, Cluster: s.buckets.Cluster}.Prune(hasty, t)
-			} else {
-				b.FormerTopics.Observe(time.Now(), err)
-			}
-			cancel()
-		}
-		failed = errors.Join(failed, err)
 	}
 	return failed
+}
+
+func (s *Service) syncSchemasTo(ctx context.Context, at root.Place, t *registry.Table) error {
+	b, err := s.buckets.Get(ctx, at.URL)
+	if err != nil {
+		return err
+	}
+	last := s.syncer.schemas[at]
+	if min(last.version, b.SchemasVersion.Load()) >= t.Version() && s.isRecent(last.at) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	err = s.verifySchemas(ctx, b, t)
+	s.failures.observe(backup{of: ofSchemas, in: at}, err)
+	if err != nil {
+		delete(s.syncer.schemas, at)
+		b.FormerTopics.Trip(time.Now(), err)
+		return err
+	}
+	s.syncer.schemas[at] = manifestState{version: t.Version(), at: time.Now()}
+	return s.schemasIn(b).Prune(ctx, t) // the next check repeats a failed deletion
 }

@@ -43,7 +43,7 @@ type syncer struct {
 	brokers  []string // last written addresses
 	enforced bool     // the access mode, when the manifest was last written
 	others   map[root.Place]clusterState
-	pruned   map[root.Place]uint64 // the version of the schema registry for which older ones were deleted
+	schemas  map[root.Place]manifestState // the last verified backup of the schema registry
 }
 
 // clusterKey is the queue key for the cluster manifest.
@@ -88,6 +88,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	known := s.syncer.knownManifests(uid)
 	next, err := s.syncTopic(ctx, t, known)
 	defer func() { s.syncer.scanner.Schedule(uid, next) }()
+	s.failures.observe(backup{of: ofManifest, topic: uid}, err)
 	if err != nil {
 		s.warn(ctx, failure, t.Name, err)
 		return
@@ -99,7 +100,10 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		s.syncer.mu.Unlock()
 		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.runRemoval)
 	}
-	if err := s.syncGroups(ctx, t); err != nil {
+	err = s.syncGroups(ctx, t)
+	s.failures.observe(backup{of: ofGroups, topic: uid}, err)
+	next = min(next, s.findGroupsDue(uid))
+	if err != nil {
 		s.warn(ctx, failure, t.Name, err)
 		next = due.Again
 	}

@@ -46,7 +46,7 @@ func (s *Service) writeForUpload(
 ) error {
 	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil {
-		return err
+		return buckets.ClusterError{Err: err}
 	}
 	if now.Range(seg.ID.Range) == nil {
 		return fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w",
@@ -75,7 +75,7 @@ func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metad
 			return err
 		}
 	}
-	err := manifest.Write(ctx, b, m)
+	err := manifest.WriteOrRepair(ctx, b, m)
 	if errors.Is(err, storage.ErrConflict) {
 		return errors.Join(err, s.relinquishIfRolledBack(ctx, b, t, t.MetaVersion+1))
 	}

@@ -58,7 +58,7 @@ func (s *Service) uploadAndRecord(
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Expect: seg.Attempt, Renew: seg.Object != nil,
 	})
 	if err != nil {
-		return err
+		return buckets.ClusterError{Err: err}
 	}
 	running.number.Store(claimed.Attempt)
 	if err := s.deps.EnsureManifest(ctx, b, t, claimed); err != nil {
@@ -87,7 +87,7 @@ func (s *Service) uploadAndRecord(
 func (s *Service) checkTargetUnchanged(ctx context.Context, b *buckets.Bucket, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
-		return err
+		return buckets.ClusterError{Err: err}
 	}
 	now, err := s.buckets.Get(ctx, url)
 	if err == nil && (now != b || st.TieringPaused) {

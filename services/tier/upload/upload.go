@@ -263,6 +263,8 @@ func (s *Service) uploadOne(
 	if err == nil {
 		err = s.uploadAndRecord(ctx, b, t, seg, p, source{file: file, size: size})
 		done()
+	} else {
+		err = buckets.ClusterError{Err: err}
 	}
 	switch {
 	case err == nil:
