@@ -106,6 +106,7 @@ type material struct {
 	cert        tls.Certificate
 	roots       *x509.CertPool // nil: no CA file
 	clientRoots *x509.CertPool // nil: no ClientCA file
+	expiry      expiry
 }
 
 // Source holds a broker's current certificate, key and CAs.
@@ -182,15 +183,22 @@ func (s *Source) load() (*material, error) {
 			Advice: "check this machine's clock, or the certificate",
 		}
 	}
+	var clientCAs []byte
 	if s.files.ClientCA != "" {
-		if m.clientRoots, err = loadCAs(s.files.ClientCA, "clients"); err != nil {
+		if m.clientRoots, clientCAs, err = loadCAs(s.files.ClientCA, "clients"); err != nil {
 			return nil, err
 		}
 	}
-	if err := s.checkHostname(m); err != nil || s.files.CA == "" {
-		return m, err
+	if err := s.checkHostname(m); err != nil {
+		return nil, err
 	}
-	return m, s.loadAndVerifyCAs(m)
+	if s.files.CA != "" {
+		if err := s.loadAndVerifyCAs(m); err != nil {
+			return nil, err
+		}
+	}
+	m.expiry = findExpiry(m, clientCAs, s.deps.Now())
+	return m, nil
 }
 
 // RequireHost requires the current and all reloaded certificates to be valid for host, a name or IP
@@ -221,23 +229,26 @@ func (s *Source) checkHostname(m *material) error {
 }
 
 // LoadCAs reads the certificates of a PEM file. Errors: *FileError.
-func LoadCAs(path string) (*x509.CertPool, error) { return loadCAs(path, "brokers") }
+func LoadCAs(path string) (*x509.CertPool, error) {
+	roots, _, err := loadCAs(path, "brokers")
+	return roots, err
+}
 
-func loadCAs(path, holders string) (*x509.CertPool, error) {
+func loadCAs(path, holders string) (_ *x509.CertPool, file []byte, _ error) {
 	b, err := readFile("CA", path)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(b) {
-		return nil, &FileError{
+		return nil, nil, &FileError{
 			What:   "CA",
 			Path:   path,
 			Fault:  "it holds no PEM certificate",
 			Advice: "use the certificate of the CA that signs the " + holders + "' certificates",
 		}
 	}
-	return roots, nil
+	return roots, b, nil
 }
 
 // loadAndVerifyCAs loads the CA file and checks that peers with the same CAs will accept this
@@ -248,12 +259,7 @@ func (s *Source) loadAndVerifyCAs(m *material) error {
 		return err
 	}
 	m.roots = roots
-	between := x509.NewCertPool()
-	for _, raw := range m.cert.Certificate[1:] {
-		if c, err := x509.ParseCertificate(raw); err == nil {
-			between.AddCert(c)
-		}
-	}
+	_, between := m.parseChain()
 	for _, use := range []struct {
 		key  x509.ExtKeyUsage
 		name string
@@ -295,21 +301,8 @@ func (s *Source) Reload() (bool, error) {
 	s.current.Store(m)
 	warnIfWorldReadable(s.deps, "private key", s.files.Key)
 	s.deps.Logger.Info("TLS files reloaded",
-		"certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
+		"certificate", s.files.Cert, "until", m.expiry.at.UTC().Format(time.RFC3339))
 	return true, nil
-}
-
-// NotAfter returns the expiry of the certificate in use, which may differ from the one on disk.
-func (s *Source) NotAfter() time.Time { return s.current.Load().cert.Leaf.NotAfter }
-
-// warnIfExpiring logs a daily warning when the certificate is about to expire.
-func (s *Source) warnIfExpiring() {
-	now, end := s.deps.Now(), s.NotAfter()
-	if end.Sub(now) < expiryWarning && now.Sub(s.lastExpiryWarning) >= 24*time.Hour {
-		s.lastExpiryWarning = now
-		s.deps.Logger.Warn("the TLS certificate in use expires soon or has expired: renew it",
-			"certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
-	}
 }
 
 // Run calls Reload every few seconds until ctx is done. It returns nil.
