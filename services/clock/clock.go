@@ -9,6 +9,7 @@ package clock
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -29,8 +30,8 @@ type Deps struct {
 	Logger     *slog.Logger
 }
 
-// Guard watches the wall clock. Fault is safe for concurrent use; the other methods must be called
-// from one goroutine.
+// Guard watches the wall clock. Fault and AgreedTime are safe for concurrent use; the other methods
+// must be called from one goroutine.
 type Guard struct {
 	deps   Deps
 	warned bool // about the current backward step
@@ -82,6 +83,32 @@ func (g *Guard) Fault() string {
 		}
 	}
 	return tiering.ClockFault(v)
+}
+
+// AgreedTime returns the time on which the clocks of most brokers agree, even if this broker's clock
+// is wrong. It reports false if there is no such majority.
+func (g *Guard) AgreedTime() (time.Time, bool) {
+	brokers := g.deps.Brokers()
+	if brokers <= 1 {
+		return time.Now(), g.Fault() == ""
+	}
+	offset, ok := findAgreedOffset(brokers, g.deps.Skews())
+	return time.Now().Add(offset), ok
+}
+
+// findAgreedOffset returns how far the median clock is ahead of this one, and whether a majority of
+// all brokers is within tiering.MaxSkew of the median.
+func findAgreedOffset(brokers int, skews []time.Duration) (time.Duration, bool) {
+	clocks := append([]time.Duration{0}, skews...)
+	slices.Sort(clocks)
+	median := clocks[len(clocks)/2]
+	near := 0
+	for _, offset := range clocks {
+		if (offset - median).Abs() <= tiering.MaxSkew {
+			near++
+		}
+	}
+	return median, near > brokers/2
 }
 
 // CompensateJump shifts retention timestamps after a forward jump on a single broker, which has no

@@ -31,3 +31,25 @@ func TestClockJumpIsDetected(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAMajorityAgreesOnTheTime(t *testing.T) {
+	const day = 24 * time.Hour
+	for name, c := range map[string]struct {
+		brokers int
+		skews   []time.Duration
+		want    time.Duration
+		agreed  bool
+	}{
+		"a peer is ahead":       {3, []time.Duration{day, 0}, 0, true},
+		"this broker is ahead":  {3, []time.Duration{-day, -day}, -day, true},
+		"this broker is behind": {3, []time.Duration{day, day}, day, true},
+		"a peer is offline":     {3, []time.Duration{0}, 0, true},
+		"no peer is known":      {3, nil, 0, false},
+		"two disagree":          {3, []time.Duration{day}, 0, false},
+		"a minority agrees":     {5, []time.Duration{0}, 0, false},
+	} {
+		if got, agreed := findAgreedOffset(c.brokers, c.skews); agreed != c.agreed || (agreed && got != c.want) {
+			t.Errorf("%s: offset %v, agreed %v", name, got, agreed)
+		}
+	}
+}

@@ -179,7 +179,7 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	p.seen, d.lastAck = now, now
 	if len(payload) == 8 && rtt >= 0 {
 		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
-		p.skew, p.skewKnown = theirs.Sub(now.Add(-rtt/2).Round(0)), true
+		p.skew, p.skewAt = theirs.Sub(now.Add(-rtt/2).Round(0)), now
 	}
 	h := d.current[p.id]
 	rival := h != p && now.Sub(h.since) > duplicateAfter

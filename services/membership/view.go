@@ -18,15 +18,25 @@ const maxMeta = 512
 
 // node is one process that gossips.
 type node struct {
-	name      string
-	id        storage.BrokerID
-	boot      storage.Boot
-	meta      Meta
-	gossip    string
-	since     time.Time // first seen
-	seen      time.Time
-	skew      time.Duration
-	skewKnown bool // skew was measured
+	name   string
+	id     storage.BrokerID
+	boot   storage.Boot
+	meta   Meta
+	gossip string
+	since  time.Time // first seen
+	seen   time.Time
+	skew   time.Duration
+	skewAt time.Time // when skew was measured, or zero
+}
+
+// skewNow returns the clock skew, adjusted for any step of this broker's clock since it was
+// measured. Otherwise a clock that has just jumped would still seem to agree with the others.
+func (n *node) skewNow(now time.Time) time.Duration {
+	if n.skewAt.IsZero() {
+		return 0
+	}
+	step := now.Round(0).Sub(n.skewAt.Round(0)) - now.Sub(n.skewAt)
+	return n.skew - step
 }
 
 // entry holds a broker's last known addresses, from its highest boot.
@@ -157,8 +167,8 @@ func (m *Membership) Members() []Member {
 			Gossip:    n.gossip,
 			Self:      id == m.cfg.Self,
 			LastSeen:  n.seen,
-			Skew:      n.skew,
-			SkewKnown: n.skewKnown,
+			Skew:      n.skewNow(time.Now()),
+			SkewKnown: !n.skewAt.IsZero(),
 		}
 		b.Attributes = maps.Clone(n.meta.Attributes)
 		if b.Self {
