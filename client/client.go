@@ -48,6 +48,7 @@ package client
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -65,7 +66,6 @@ import (
 	"connectrpc.com/connect/v2/connectproto"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/malachilog/malachi/client/internal/inlinehttp"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
@@ -128,8 +128,8 @@ type Config struct {
 	Linger time.Duration
 	// MaxBatchRecords limits the records in a batch: 1 to 65536, default 8192.
 	MaxBatchRecords int
-	// MaxBatchBytes limits the uncompressed size of a batch: 1 KiB to 7 MiB, default 1 MiB. A
-	// single record may exceed it.
+	// MaxBatchBytes limits the uncompressed size of a batch: 1 KiB to 7 MiB. The default,
+	// 960 KiB, fits nginx's default body limit. A single record may exceed it.
 	MaxBatchBytes int
 	// Compression is "none", "s2" or "zstd". The default is s2, which saves more I/O time than it
 	// costs. A batch that does not shrink is sent uncompressed.
@@ -155,6 +155,10 @@ type Config struct {
 	// TLS configures https connections; nil trusts the system's CAs. The client does not modify it.
 	// It cannot be combined with HTTPClient.
 	TLS *tls.Config
+	// ReloadCAs, if not nil, is called when a broker's certificate is not trusted. Its result
+	// replaces TLS.RootCAs for new connections, so that a running client follows a change of CA. It
+	// needs TLS, and must be safe for concurrent use. After an error, the previous CAs stay in use.
+	ReloadCAs func() (*x509.CertPool, error)
 	// HTTPClient replaces the default HTTP/1.1 client, for proxies or tests. Its Timeout must be 0
 	// or exceed RequestTimeout plus the longest poll. Close does not close its connections.
 	HTTPClient *http.Client
@@ -179,7 +183,7 @@ func (c Config) withDefaults() Config {
 	}
 	def(&c.Lanes, 4)
 	def(&c.MaxBatchRecords, 8192)
-	def(&c.MaxBatchBytes, 1<<20)
+	def(&c.MaxBatchBytes, 960<<10)
 	def(&c.MaxBufferedBytes, 64<<20)
 	def(&c.MaxBufferedRecords, 1_000_000)
 	wait(&c.RequestTimeout, 10*time.Second)
@@ -214,6 +218,9 @@ func (c Config) Validate() error {
 	}
 	if c.TLS != nil && c.HTTPClient != nil {
 		bad("client config: set only one of TLS and HTTPClient")
+	}
+	if c.ReloadCAs != nil && c.TLS == nil {
+		bad("client config: ReloadCAs needs TLS")
 	}
 	for _, s := range c.Servers {
 		u, err := url.Parse(c.baseURL(s))
@@ -322,9 +329,7 @@ func New(cfg Config) (*Client, error) {
 	c.start = func(run func(context.Context)) { c.lanes.Go(func() { run(ctx) }) }
 	hc := cfg.HTTPClient
 	if hc == nil {
-		t := &inlinehttp.Transport{Base: newHTTPTransport(cfg.TLS), Selects: func(r *http.Request) bool {
-			return strings.HasSuffix(r.URL.Path, malachiv1connect.ProduceServiceProduceProcedure)
-		}}
+		t := newReloadingTransport(cfg)
 		hc, c.close = &http.Client{Transport: codec.CoalesceWrites(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
 	c.brokers = newBrokers(cfg, hc, c.start)
@@ -366,7 +371,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 		if cfg.Zone != "" {
 			sender = &zoneSender{next: sender, brokers: b, zone: cfg.Zone, base: base}
 		}
-		conn := connecthttp.NewTransport(sender, base, options...)
+		conn := connecthttp.NewTransport(proxyErrors{sender}, base, options...)
 		callers := connect.NewClient(conn)
 		return &server{
 			base:    base,

@@ -187,6 +187,13 @@ func AsError(op string, err error) *Error {
 	e.Message, e.local = ce.Message(), !ce.IsRemote()
 	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && isRejection(ce.Code())) &&
 		ce.Code() != connect.CodePermissionDenied
+	switch {
+	case isTruncated(ce):
+		e.Code = connect.CodeUnavailable
+	case errors.Is(err, errProxyLimit):
+		e.Reason = malachiv1.Reason_LIMIT_EXCEEDED
+		e.OutcomeUnknown, e.local = false, false // the server is reachable
+	}
 	for _, d := range ce.Details() {
 		m, err := connectproto.UnmarshalErrorDetail(d)
 		if err != nil {

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 func TestErrorsFollowTheSharedRetryTable(t *testing.T) {
 	var rules []struct {
 		Name, Code                string
+		Response                  *rawResponse
 		Detail                    json.RawMessage
 		Temporary, OutcomeUnknown bool
 	}
@@ -42,7 +44,12 @@ func TestErrorsFollowTheSharedRetryTable(t *testing.T) {
 			details = fmt.Sprintf(`{"type":"malachi.v1.ErrorDetail","value":%q}`,
 				base64.RawStdEncoding.EncodeToString(value))
 		}
-		got := errorOfResponse(t, fmt.Sprintf(`{"code":%q,"details":[%s]}`, rule.Code, details))
+		body := fmt.Sprintf(`{"code":%q,"details":[%s]}`, rule.Code, details)
+		refusal := &rawResponse{http.StatusInternalServerError, "application/json", body}
+		got := AsError("call", callWithResponse(t, cmp.Or(rule.Response, refusal), func(c *Client) error {
+			_, err := c.Admin().CreateTopic(t.Context(), &malachiv1.CreateTopicRequest{})
+			return err
+		}))
 		if got.Temporary() != rule.Temporary || got.OutcomeUnknown != rule.OutcomeUnknown {
 			t.Errorf("%s: temporary is %v and outcome unknown is %v", rule.Name, got.Temporary(), got.OutcomeUnknown)
 		}
@@ -54,13 +61,30 @@ func TestErrorsFollowTheSharedRetryTable(t *testing.T) {
 	}
 }
 
-// errorOfResponse returns the error of a call that gets a Connect error body.
-func errorOfResponse(t *testing.T, body string) *Error {
+func TestTruncatedBundleResponseIsRetried(t *testing.T) {
+	for _, body := range []string{"", "\x00\x00", "\x00\x00\x00\x00\x09ab", "\x00\x00\x00\x00\x00"} {
+		response := &rawResponse{http.StatusOK, "application/connect+proto", body}
+		got := AsError("produce", callWithResponse(t, response, func(c *Client) error {
+			return (&bundle{}).exchange(t.Context(), c.brokers.pick(0))
+		}))
+		if got == nil || !got.Temporary() || !got.OutcomeUnknown {
+			t.Errorf("%q: %v", body, got)
+		}
+	}
+}
+
+type rawResponse struct {
+	Status     int
+	Type, Body string
+}
+
+// callWithResponse makes a call to a server that has only one response.
+func callWithResponse(t *testing.T, response *rawResponse, call func(*Client) error) error {
 	t.Helper()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "application/json")
-		w.WriteHeader(http.StatusInternalServerError)
-		_, _ = w.Write([]byte(body))
+		w.Header().Set("Content-Type", response.Type)
+		w.WriteHeader(response.Status)
+		_, _ = w.Write([]byte(response.Body))
 	}))
 	defer server.Close()
 	c, err := New(Config{Servers: []string{server.URL}})
@@ -68,6 +92,5 @@ func errorOfResponse(t *testing.T, body string) *Error {
 		t.Fatal(err)
 	}
 	defer func() { _ = c.Close(t.Context()) }()
-	_, err = c.Admin().CreateTopic(t.Context(), &malachiv1.CreateTopicRequest{})
-	return AsError("create topic", err)
+	return call(c)
 }

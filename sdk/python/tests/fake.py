@@ -28,8 +28,15 @@ class Refusal:
     detail: ErrorDetail | None = None
 
 
+@dataclass
+class RawResponse:
+    status: int
+    type: str
+    body: str
+
+
 # None closes the connection without a response.
-Handler = Callable[[Call], Message[Any] | Refusal | None]
+Handler = Callable[[Call], Message[Any] | Refusal | RawResponse | None]
 
 
 class FakeBroker(ThreadingHTTPServer):
@@ -66,6 +73,8 @@ class _Request(BaseHTTPRequestHandler):
                 value = b64encode(detail.to_binary()).decode() if detail else ""
                 details = [{"type": "malachi.v1.ErrorDetail", "value": value}] if detail else []
                 self.respond(500, "application/json", json.dumps({"code": code, "details": details}).encode())
+            case RawResponse(status, kind, text):
+                self.respond(status, kind, text.encode())
             case Message() as message:
                 self.respond(200, "application/proto", message.to_binary())
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake import Refusal, Serve
+from fake import RawResponse, Refusal, Serve
 from protobuf.wkt import Empty
 
 from malachi import Client, Code, Consumer, MalachiError, Reason
@@ -21,14 +21,15 @@ RULES = json.loads((Path(__file__).parents[2] / "testdata/retries.json").read_te
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["name"])
 def test_errors_follow_the_shared_retry_table(serve: Serve, rule: dict[str, Any]) -> None:
     detail = ErrorDetail.from_json(json.dumps(rule["detail"])) if "detail" in rule else None
-    broker = serve(lambda _: Refusal(rule["code"], detail))
+    broker = serve(lambda _: RawResponse(**rule["response"]) if "response" in rule else Refusal(rule["code"], detail))
     with Client(broker.url, retry_timeout=0.001) as client, pytest.raises(MalachiError) as raised:
         client.admin.create_topic(CreateTopicRequest())
     assert (raised.value.temporary, raised.value.outcome_unknown) == (rule["temporary"], rule["outcomeUnknown"])
 
 
-def test_after_a_lost_response_a_read_is_retried_and_a_write_is_not(serve: Serve) -> None:
-    replies = itertools.cycle([None, Empty()])
+@pytest.mark.parametrize("lost", [None, RawResponse(408, "text/plain", "timeout")])
+def test_after_a_lost_response_a_read_is_retried_and_a_write_is_not(serve: Serve, lost: RawResponse | None) -> None:
+    replies = itertools.cycle([lost, Empty()])
     broker = serve(lambda call: Empty() if call.method == "WhoAmI" else next(replies))
     with Client(broker.url) as client:
         client.admin.list_topics(ListTopicsRequest())

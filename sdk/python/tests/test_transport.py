@@ -365,3 +365,20 @@ def test_tls_trusts_an_intermediate_authority_and_ignores_the_common_name(tmp_pa
     finally:
         broker.stop()
     assert len(broker.calls) == named
+
+
+def test_tls_follows_a_change_of_the_authority(tmp_path: Path) -> None:
+    for name in "old", "new":
+        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key"
+        command = f"openssl req -x509 {key} -out {name} -subj /CN={name} -addext subjectAltName=DNS:localhost"
+        subprocess.run(command.split(), cwd=tmp_path, check=True)
+    context, broker = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), FakeBroker(lambda _: Empty())
+    context.load_cert_chain(tmp_path / "new", tmp_path / "key")
+    broker.socket = context.wrap_socket(broker.socket, server_side=True)
+    threading.Thread(target=broker.serve_forever, args=(0.01,)).start()
+    try:
+        with Client(f"https://localhost:{broker.server_port}", ca_file=tmp_path / "old", retry_timeout=20) as client:
+            shutil.copy(tmp_path / "new", tmp_path / "old")
+            client.admin.list_topics(ListTopicsRequest())
+    finally:
+        broker.stop()

@@ -5,7 +5,7 @@ import { checkFunctions, checkOptions, describeType } from "./arguments.js";
 import { type Broker, Brokers, type Servers } from "./brokers.js";
 import type { Compressor } from "./compressor.js";
 import { type Credential, CredentialCache } from "./credential.js";
-import { canceled, checkRange, fromTransport, invalid, MalachiError } from "./errors.js";
+import { canceled, checkProxyResponse, checkRange, fromTransport, invalid, MalachiError } from "./errors.js";
 import { AccessService } from "./gen/malachi/v1/access_pb.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { GetCursorResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
@@ -99,10 +99,11 @@ export class Connection {
     }
     if (!["connect", "grpc-web"].includes(protocol)) throw invalid(`protocol is ${protocol}: use connect or grpc-web`);
     this.#connect = (baseUrl, compressor) => {
-      const settings = { baseUrl, useBinaryFormat: true, ...(customFetch && { fetch: customFetch }) };
+      const send: typeof fetch = async (url, init) =>
+        checkProxyResponse(await (customFetch ?? fetch)(url, init), baseUrl);
+      const settings = { baseUrl, useBinaryFormat: true, fetch: send };
       if (protocol !== "connect") return createGrpcWebTransport(settings);
-      if (compressor)
-        settings.fetch = async (url, init) => (customFetch ?? fetch)(url, await compressor.compress(init ?? {}));
+      if (compressor) settings.fetch = async (url, init) => send(url, await compressor.compress(init ?? {}));
       return createConnectTransport(settings);
     };
     this.requestTimeoutMs = checkRange("requestTimeoutMs", options.requestTimeoutMs ?? 10_000, 1, 3_600_000);

@@ -116,10 +116,26 @@ export function canceled(signal: AbortSignal, outcomeUnknown = false): MalachiEr
   return new MalachiError(Code.Canceled, "the operation was aborted", { cause: signal.reason, outcomeUnknown });
 }
 
+/** Throws the error of a proxy's response. Connect would report most of them as unknown. */
+export async function checkProxyResponse(response: Response, server: string): Promise<Response> {
+  const { status } = response;
+  if (status !== 408 && status !== 413 && status < 500) return response;
+  const copy = response.clone();
+  const body = (await copy.json().catch(() => null)) as { code?: string } | null;
+  if (codeFromString(body?.code ?? "")) return response; // from a broker
+  if (status !== 413) {
+    throw new MalachiError(Code.Unavailable, `${server}: HTTP status ${status}`, { outcomeUnknown: true });
+  }
+  const advice = "raise its limit, such as client_max_body_size in nginx, or send less at once";
+  const message = `${server}: a proxy refused the request as too large (HTTP status 413): ${advice}`;
+  throw new MalachiError(Code.ResourceExhausted, message, { reason: Reason.LIMIT_EXCEEDED });
+}
+
 /** Converts whatever a Connect transport throws. */
 export function fromTransport(thrown: unknown, server: string): MalachiError {
   if (thrown instanceof MalachiError) return thrown;
   const error = ConnectError.from(thrown);
+  if (error.cause instanceof MalachiError) return error.cause;
   const [detail] = error.findDetails(ErrorDetailSchema);
   if (detail) return fromDetail(error.code, error.rawMessage, detail);
   if ([...error.metadata].length > 0) {

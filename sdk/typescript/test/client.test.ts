@@ -14,7 +14,8 @@ const servers = ["https://a.test"];
 
 interface Rule {
   name: string;
-  code: string;
+  code?: string;
+  response?: { status: number; type: string; body: string };
   detail?: JsonValue;
   temporary: boolean;
   outcomeUnknown: boolean;
@@ -22,8 +23,12 @@ interface Rule {
 
 test("errors follow the shared retry table", async () => {
   const rules = JSON.parse(readFileSync("../testdata/retries.json", "utf8")) as Rule[];
-  for (const { name, code, detail, temporary, outcomeUnknown } of rules) {
-    const fetch = fakeFetch(() => refuse(code, detail ? fromJson(ErrorDetailSchema, detail) : undefined));
+  for (const { name, code = "", detail, response, temporary, outcomeUnknown } of rules) {
+    const fetch = fakeFetch(() =>
+      response
+        ? new Response(response.body, { status: response.status, headers: { "Content-Type": response.type } })
+        : refuse(code, detail ? fromJson(ErrorDetailSchema, detail) : undefined),
+    );
     const admin = new Client({ servers, fetch, retryTimeoutMs: 1 }).service(AdminService);
     await assert.rejects(admin.createTopic({}), { name: "MalachiError", temporary, outcomeUnknown }, name);
   }

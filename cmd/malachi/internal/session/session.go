@@ -8,6 +8,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"io"
 	"log/slog"
@@ -143,6 +144,10 @@ func (at target) configure(cmd *cobra.Command, cfg client.Config) (_ client.Conf
 	}
 	if cfg.TLS, err = at.tlsConfig(); err != nil {
 		return cfg, err
+	}
+	cfg.ReloadCAs = nil
+	if at.ca != "" {
+		cfg.ReloadCAs = func() (*x509.CertPool, error) { return transport.LoadCAs(at.ca) }
 	}
 	cfg.HTTPClient = findHTTPClient(cmd)
 	cfg.Zone, _ = FlagOrEnv(cmd, "zone", "MALACHI_ZONE")

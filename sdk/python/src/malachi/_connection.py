@@ -244,7 +244,8 @@ def _decode(info: MethodInfo[Any, Response], body: bytes) -> Response:
     try:
         return cast(Response, cast(type[Message[Any]], info.output).from_binary(body))
     except (ValueError, EOFError) as error:
-        raise MalachiError(Code.INTERNAL, f"the response is not valid: {error}", outcome_unknown=True) from error
+        # A proxy can pass a truncated response on as a complete one.
+        raise MalachiError(Code.UNAVAILABLE, f"the response is not valid: {error}", outcome_unknown=True) from error
 
 
 def _error_of(response: HTTPResponse, broker: Broker) -> MalachiError | None:

@@ -55,7 +55,7 @@ _CODES_BY_STATUS = {
     401: Code.UNAUTHENTICATED,
     403: Code.PERMISSION_DENIED,
     404: Code.UNIMPLEMENTED,
-    **dict.fromkeys((429, 502, 503, 504), Code.UNAVAILABLE),
+    **dict.fromkeys((408, 429, *range(500, 600)), Code.UNAVAILABLE),
 }
 
 
@@ -171,6 +171,10 @@ def from_response(status: int, body: bytes, server: str) -> MalachiError:
         for detail in error.get("details") or ():
             if detail["type"] == "malachi.v1.ErrorDetail":
                 return _from_detail(code, message, ErrorDetail.from_binary(b64decode(detail["value"] + "===")))
+    if status == 413:
+        advice = "raise its limit, such as client_max_body_size in nginx, or send less at once"
+        message = f"{server}: a proxy refused the request as too large (HTTP status 413): {advice}"
+        return MalachiError(Code.RESOURCE_EXHAUSTED, message, reason=Reason.LIMIT_EXCEEDED)
     return MalachiError(code, f"{server}: {message}", outcome_unknown=code not in _REJECTION_CODES)
 
 

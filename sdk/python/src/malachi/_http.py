@@ -1,5 +1,6 @@
 """HTTP/1.1 POST requests, with a connection pool and proxies. Redirects are not followed."""
 
+import contextlib
 import re
 import ssl
 import sys
@@ -73,21 +74,24 @@ class Transport:
 
     def _load_tls(self) -> ssl.SSLContext:
         if not self._tls:
-            context: ssl.SSLContext
-            if not self._ca_file and sys.platform in ("darwin", "win32"):
-                # OpenSSL does not read the keychain, nor the roots that Windows fetches on demand.
-                import truststore
-
-                context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            else:
-                context = ssl.create_default_context(cafile=self._ca_file)
-                if not self._ca_file:
-                    add_system_cas(context)
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses many private CAs that Go accepts
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ca_file may hold an intermediate CA
-            context.hostname_checks_common_name = False
-            self._tls = context
+            self._tls = self._create_tls()
         return self._tls
+
+    def _create_tls(self) -> ssl.SSLContext:
+        context: ssl.SSLContext
+        if not self._ca_file and sys.platform in ("darwin", "win32"):
+            # OpenSSL does not read the keychain, nor the roots that Windows fetches on demand.
+            import truststore
+
+            context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        else:
+            context = ssl.create_default_context(cafile=self._ca_file)
+            if not self._ca_file:
+                add_system_cas(context)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses many private CAs that Go accepts
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ca_file may hold an intermediate CA
+        context.hostname_checks_common_name = False
+        return context
 
     def close(self) -> None:
         with self._lock:
@@ -166,7 +170,13 @@ class Transport:
     async def _secure(self, stream: Stream, url: SplitResult, limit: Limit) -> Stream:
         if url.scheme == "https":
             stream = TLSStream(stream, self._load_tls(), (url.hostname or "").rstrip("."))
-            await stream.handshake(limit)
+            try:
+                await stream.handshake(limit)
+            except ssl.SSLCertVerificationError:
+                if self._ca_file:  # the CA may have been replaced, so the retry uses the current file
+                    with contextlib.suppress(OSError):  # an unreadable file leaves the previous CAs in use
+                        self._tls = self._create_tls()
+                raise
         return stream
 
 

@@ -1,0 +1,55 @@
+package client
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+)
+
+// maxErrorBodyBytes bounds what is read of an error response.
+const maxErrorBodyBytes = 1 << 20
+
+var errProxyLimit = errors.New("a proxy refused the request as too large (HTTP status 413): " +
+	"raise its limit, such as client_max_body_size in nginx, or send less at once")
+
+// proxyErrors gives the errors of proxies the codes that decide a retry. Connect would report most
+// of them as unknown.
+type proxyErrors struct{ next connecthttp.HTTPClient }
+
+// Do implements connecthttp.HTTPClient.
+func (p proxyErrors) Do(req *http.Request) (*http.Response, error) {
+	res, err := p.next.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	isTooLarge := res.StatusCode == http.StatusRequestEntityTooLarge
+	isOutage := res.StatusCode == http.StatusRequestTimeout || res.StatusCode >= http.StatusInternalServerError
+	if !isTooLarge && !isOutage {
+		return res, nil
+	}
+	body, _ := io.ReadAll(io.LimitReader(res.Body, maxErrorBodyBytes)) // an incomplete body has no code
+	_ = res.Body.Close()
+	var fromBroker struct{ Code connect.Code }
+	switch {
+	case json.Unmarshal(body, &fromBroker) == nil && fromBroker.Code != 0:
+		res.Body = io.NopCloser(bytes.NewReader(body))
+		return res, nil
+	case isTooLarge:
+		return nil, connect.NewError(connect.CodeResourceExhausted, errProxyLimit.Error()).WithCause(errProxyLimit)
+	}
+	return nil, connect.NewError(connect.CodeUnavailable, res.Status)
+}
+
+// isTruncated reports whether a response ended within a message, or before the end of its stream. A
+// proxy can pass that on as a complete response. Connect has no error type for it.
+func isTruncated(e *connect.Error) bool {
+	isMalformed := strings.HasPrefix(e.Message(), "unmarshal message:") ||
+		strings.HasPrefix(e.Message(), "protocol error:")
+	return isMalformed && !e.IsRemote()
+}
