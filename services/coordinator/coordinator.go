@@ -149,6 +149,8 @@ type Deps struct {
 	Store              Store
 	Logger             *slog.Logger
 	Now                func() time.Time
+	// AgreedTime, if set, returns the time on which most brokers agree, or false if there is none.
+	AgreedTime func() (time.Time, bool)
 }
 
 // Coordinator runs the loops. See the package comment.

@@ -144,7 +144,8 @@ func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) b
 		}
 		patience *= 2
 	}
-	return c.deps.Now().Sub(time.Unix(0, int64(seg.CreateTime))) >= patience
+	now := c.readClocks()
+	return now.isAhead(seg.CreateTime) || time.Duration(now.chooseTime()-seg.CreateTime) >= patience
 }
 
 func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *metadata.Range, error) {

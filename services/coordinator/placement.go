@@ -136,27 +136,6 @@ func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool 
 	return out
 }
 
-// chooseCreateTime returns a creation time that keeps the range's append times monotonic: the
-// latest of now, the previous seal time, and last, which is the final append time of the segment
-// being sealed.
-func (c *Coordinator) chooseCreateTime(t *metadata.Topic, r *metadata.Range, last storage.Time) storage.Time {
-	return max(storage.Time(c.deps.Now().UnixNano()), last, findLastSealTime(t, r))
-}
-
-// findLastSealTime returns the last seal time of a range, or else of its parents.
-func findLastSealTime(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
-	if n := len(r.Closed); n > 0 {
-		return r.Closed[n-1].SealTime
-	}
-	for _, p := range r.Parents {
-		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 {
-			// A parent without segments ended long ago or was empty.
-			at = max(at, from.Closed[len(from.Closed)-1].SealTime)
-		}
-	}
-	return at
-}
-
 // buildOpenCommand builds the command that opens the next segment of a range at base. The current
 // replication factor and quorum are stored with the segment and fixed from then on. Errors: those
 // of chooseNextReplicas.

@@ -286,10 +286,15 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 // rollDueSegments returns the delay before the next check. While nothing is due, it grows with the
 // number of segments, up to maxRollDelay. A segment that fills up does not wait for it.
 func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
-	now, serving := c.deps.Now(), c.deps.Local.Serving()
+	times := c.readClocks()
+	now, serving := times.own, c.deps.Local.Serving()
 	wait := min(time.Duration(len(serving))*rollDelayPerSegment, maxRollDelay)
 	leastBytes, leastAge := findLowestLimits(c.deps.ControlPlane.CachedState())
 	for _, l := range serving {
+		if times.isMisdated(l) {
+			c.RequestSeal(l.Segment, replication.ReasonAge)
+			continue
+		}
 		if l.Empty || uint64(l.Bytes) < leastBytes && now.Sub(l.Opened) < leastAge-maxRollDelay {
 			continue // it is not due before the next check under any policy
 		}

@@ -3,8 +3,8 @@
 // layered below the metadata packages.
 //
 // A snapshot depends only on the state at its version, so every writer produces the same content.
-// Its key includes the version and is written once; the highest version applies. FORMAT.md
-// specifies the layout. The package has no goroutines or state.
+// Its key includes the version and is replaced only if it is corrupt. The highest version applies.
+// FORMAT.md specifies the layout. The package has no goroutines or state.
 package manifest
 
 import (

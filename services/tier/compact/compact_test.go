@@ -584,3 +584,19 @@ func TestErasureAppliesToTheScannedSegments(t *testing.T) {
 		f.expect("b", "c", "-a")
 	})
 }
+
+func TestPassKeepsAppendTimesInOrderWithinASegment(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.Ahead = 24 * time.Hour
+		f.write("a", "a")
+		f.Ahead = 0
+		f.write("b", "b")
+		f.StartAll()
+		Pass(time.Minute)
+		f.compact()
+		f.expect("a", "b")
+		if first := f.topic().Ranges()[0].Closed[0]; first.Compacted().Records != 1 {
+			t.Error("the segments from before and after the clock's correction were joined")
+		}
+	})
+}
