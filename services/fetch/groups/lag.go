@@ -3,6 +3,7 @@ package groups
 import (
 	"context"
 	"hash/maphash"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -15,9 +16,10 @@ import (
 
 const (
 	// Lag is measured every lagInterval, or after lagIdleFactor times the last round's duration if
-	// that is longer.
-	lagInterval   = 10 * time.Second
-	lagIdleFactor = 10
+	// that is longer, up to maxLagInterval.
+	lagInterval    = 10 * time.Second
+	lagIdleFactor  = 10
+	maxLagInterval = 30 * time.Second
 	// lagIdleTimeout is how long measuring continues after the last call to Lags.
 	lagIdleTimeout = 5 * time.Minute
 )
@@ -49,7 +51,8 @@ type lagInputs struct {
 }
 
 // Lags returns recently measured lags for the groups that this broker coordinates. The first call
-// after an idle period returns nil. Groups with an unavailable range are omitted.
+// after an idle period returns nil. Groups with an unavailable range are omitted. The most active
+// groups come first, because only a limited number get their own metrics.
 func (s *Service) Lags() []Lag {
 	s.lags.lastRequested.Store(s.deps.Now().UnixNano())
 	if now := s.lags.latest.Load(); now != nil {
@@ -85,15 +88,51 @@ func (s *Service) RunLagLoop(ctx context.Context) {
 			continue
 		}
 		seen = s.measureAllLags(ctx, seen)
-		due.Reset(max(lagInterval, lagIdleFactor*s.deps.Now().Sub(began)))
+		due.Reset(min(max(lagInterval, lagIdleFactor*s.deps.Now().Sub(began)), maxLagInterval))
 	}
 }
 
-// measureAllLags measures each group whose inputs have changed. It reads the oldest record only if
-// that may have changed, because it may be in a bucket.
+// groupLag is a group and its backlog.
+type groupLag struct {
+	controlplane.NamedGroup
+	report *lagReport
+}
+
+// measureAllLags measures each group whose inputs have changed, and publishes the lags of all.
 func (s *Service) measureAllLags(
 	ctx context.Context, before map[metadata.GroupID]*lagReport,
 ) map[metadata.GroupID]*lagReport {
+	all := s.countLags(ctx, s.listCoordinated(), before)
+	seen := make(map[metadata.GroupID]*lagReport, len(all))
+	var undated []groupLag
+	for _, g := range all {
+		seen[metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}] = g.report
+		if g.report.needsRead() {
+			undated = append(undated, g)
+		}
+	}
+	// The counts must not wait for a slow replica. The first round has no recent ages to go with them.
+	if len(undated) > 0 && s.lags.latest.Load() != nil {
+		s.publishLags(ctx, all)
+	}
+	s.readAges(ctx, undated)
+	s.publishLags(ctx, all)
+	return seen
+}
+
+func (s *Service) publishLags(ctx context.Context, all []groupLag) {
+	out := make([]Lag, len(all))
+	for i, g := range all {
+		total := g.report.total
+		out[i] = Lag{g.Topic.Name, g.Name, total.Records, s.computeAge(g.report.chooseOldest()), total.Expired}
+	}
+	if ctx.Err() == nil {
+		s.lags.latest.Store(&out)
+	}
+}
+
+// listCoordinated returns the groups of the topics that this broker coordinates, by activity.
+func (s *Service) listCoordinated() []controlplane.NamedGroup {
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {
 		if s.deps.Records.Leader(v) {
@@ -108,44 +147,60 @@ func (s *Service) measureAllLags(
 			all = append(all, g)
 		}
 	}
-	ends := s.deps.Fetch.ReadEnds(ctx, listTopics(all)...)
-	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
-	add := func(g controlplane.NamedGroup, lag *lagReport) {
-		if id := (metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}); seen[id] == nil {
-			seen[id] = lag // a deletion can put a group in both lists
-			out = append(out, Lag{g.Topic.Name, g.Name, lag.total.Records, s.computeAge(lag.oldest), lag.total.Expired})
-		}
-	}
-	var changed []controlplane.NamedGroup
-	var inputs []lagInputs
-	hashes := s.hashEnds(ends)
+	// Coarse classes keep the order stable, so that groups do not gain and lose their series.
+	var joined, lastHour, lastDay, idle []controlplane.NamedGroup
+	listed, now := make(map[metadata.GroupID]bool, len(all)), s.deps.Now()
 	for _, g := range all {
+		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
+		sinceCommit := now.Sub(time.Unix(0, int64(g.Committed)))
+		switch {
+		case listed[id]: // a deletion can put a group in both lists
+		case len(g.Members) > 0, g.IsKafka() && len(s.deps.Records.CachedKafkaGroup(g.Name).Members) > 0:
+			joined = append(joined, g)
+		case sinceCommit < time.Hour:
+			lastHour = append(lastHour, g)
+		case sinceCommit < 24*time.Hour:
+			lastDay = append(lastDay, g)
+		default:
+			idle = append(idle, g)
+		}
+		listed[id] = true
+	}
+	return slices.Concat(joined, lastHour, lastDay, idle)
+}
+
+// countLags counts the backlogs of groups, in their order, without reading a record. It omits those
+// with an unavailable range.
+func (s *Service) countLags(
+	ctx context.Context, groups []controlplane.NamedGroup, before map[metadata.GroupID]*lagReport,
+) []groupLag {
+	ends := s.deps.Fetch.ReadEnds(ctx, listTopics(groups)...)
+	hashes := s.hashEnds(ends)
+	all := make([]groupLag, len(groups))
+	var changed []controlplane.NamedGroup
+	var slots []*groupLag
+	var inputs []lagInputs
+	for i, g := range groups {
 		in := lagInputs{topic: g.Topic, group: g.Group, ends: hashes[g.Topic.UID]}
 		if g.IsKafka() {
 			in.stamp = s.deps.Records.CachedKafkaGroup(g.Name).Stamp
 		}
-		lag := before[metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}]
-		if lag != nil && lag.inputs == in && (lag.total.Records == 0 || !lag.oldest.IsZero()) {
-			add(g, lag)
-		} else {
-			changed, inputs = append(changed, g), append(inputs, in)
+		earlier := before[metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}]
+		all[i] = groupLag{g, earlier}
+		if earlier == nil || earlier.inputs != in {
+			changed = append(changed, g)
+			slots = append(slots, &all[i])
+			inputs = append(inputs, in)
 		}
 	}
 	for i, shown := range s.present(changed) {
-		g := changed[i]
-		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
+		g := slots[i]
 		lag := measureGroup(g.Topic, shown, ends)
-		if lag.total.Incomplete {
-			continue
-		}
-		if _, err := s.measureAge(ctx, g.Topic, lag, before[id]); err == nil {
-			add(g, &lagReport{at: lag.at, total: lag.total, oldest: lag.oldest, inputs: inputs[i]})
-		}
+		lag.inputs, lag.ranges = inputs[i], nil
+		lag.estimateAge(g.report, s.deps.Now())
+		g.report = lag
 	}
-	if ctx.Err() == nil {
-		s.lags.latest.Store(&out)
-	}
-	return seen
+	return slices.DeleteFunc(all, func(g groupLag) bool { return g.report.total.Incomplete })
 }
 
 // hashEnds returns a hash of each topic's ends. It also changes if an end becomes unavailable.

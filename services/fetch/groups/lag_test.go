@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 	rangereader "github.com/malachilog/malachi/storage/rangelog/reader"
@@ -147,4 +148,57 @@ func TestLagIsCountedAgainOnlyAfterAChange(t *testing.T) {
 	expect("a rebalance", true, 1)
 	commit(1)
 	expect("a commit", true, 0)
+}
+
+// stalled is a segment whose records cannot be read.
+type stalled struct{ *written }
+
+func (stalled) Read(
+	ctx context.Context, _ *metadata.Segment, _ storage.Offset, _ int, _ func(int) []byte,
+) ([]rangereader.Batch, storage.End, error) {
+	<-ctx.Done()
+	return nil, 0, ctx.Err()
+}
+
+func TestLagFollowsWritesWhileReadsHang(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, s := newCluster(t, 1)
+		w := &written{t: t}
+		s.deps.Fetch, s.deps.Now = fetch.New(fetch.Deps{Topics: c, Replicas: stalled{w}}), time.Now
+		(&reader{c: c, s: s}).poll()
+		c.openSegment(storage.RangeID{Topic: topic}, 0, 0)
+		go s.RunLagLoop(t.Context())
+		s.Lags()
+		synctest.Wait()
+		for i, wait := range []time.Duration{lagInterval + time.Second, ageReadTimeout + maxLagInterval} {
+			w.add(time.Now())
+			<-time.After(wait)
+			if got := s.Lags(); len(got) != 1 || got[0].Records != uint64(i+1) {
+				t.Errorf("after %d records: %+v", i+1, got)
+			}
+		}
+	})
+}
+
+func TestGroupsWithMembersComeFirst(t *testing.T) {
+	c, s := newCluster(t, 1)
+	s.deps.Fetch = fetch.New(fetch.Deps{Topics: c, Replicas: &written{t: t}})
+	(&reader{c: c, s: s}).poll()
+	reset := group.Change{Kind: group.Reset, Start: []frontier.Position{{Range: storage.RangeID{Topic: topic}}}}
+	c.apply(&metadata.ChangeGroups{Changes: []metadata.GroupChange{
+		{TopicName: "orders", Topic: topic, Group: "abandoned", Change: reset},
+	}})
+	if got := s.listCoordinated(); len(got) != 2 || got[0].Name != "bills" {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestAgeOfEvictedRecordsComesFromTheMetadata(t *testing.T) {
+	evicted := &metadata.Segment{State: metadata.SegmentSealed, End: storage.EndBefore(10), SealTime: 77}
+	lag := &lagReport{total: fetch.Backlog{Records: 5}}
+	lag.noteStart(&metadata.Range{Closed: []*metadata.Segment{evicted}, SealedEnd: evicted.End}, 5)
+	lag.estimateAge(nil, time.Now())
+	if lag.needsRead() || lag.chooseOldest().UnixNano() != 77 {
+		t.Errorf("%+v", lag)
+	}
 }

@@ -156,7 +156,7 @@ func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup,
 			if summaries[i].Lag = encodeLag(lag.total); lag.total.Incomplete {
 				return nil
 			}
-			if age, err := s.measureAge(ctx, g.Topic, lag, nil); err == nil {
+			if age, err := s.measureAge(ctx, g.Topic, lag); err == nil {
 				summaries[i].LagMs = new(age.Milliseconds())
 			}
 			return nil

@@ -70,7 +70,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	out.Lag = encodeLag(lag.total)
 	out.Expired = lag.total.Expired
 	if !lag.total.Incomplete {
-		if age, err := s.measureAge(ctx, t, lag, nil); err == nil {
+		if age, err := s.measureAge(ctx, t, lag); err == nil {
 			out.LagMs = new(age.Milliseconds())
 		}
 	}

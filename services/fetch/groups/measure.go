@@ -24,7 +24,14 @@ type lagReport struct {
 	next   map[frontier.Position]time.Time
 	oldest time.Time
 
-	inputs lagInputs // set by measureAllLags
+	// Set by noteStart: the earliest seal time of the backlog, and whether it starts in a bucket.
+	sealed    time.Time
+	isEvicted bool
+
+	// Set by measureAllLags.
+	inputs   lagInputs
+	estimate time.Time // stands in for oldest while that is unknown
+	lastRead time.Time // of the last attempt to read oldest
 }
 
 // measureLag counts the records after f, including those of later ranges.
@@ -52,6 +59,9 @@ func measureRanges(
 		b := fetch.CountBacklog(r, from, ends)
 		out.ranges[r.ID] = b
 		addBacklog(&out.total, b)
+		if b.Records > 0 {
+			out.noteStart(r, max(from, r.Start))
+		}
 	}
 	return out
 }
@@ -63,20 +73,20 @@ func addBacklog(sum *fetch.Backlog, b fetch.Backlog) {
 }
 
 // measureAge returns how long the oldest record of a backlog has waited. That
-// may read from a bucket, so it reuses an earlier report, which may be nil, if
-// the same records are still first.
-func (s *Service) measureAge(ctx context.Context, t *metadata.Topic, lag, earlier *lagReport) (time.Duration, error) {
-	switch {
-	case lag.total.Records == 0:
-	case earlier != nil && !earlier.oldest.IsZero() && slices.Equal(earlier.at.Positions, lag.at.Positions) &&
-		earlier.total.Expired == lag.total.Expired && earlier.total.Records <= lag.total.Records:
-		lag.oldest = earlier.oldest
-	default:
+// may read from a bucket.
+func (s *Service) measureAge(ctx context.Context, t *metadata.Topic, lag *lagReport) (time.Duration, error) {
+	if lag.total.Records > 0 {
 		if err := s.readNextTimes(ctx, t, lag); err != nil {
 			return 0, err
 		}
 	}
 	return s.computeAge(lag.oldest), nil
+}
+
+// startsLike reports whether the same records are first as in an earlier report.
+func (l *lagReport) startsLike(earlier *lagReport) bool {
+	return slices.Equal(earlier.at.Positions, l.at.Positions) && earlier.total.Expired == l.total.Expired &&
+		earlier.total.Records <= l.total.Records
 }
 
 func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lagReport) (err error) {
