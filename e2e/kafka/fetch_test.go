@@ -35,10 +35,11 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 		want.add(batch...)
 		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p})
 	}
-	// The limits of the response and of each partition, and the records that fit.
+	// The limits of the response and of each partition, and the records that fit. Only the
+	// response's limit cuts its first batch.
 	for _, limits := range [][3]int32{
-		{10_000, 10_000, 6}, {15_000, 10_000, 12}, {100_000, 10_000, 24}, {3000, 10_000, 2}, {100_000, 2500, 8},
-		{100_000, 10, 1}, {10, 10_000, 1},
+		{10_000, 10_000, 6}, {15_000, 10_000, 12}, {100_000, 10_000, 24}, {3000, 10_000, 2}, {100_000, 2500, 12},
+		{100_000, 10, 6}, {10, 10_000, 1},
 	} {
 		for i := range asked.Partitions {
 			asked.Partitions[i].PartitionMaxBytes = limits[1]
@@ -57,6 +58,45 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 		}
 	}
 	want.wantEqual(t, c.fetchAll("t", 4))
+}
+
+func TestLargeRecordsAdvanceBesideBusyPartitions(t *testing.T) {
+	t.Parallel()
+	const partitions, fetches = 16, 20
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", partitions)
+	c.send(&kgo.Record{Topic: "t", Value: make([]byte, 2000)})
+	c.send(spread("t", 1, partitions, partitions)...)
+	asked := kmsg.FetchRequestTopic{Topic: "t"}
+	for p := range int32(partitions) {
+		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p, PartitionMaxBytes: 1000})
+	}
+	w, wasEmpty := c.dial(0), false
+	for range fetches {
+		res := w.call(&kmsg.FetchRequest{Version: 11, MaxBytes: 1 << 20, Topics: []kmsg.FetchRequestTopic{asked}})
+		isEmpty := len(res.(*kmsg.FetchResponse).Topics[0].Partitions[0].RecordBatches) == 0
+		if isEmpty && wasEmpty {
+			t.Fatal("two consecutive responses lack the large record")
+		}
+		wasEmpty = isEmpty
+	}
+}
+
+func TestCutBatchIsChargedOnce(t *testing.T) {
+	t.Parallel()
+	const count, size = 900, 1000
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	w, _ := c.signIn(c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Read: []string{"t"}, Write: []string{"t"}}}))
+	check(t, w.produce(request("t", 0, 0, slices.Repeat([]kmsg.Record{{Value: make([]byte, size)}}, count)...)))
+	for offset := int64(0); offset < count; {
+		got, next := w.fetch("t", place{0, offset}, 32<<10)
+		check(t, got.Err)
+		offset = next
+	}
+	if charged := c.readMetric(`user_read.*"app"`); charged < 0.9*count*size || charged > 1.2*count*size {
+		t.Errorf("%d bytes were charged as %v", count*size, charged)
+	}
 }
 
 func TestOnlyKafkaGoGetsNoCommitMarker(t *testing.T) {

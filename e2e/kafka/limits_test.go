@@ -131,6 +131,19 @@ func TestWaitingJoinEndsWithItsConnection(t *testing.T) {
 	wantError(t, err, kerr.InvalidRequest)
 }
 
+func TestOversizedJoinOrAssignmentGetsAFinalError(t *testing.T) {
+	t.Parallel()
+	w := start(t, testcluster.New(t, 1)).dial(0)
+	_, err := w.join(joinRequest("g", 2<<20))
+	wantError(t, err, kerr.GroupMaxSizeReached)
+	res := w.call(&kmsg.SyncGroupRequest{
+		Group: "g", GroupAssignment: []kmsg.SyncGroupRequestGroupAssignment{{MemberAssignment: make([]byte, 2<<20)}},
+	})
+	wantError(t, kerr.ErrorForCode(res.(*kmsg.SyncGroupResponse).ErrorCode), kerr.GroupMaxSizeReached)
+	_, err = w.join(joinRequest("g", 0))
+	check(t, err)
+}
+
 func TestBadInputSparesOtherRequests(t *testing.T) {
 	inv.Covers(t, "INV-O10")
 	t.Parallel()

@@ -30,6 +30,9 @@ type API struct {
 	Min, Max int16
 	// MaxBytes limits a request. Default 256 KiB. A higher limit needs CountOpaqueBytes.
 	MaxBytes int
+	// TooLarge is the ErrorCode of the response to a larger request. Without it, the connection is
+	// closed.
+	TooLarge *kerr.Error
 	// CountOpaqueBytes validates a body, and returns how much of it costs no more than its size to
 	// decode. Such a body is pooled, so the handler must not keep parts of it.
 	CountOpaqueBytes func(kmsg.Request, []byte) (int, error)
@@ -184,6 +187,7 @@ type library uint8
 const (
 	java library = iota + 1
 	librdkafka
+	franzGo
 	// nameless asks in the first version, as kafka-go's Reader does.
 	nameless
 )
@@ -198,6 +202,8 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 		return java
 	case strings.Contains(name+req.ClientSoftwareVersion, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
 		return librdkafka
+	case name == "kgo":
+		return franzGo
 	case req.Version == 0:
 		return nameless
 	}

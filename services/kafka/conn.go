@@ -70,6 +70,8 @@ type conn struct {
 	library library       // by its own account
 	advised bool          // it was told to use the classic group protocol
 	fetches *fetchSession // may be nil
+	// passedOver is a partition whose next record did not fit the last Fetch response, or zero.
+	passedOver pipeline.Partition
 	// earlyCommit is the last producer that was told to repeat a commit: see endTransaction.
 	earlyCommit transaction.Identity
 	session
@@ -178,6 +180,9 @@ func (c *conn) readPrefix() (f frame, _ error) {
 	f.size = int(in.Int32()) + 4 - prefixBytes
 	key, version := kmsg.Key(in.Int16()), in.Int16()
 	f.api, f.correlation = c.server.findAPI(key, version), in.Int32()
+	if f.api != nil && f.api.TooLarge != nil && f.size > f.api.MaxBytes {
+		f.api = f.api.refuseOversized()
+	}
 	switch {
 	case prefix[0] == 0x16 && prefix[1] == 3: // a TLS handshake, which the listener has logged
 		return f, errHangUp

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"math"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -26,8 +27,8 @@ const (
 	maxFetchWait  = time.Minute
 	// pollInterval is how often all partitions are read, in case a primary cannot be watched.
 	pollInterval = time.Second
-	// readTimeout is how long a request may read, besides its wait.
-	readTimeout = 10 * time.Second
+	// readTimeout is how long a request may read, besides its wait. franz-go gives up after 10 s.
+	readTimeout = 9 * time.Second
 	// slowRead is how long a request with records keeps reading other partitions.
 	slowRead = 500 * time.Millisecond
 	// entryBytes bounds the encoding of a topic or a partition, without its name and records.
@@ -158,8 +159,7 @@ func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segmen
 func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) bool {
 	due := f.takeDue()
 	f.primaries.prefetch(f.listRemoteSegments(due))
-	// A response can end below the client's limit, so a fixed order could starve some.
-	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] })
+	f.orderReads(due)
 	began, complete, blocked := time.Now(), false, false
 	for _, l := range due {
 		if f.ready > 0 && time.Since(began) > slowRead {
@@ -196,6 +196,21 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 		return false
 	}
 	return time.Now().Before(deadline)
+}
+
+// orderReads shuffles the slots, because a response can end below the client's limit, and a fixed
+// order could then starve some. The one that the previous response has passed over goes first.
+func (f *fetchCall) orderReads(due []*slot) {
+	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] })
+	i := slices.IndexFunc(due, func(l *slot) bool { return l.topic.Topic != nil && l.identify() == f.conn.passedOver })
+	if i > 0 {
+		due[0], due[i] = due[i], due[0]
+	}
+}
+
+// identify needs the slot's topic.
+func (l *slot) identify() pipeline.Partition {
+	return pipeline.Partition{Topic: l.topic.UID, Number: l.number}
 }
 
 // readSlot starts or continues the read of a slot.
@@ -314,9 +329,7 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		}
 		r.base = in.Partition.Base
 		had := r.bytes
-		if r.room = f.room; f.taken == 0 { // as in Kafka, or a large record would block its partition
-			r.room = math.MaxInt
-		}
+		r.room, r.leads = f.room, f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
 			frontier.Position{Range: in.ID, Slice: in.Slice, Offset: at},
 			fetch.Options{MaxBytes: r.maxBytes - r.bytes}, &r.page)
@@ -352,9 +365,14 @@ func (f *fetchCall) finish(ctx context.Context) {
 	f.Ticket.Charge(decoded)
 	var exporter records.Exporter
 	free := f.borrow(size)
+	f.conn.passedOver = pipeline.Partition{}
 	for _, r := range f.reads {
 		data, err := r.export(&exporter, free[:0:r.bytes])
 		free = free[r.bytes:]
+		isTooLarge := r.filled && len(data) == 0 && err == nil
+		if isTooLarge && f.conn.passedOver == (pipeline.Partition{}) {
+			f.conn.passedOver = r.identify()
+		}
 		// Without a marker, the client would never reach the end offset (INV-W3).
 		if len(r.batches) == 0 && r.next > r.offset && f.markers {
 			data = records.AppendMarker(nil, r.next-1, storage.Time(time.Now().UnixNano()))

@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"errors"
-	"math"
 	"time"
 
 	"github.com/malachilog/malachi/services/admission"
@@ -12,20 +11,27 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
+// minPartShare is the inverse of the least share of a batch that is charged when only a part of it
+// is sent. The rest is charged when it is fetched, but each fetch reads the whole batch.
+const minPartShare = 32
+
 // page is the fetch.Sink that collects the stored batches of one partition.
 type page struct {
 	ticket   *admission.Ticket
 	maxBytes int
-	// room is how large the page's first batch may be. If that exceeds maxBytes, it will be cut.
+	// room is what the response can still take.
 	room int
+	// leads means that the response has no records yet. As in Kafka, the page's first batch may then
+	// exceed maxBytes, and its first record may exceed room, or it would block its partition.
+	leads bool
 	// format says how the batches will be converted. Add sets its MaxBytes if it must cut one.
 	format records.Format
 	// base is that of the range being read, and end is the Kafka offset at which to stop.
 	base, end int64
 
 	batches []pageBatch
-	bytes   int // at least their size in Kafka's format
-	decoded int
+	bytes   int   // at least their size in Kafka's format
+	decoded int   // the least that they are charged
 	next    int64 // the Kafka offset after them
 	filled  bool  // there is no room for another batch
 }
@@ -42,25 +48,44 @@ func (*page) Reset(time.Time) {}
 // Full implements fetch.Sink.
 func (p *page) Full() bool { return p.filled || p.next >= p.end }
 
+// fits reports whether the page takes a batch. Its first one can be cut.
+func (p *page) fits(size int) bool {
+	if p.bytes == 0 {
+		return p.leads || size <= p.room
+	}
+	return p.bytes+size <= p.maxBytes
+}
+
 // Add implements fetch.Sink.
 func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 	h := &b.Header
 	from, size := h.Base+storage.Offset(skip), p.format.MaxExportBytes(h)
+	isPart := skip > 0
 	if records.HasRecords(h, b.Data, from) {
-		if p.filled = p.bytes == 0 && size > p.room || p.bytes > 0 && p.bytes+size > p.maxBytes; p.filled {
+		if !p.fits(size) {
+			p.filled = true
 			return fetch.Taken{}, nil
 		}
 		if !p.ticket.ReserveResponse(p.ticket.CostOf(size - len(b.Data))) { // the read has reserved the rest
 			return fetch.Taken{}, ErrNoMemory
 		}
-		if size > p.maxBytes {
-			p.format.MaxBytes, p.format.AtLeastOne = p.maxBytes, p.room == math.MaxInt
+		limit := p.maxBytes
+		if p.leads {
+			limit = p.room
+		}
+		if size > limit {
+			p.format.MaxBytes, p.format.AtLeastOne = limit, p.leads
+			isPart = true
 		}
 		p.batches = append(p.batches, pageBatch{*b, from, p.base})
 		p.bytes += size
 		p.filled = p.bytes >= p.maxBytes
 	}
-	p.decoded += int(h.PlainBytes)
+	if isPart {
+		p.decoded += int(h.PlainBytes) / minPartShare
+	} else {
+		p.decoded += int(h.PlainBytes)
+	}
 	p.next = p.base + int64(h.End())
 	return fetch.Taken{Records: min(h.Stored(), h.Records-skip), Offsets: h.Records - skip, Bytes: len(b.Data)}, nil
 }

@@ -203,6 +203,10 @@ func TestSlowRequestReportsItsStoredPortions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _ := newSlowServer(t, maxProduceTimeout/2)
 		dialPipe(t, s).wantCodes(t, formatMegabytes(17), append(make([]int16, 16), kerr.NotLeaderForPartition.Code))
+		impatient := dialPipe(t, s)
+		impatient.Write(format(&kmsg.ApiVersionsRequest{ClientSoftwareName: "kgo"}, 3))
+		impatient.readResponse()
+		impatient.wantCodes(t, formatMegabytes(9), append(make([]int16, 8), kerr.NotLeaderForPartition.Code))
 	})
 }
 

@@ -82,9 +82,10 @@ type Service struct {
 func New(self storage.BrokerID, deps Deps) *Service {
 	s := &Service{self: self, deps: deps, started: time.Now()}
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)
-	kafka.Register(deps.Server, kafka.API{Max: 9}, s.join)
-	kafka.Register(deps.Server, kafka.API{Max: 5, MaxBytes: classic.MaxBytes, CountOpaqueBytes: countAssignedBytes},
-		s.sync)
+	kafka.Register(deps.Server, kafka.API{Max: 9, TooLarge: kerr.GroupMaxSizeReached}, s.join)
+	kafka.Register(deps.Server, kafka.API{
+		Max: 5, MaxBytes: classic.MaxBytes, TooLarge: kerr.GroupMaxSizeReached, CountOpaqueBytes: countAssignedBytes,
+	}, s.sync)
 	kafka.Register(deps.Server, kafka.API{Max: 4}, s.heartbeat)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.commit)
