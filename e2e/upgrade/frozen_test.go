@@ -135,6 +135,7 @@ func TestFreeze(t *testing.T) {
 		writeKeyedTopics(t, b, *freeze)
 		accounts := writeAccounts(t, b, *freeze)
 		writeTransactions(t, b)
+		writeTypedTopics(t, b, *freeze)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -326,6 +327,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			if before.Level >= transactionsLevel {
 				checkTransactions(t, b, c, false)
 			}
+			if before.Level >= schemasLevel {
+				checkTypedTopics(t, b, c)
+			}
 			b.Stop()
 		})
 	}
@@ -372,6 +376,9 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	}
 	if before.Level >= transactionsLevel {
 		checkTransactions(t, b, c, true)
+	}
+	if before.Level >= schemasLevel {
+		checkTypedTopics(t, b, c)
 	}
 }
 

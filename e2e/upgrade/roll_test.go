@@ -32,6 +32,7 @@ var releases = []struct {
 	{"0.2.0", "c209524", 3},
 	{"0.3.0", "1990f4e", 6},
 	{"0.4.0", "f7006454", 15},
+	{"0.5.0", "cfaa4112", 20},
 }
 
 // buildRelease builds a commit of this repository.
