@@ -1,6 +1,7 @@
 package each
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -29,7 +30,7 @@ func TestRunCallsEachIndexOnceWithinTheLimit(t *testing.T) {
 
 func TestRunPassesAPanicToItsCaller(t *testing.T) {
 	defer func() {
-		if cause, _ := recover().(string); !strings.HasPrefix(cause, "bug\n") || !strings.Contains(cause, t.Name()) {
+		if cause := fmt.Sprint(recover()); !strings.HasPrefix(cause, "bug\n") || !strings.Contains(cause, t.Name()) {
 			t.Errorf("recovered %q, want the cause and its stack", cause)
 		}
 	}()
