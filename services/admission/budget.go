@@ -5,10 +5,19 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/malachilog/malachi/storage"
 )
 
-// smallUsageLimit is the most that an owner can hold and still use a budget's reserve.
-const smallUsageLimit = 256 << 10
+const (
+	// smallUsageLimit is the most that an owner can hold and still use a budget's reserve. It also
+	// is the most memory of a small page.
+	smallUsageLimit = 256 << 10
+	// An owner, and the readers of a topic, may hold fairFactor times what they leave to others.
+	// Small pages may go further, so that a replay does not delay the readers at a topic's tail.
+	fairFactor      = 3
+	smallPageFactor = 15
+)
 
 // Account is who holds memory.
 type Account struct {
@@ -17,18 +26,35 @@ type Account struct {
 	// Tokens means that the caller has one of the owner's tokens. Together they get only a part of
 	// the owner's share, so that browsers cannot hold their backend's memory.
 	Tokens bool
+
+	// These are set for the memory of a page.
+	readers readers
+	isSmall bool
 }
+
+// readers are all calls of one user that read one topic. Without access control, all callers are
+// the same user.
+type readers struct {
+	user   string
+	tokens bool
+	topic  storage.TopicUID
+}
+
+func (a Account) isPage() bool { return !a.readers.topic.IsZero() }
 
 // budget limits the memory of calls. An owner may hold at most three times what remains free, so
 // none can take it all. An eighth is reserved for small users, so stalled large calls cannot starve
-// them. It is safe for concurrent use.
+// them. The readers of a topic get only a part of what their owners may hold, so slow readers
+// cannot starve those of other topics. It is safe for concurrent use.
 type budget struct {
 	size int64
 
-	mu      sync.Mutex
-	free    int64
-	held    map[Account]int64 // the entry without Tokens has the owner's total
-	waiting []*waiter
+	mu        sync.Mutex
+	free      int64
+	held      map[Account]int64 // the entry without Tokens has the owner's total
+	pages     map[readers]int64
+	waiting   []*waiter
+	shortages Shortages
 }
 
 type waiter struct {
@@ -38,7 +64,7 @@ type waiter struct {
 }
 
 func newBudget(bytes int64) *budget {
-	return &budget{size: bytes, free: bytes, held: map[Account]int64{}}
+	return &budget{size: bytes, free: bytes, held: map[Account]int64{}, pages: map[readers]int64{}}
 }
 
 func (b *budget) reserved() int64 {
@@ -47,18 +73,54 @@ func (b *budget) reserved() int64 {
 	return b.size - b.free
 }
 
+// findRoom returns the most that an account may reserve now, which can be negative. The caller
+// holds mu.
+func (b *budget) findRoom(who Account) int64 {
+	holds := b.held[Account{Owner: who.Owner}]
+	outsideReserve := max(b.free-b.size/8, smallUsageLimit-holds)
+	room := min(findFairShare(holds, b.free, fairFactor), outsideReserve)
+	if who.Tokens {
+		room = min(room, findFairShare(b.held[Account{Owner: who.Owner, Tokens: true}], b.free, 1))
+	}
+	holdsPages := b.pages[who.readers]
+	switch {
+	case holdsPages == 0:
+		return room
+	case who.isSmall:
+		return findFairShare(holdsPages, room, smallPageFactor)
+	}
+	return findFairShare(holdsPages, room, fairFactor)
+}
+
+// findFairShare returns the largest n for which held+n is at most factor times available-n.
+func findFairShare(held, available, factor int64) int64 {
+	return (factor*available - held) / (factor + 1)
+}
+
 // tryAcquire reserves n bytes and reports whether it succeeded.
 func (b *budget) tryAcquire(who Account, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.take(who, n)
+	return !b.mustQueue(who, b.waiting) && b.take(who, n)
 }
 
-// take is tryAcquire for a caller that holds mu.
+// mustQueue reports whether a page has to let one of the earlier calls go first. Otherwise smaller
+// pages would take all memory as it is freed, and a large batch would never be read.
+func (b *budget) mustQueue(who Account, earlier []*waiter) bool {
+	if !who.isPage() || who.isSmall {
+		return false
+	}
+	return slices.ContainsFunc(earlier, func(w *waiter) bool {
+		waiting := w.who.readers
+		isSameUser := waiting.user == who.readers.user && waiting.tokens == who.readers.tokens
+		// Readers that hold nothing are waiting for the memory of other topics.
+		return waiting == who.readers || (isSameUser && b.pages[waiting] == 0)
+	})
+}
+
+// take reserves n bytes if they fit. The caller holds mu.
 func (b *budget) take(who Account, n int64) bool {
-	holds, left := b.held[Account{Owner: who.Owner}]+n, b.free-n
-	if left < 0 || holds > 3*left || holds > smallUsageLimit && left < b.size/8 ||
-		who.Tokens && b.held[who]+n > left {
+	if n > b.findRoom(who) {
 		return false
 	}
 	b.add(who, n)
@@ -67,42 +129,72 @@ func (b *budget) take(who Account, n int64) bool {
 
 func (b *budget) add(who Account, n int64) {
 	b.free -= n
-	if b.held[who] += n; b.held[who] == 0 {
-		delete(b.held, who)
+	addTo(b.held, Account{Owner: who.Owner}, n)
+	if who.Tokens {
+		addTo(b.held, Account{Owner: who.Owner, Tokens: true}, n)
 	}
-	if owner := (Account{Owner: who.Owner}); who.Tokens {
-		if b.held[owner] += n; b.held[owner] == 0 {
-			delete(b.held, owner)
-		}
+	if who.isPage() {
+		addTo(b.pages, who.readers, n)
+	}
+}
+
+func addTo[K comparable](totals map[K]int64, key K, n int64) {
+	totals[key] += n
+	if totals[key] == 0 {
+		delete(totals, key)
 	}
 }
 
 // acquire is like tryAcquire, but waits up to patience. Waiting calls are served in order of
-// arrival as far as they fit, and those that already hold memory first, so that they can finish.
-func (b *budget) acquire(ctx context.Context, who Account, n int64, patience time.Duration, holding bool) bool {
-	b.mu.Lock()
-	if ok := b.take(who, n); ok || patience <= 0 {
-		b.mu.Unlock()
-		return ok
-	}
-	w, at := &waiter{who, n, make(chan struct{})}, len(b.waiting)
-	if holding {
-		at = 0
-	}
-	b.waiting = slices.Insert(b.waiting, at, w)
-	b.mu.Unlock()
-	select {
-	case <-w.granted:
+// arrival as far as they fit, and those that are under way first, so that they can finish.
+func (b *budget) acquire(ctx context.Context, who Account, n int64, patience time.Duration, isUnderWay bool) bool {
+	w := b.takeOrQueue(who, n, isUnderWay)
+	if w == nil {
 		return true
-	case <-time.After(patience):
-	case <-ctx.Done():
 	}
+	began := time.Now()
+	if patience > 0 {
+		select {
+		case <-w.granted:
+		case <-time.After(patience):
+		case <-ctx.Done():
+		}
+	}
+	granted := b.leaveQueue(w)
+	isRefused := !granted && ctx.Err() == nil
+	if isRefused || time.Since(began) >= longWait {
+		b.noteShortage()
+	}
+	return granted
+}
+
+// takeOrQueue returns nil if it has reserved the bytes.
+func (b *budget) takeOrQueue(who Account, n int64, first bool) *waiter {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if at = slices.Index(b.waiting, w); at >= 0 {
-		b.waiting = slices.Delete(b.waiting, at, at+1)
+	at := len(b.waiting)
+	if first {
+		at = 0
 	}
-	return at < 0 // granted meanwhile
+	if !b.mustQueue(who, b.waiting[:at]) && b.take(who, n) {
+		return nil
+	}
+	w := &waiter{who, n, make(chan struct{})}
+	b.waiting = slices.Insert(b.waiting, at, w)
+	return w
+}
+
+// leaveQueue reports whether a waiter has received its bytes.
+func (b *budget) leaveQueue(w *waiter) (granted bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	at := slices.Index(b.waiting, w)
+	if at < 0 {
+		return true
+	}
+	b.waiting = slices.Delete(b.waiting, at, at+1)
+	b.serveQueue() // others may have waited only for this one
+	return false
 }
 
 func (b *budget) release(who Account, n int64) {
@@ -112,11 +204,23 @@ func (b *budget) release(who Account, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.add(who, -n)
+	b.serveQueue()
+}
+
+// serveQueue grants what fits. The caller holds mu.
+func (b *budget) serveQueue() {
+	var heads []*waiter // the pages that wait for memory, and not for an earlier page
 	b.waiting = slices.DeleteFunc(b.waiting, func(w *waiter) bool {
-		fits := b.take(w.who, w.bytes)
-		if fits {
-			close(w.granted)
+		if b.mustQueue(w.who, heads) {
+			return false
 		}
-		return fits
+		if b.take(w.who, w.bytes) {
+			close(w.granted)
+			return true
+		}
+		if w.who.isPage() {
+			heads = append(heads, w)
+		}
+		return false
 	})
 }

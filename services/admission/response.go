@@ -3,6 +3,7 @@ package admission
 import (
 	"context"
 	"math"
+	"slices"
 	"sync"
 	"time"
 )
@@ -28,8 +29,17 @@ func Borrow(n int) (b []byte, release func()) {
 
 // response is the memory of the response that a call is building or sending.
 type response struct {
-	held     int64
-	releases []func()
+	holds       []hold
+	releases    []func() // of its buffers
+	pageBytes   int64    // the sum of the holds that belong to pages
+	hasTimedOut bool
+}
+
+// hold is a reservation in the budget of responses.
+type hold struct {
+	who   Account
+	bytes int64
+	page  *Page // or nil
 }
 
 // Scratch returns an uninitialized buffer for n bytes of response data, or nil if the budget is
@@ -49,7 +59,7 @@ func (t *Ticket) Scratch(n int) []byte {
 // Temporary returns a ticket for buffers that the call frees before it responds, with
 // ReleaseResponse. They count against the same account.
 func (t *Ticket) Temporary() *Ticket {
-	return &Ticket{controller: t.controller, call: t.call, pass: t.pass, terms: t.terms}
+	return &Ticket{controller: t.controller, call: t.call, pass: t.pass, terms: t.terms, page: t.page}
 }
 
 // CostOf returns the memory that n bytes of data take together with their encoded form.
@@ -61,22 +71,56 @@ func (t *Ticket) ReserveResponse(n int) bool {
 	if t.controller == nil || n <= 0 {
 		return true
 	}
-	if !t.controller.responses.tryAcquire(t.terms.Account, int64(n)) {
+	r, next := &t.response, hold{t.terms.Account, int64(n), t.page}
+	if t.page != nil {
+		if !t.page.reserve(next.bytes) {
+			return false
+		}
+		next.who.readers = t.page.readers
+		r.pageBytes += next.bytes
+	} else if !t.controller.responses.tryAcquire(next.who, next.bytes) {
+		t.controller.responses.noteShortage()
 		return false
 	}
-	t.response.held += int64(n)
+	if last := len(r.holds) - 1; last >= 0 && r.holds[last].page == next.page && r.holds[last].who == next.who {
+		r.holds[last].bytes += next.bytes
+	} else {
+		r.holds = append(r.holds, next)
+	}
 	return true
 }
 
 // ReleaseResponse frees the memory of the response, which must not be used afterwards.
 func (t *Ticket) ReleaseResponse() {
-	for _, release := range t.response.releases {
+	t.releaseFrom(0, 0, 0)
+	t.response.hasTimedOut = false
+	if p := t.page; p != nil && p.ticket == t {
+		p.firstHold, p.firstBuffer, p.earlier = 0, 0, 0
+	}
+}
+
+// releaseFrom frees the buffers and the holds from the given indexes on, except for keep bytes.
+func (t *Ticket) releaseFrom(firstHold, firstBuffer int, keep int64) {
+	r := &t.response
+	for _, release := range r.releases[firstBuffer:] {
 		release()
 	}
-	if t.response.held > 0 {
-		t.controller.responses.release(t.terms.Account, t.response.held)
+	r.releases = slices.Delete(r.releases, firstBuffer, len(r.releases))
+	kept := r.holds[:firstHold]
+	for _, h := range r.holds[firstHold:] {
+		freed := max(h.bytes-keep, 0)
+		t.controller.responses.release(h.who, freed)
+		if h.page != nil {
+			h.page.held -= freed
+			r.pageBytes -= freed
+		}
+		h.bytes -= freed
+		keep -= h.bytes
+		if h.bytes > 0 {
+			kept = append(kept, h)
+		}
 	}
-	t.response = response{releases: t.response.releases[:0]}
+	r.holds = kept
 }
 
 // Sending must be called before each response. It authorizes a read again (INV-O9).

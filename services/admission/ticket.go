@@ -32,6 +32,7 @@ type Ticket struct {
 	held    int64 // in the budget of requests or of guests
 
 	response response
+	page     *Page // of the current read, or nil
 
 	authorized bool
 	charged    int // for the request, or for the current response
@@ -45,7 +46,10 @@ func Internal() *Ticket { return &Ticket{pass: fixedTerms{}} }
 // Background returns a ticket for work that outlives its request. It needs no grant, and its
 // responses count against an account. Its last call must be ReleaseResponse.
 func (c *Controller) Background(owner string) *Ticket {
-	return &Ticket{controller: c, pass: fixedTerms{}, terms: Terms{Account: Account{Owner: owner}}}
+	return &Ticket{
+		controller: c, call: Call{Patience: pagePatience}, pass: fixedTerms{},
+		terms: Terms{Account: Account{Owner: owner}},
+	}
 }
 
 // From returns the ticket of the call that ctx belongs to. Outside a call it returns Internal.

@@ -16,7 +16,8 @@ import (
 
 // Options says how to read one page.
 type Options struct {
-	// MaxBytes is about how much to read. A page has at least one batch.
+	// MaxBytes is about how much to read. A page has at least one batch. While memory is short, it can
+	// be much smaller than MaxBytes.
 	MaxBytes int
 	// Wait is how long to wait for a first record.
 	Wait time.Duration
@@ -42,6 +43,14 @@ type Sink interface {
 	// what it keeps. If it fails, it has taken nothing.
 	AddMatches(b *reader.Batch, m Matches) (Taken, error)
 	Full() bool
+}
+
+// shrinker is a Sink that can end a page within a batch, and then do without the batch.
+type shrinker interface {
+	// shrink lowers the size of the page. It is called after Reset.
+	shrink(maxBytes int)
+	// countCopied returns the memory of the page, if the page refers to none of its batches.
+	countCopied() (bytes int, ok bool)
 }
 
 // Matches are the records of a batch that a filter has selected.
@@ -81,11 +90,13 @@ func (s *Service) Read(
 		return Result{}, err
 	}
 	began, b := time.Now(), &pageBuilder{}
+	memory := ticket.BeginPage(t.UID)
+	defer memory.End()
 	err := ticket.WhileHealthy(ctx, func(ctx context.Context) error {
-		_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) error {
+		attempt := func(t *metadata.Topic) error {
 			next := *f // a failed attempt must not move the cursor
 			next.Positions = slices.Clone(f.Positions)
-			*b = pageBuilder{opts: o, ticket: ticket, sink: sink, buffers: ticket}
+			*b = pageBuilder{opts: o, ticket: ticket, memory: memory, sink: sink, buffers: ticket}
 			if o.Filter != nil {
 				b.scanner, b.buffers = filter.NewScanner(o.Filter), ticket.Temporary()
 				defer b.buffers.ReleaseResponse()
@@ -95,12 +106,22 @@ func (s *Service) Read(
 				*f = next
 			}
 			return err
-		})
+		}
+		_, err := s.confirmFailure(ctx, t, attempt)
+		for b.awaitMemory(ctx, err) {
+			o.Wait = 0 // there are records, and a long poll must not hold their memory
+			_, err = s.confirmFailure(ctx, t, attempt)
+		}
 		if err != nil && ctx.Err() == nil && s.deps.Observe != nil && !o.Part.Uncounted {
 			s.deps.Observe(t.UID, 0, 0, time.Since(began), err)
 		}
 		return err
 	})
+	if page, ok := sink.(shrinker); ok && err == nil {
+		if bytes, isCopy := page.countCopied(); isCopy {
+			memory.Keep(bytes)
+		}
+	}
 	ticket.Charge(b.scanned) // before the page is sent, which a stalled consumer never lets finish
 	b.result.Scanned = b.scanned
 	return b.result, err

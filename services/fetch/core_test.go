@@ -86,6 +86,7 @@ func TestBatchesFromOtherBrokersCountAgainstTheBudget(t *testing.T) {
 		t.Fatal(err)
 	}
 	b := &pageBuilder{ticket: ticket, buffers: ticket, sink: &wholeBatches{}, opts: Options{MaxBytes: 1 << 20}}
+	b.memory = ticket.BeginPage(topic.UID)
 	b.reset(t.Context())
 	if _, err := s.readRanges(t.Context(), topic, &at, b); !errors.Is(err, storage.ErrOverloaded) {
 		t.Errorf("a read without memory returned %v", err)

@@ -564,7 +564,12 @@ func (s *Service) Subscribe(
 	first := r
 	first.Wait = 0
 	for next := first; ; next = r {
-		page, err := s.fetchPage(ctx, admission.From(ctx), t, &f, next)
+		ticket := admission.From(ctx)
+		page, err := s.fetchPage(ctx, ticket, t, &f, next)
+		if err != nil && ticket.HasTimedOut() && ctx.Err() == nil { // a shortage only delays a stream
+			page = &v1.FetchResponse{}
+			page.Cursor, err = f.Token()
+		}
 		if err != nil {
 			return err
 		}

@@ -155,6 +155,7 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 		}
 	}
 	p.Offset = h.Base + storage.Offset(next)
+	b.hasScanned = true
 	b.scanEnded = b.budget.spend(cost) || b.opts.Filter.IsSpent != nil && b.opts.Filter.IsSpent()
 	return nil
 }

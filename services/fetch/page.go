@@ -55,6 +55,7 @@ type protoPage struct {
 	out             *v1.FetchResponse
 	began, deadline time.Time // the deadline may be zero
 	records, bytes  int
+	maxBytes        int  // that of the request, or less while memory is short
 	encoded         int  // bytes of the records with json payloads
 	values          int  // of json payloads, at most
 	ended           bool // there is no room or time for more
@@ -91,14 +92,26 @@ func (k kafkaPlace) newBatch(data []byte, skip uint32) *v1.RawBatch {
 func (p *protoPage) Reset(deadline time.Time) {
 	*p = protoPage{
 		req: p.req, ticket: p.ticket, binary: p.binary, out: &v1.FetchResponse{}, began: time.Now(), deadline: deadline,
-		decoding: p.decoding,
+		decoding: p.decoding, maxBytes: p.req.MaxBytes,
 	}
 	p.decoding.renew()
 }
 
+func (p *protoPage) shrink(maxBytes int) { p.maxBytes = maxBytes }
+
+// copiesRecords reports whether the page must not refer to its batches. A slow client then holds
+// only the records that it was sent, which can be a small part of one batch.
+func (p *protoPage) copiesRecords() bool {
+	return p.maxBytes < p.req.MaxBytes && p.req.encoding != v1.Encoding_RAW
+}
+
+func (p *protoPage) countCopied() (bytes int, ok bool) {
+	return p.ticket.CostOf(p.bytes) + (p.values+p.records)*rpc.ValueBytes, p.copiesRecords()
+}
+
 // Full implements Sink.
 func (p *protoPage) Full() bool {
-	return p.ended || p.records >= p.req.records || max(p.bytes, p.encoded) >= p.req.MaxBytes
+	return p.ended || p.records >= p.req.records || max(p.bytes, p.encoded) >= p.maxBytes
 }
 
 // takesWhole reports whether a batch goes on the page as one batch, and not record by record.
@@ -130,7 +143,7 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 		return p.addWhole(h, e.Data, skip, min(h.Stored(), h.Records-skip))
 	}
 	if plain := int(h.PlainBytes); h.Codec != batch.CodecNone {
-		if ok, err := p.reserve(plain + p.ticket.CostOf(min(plain, p.req.MaxBytes-p.bytes))); !ok {
+		if ok, err := p.reserve(plain + p.ticket.CostOf(min(plain, p.maxBytes-p.bytes))); !ok {
 			return taken, err
 		}
 	}
@@ -138,7 +151,8 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 	if _, err := d.Open(e.Data); err != nil {
 		return taken, err
 	}
-	taken.Scanned = int(h.PlainBytes)
+	// A client does not pay for the repeated decoding that a shrunken page causes.
+	taken.Scanned = int(h.PlainBytes) * p.maxBytes / p.req.MaxBytes
 	from := h.Base + storage.Offset(skip)
 	var m filter.Match
 	for d.Next(&m.Record) {
@@ -146,7 +160,11 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 			continue
 		}
 		m.ID, m.AppendTime = d.ID(&m.Record), d.AppendTime()
-		if ok, err := p.addRecord(h, &m, &taken); !ok {
+		kept := m
+		if p.copiesRecords() {
+			kept.Record = *m.Clone()
+		}
+		if ok, err := p.addRecord(h, &kept, &taken); !ok {
 			return taken, err
 		}
 		taken.Offsets = uint32(m.Offset + 1 - from)

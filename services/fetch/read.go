@@ -261,6 +261,7 @@ func (s *Service) asBlockedError(r *metadata.Range, err error) error {
 type pageBuilder struct {
 	opts   Options
 	ticket *admission.Ticket
+	memory *admission.Page
 	sink   Sink
 	// buffers holds the batches that are read. A scan releases them before each further read.
 	buffers *admission.Ticket
@@ -268,6 +269,7 @@ type pageBuilder struct {
 	// These are used only with a filter.
 	scanner        *filter.Scanner
 	budget         scanBudget
+	hasScanned     bool              // the cursor has passed a batch
 	scanEnded      bool              // the budget is exhausted
 	decodeReserved int               // bytes for the scanner's buffer
 	indexed        bool              // the filter has a key, and the topic a key index
@@ -275,6 +277,7 @@ type pageBuilder struct {
 	sparseSince    int               // scanned, when the index last skipped sparseOffsets
 
 	began        time.Time
+	memoryLimit  int // see admission.Page.Limit
 	allowance    int // bytes after which no further batch is scanned
 	result       Result
 	first        []byte // the first batch that has records on it
@@ -291,16 +294,26 @@ type pageBuilder struct {
 func (b *pageBuilder) reset(ctx context.Context) {
 	*b = pageBuilder{
 		opts: b.opts, ticket: b.ticket, sink: b.sink, buffers: b.buffers, scanner: b.scanner, began: time.Now(),
+		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned,
 		scanned: b.scanned, // the attempts of a long poll share one budget
 	}
 	b.allowance, _ = b.ticket.Allowance()
 	b.budget.left = min(b.allowance, maxScanBytes) - b.scanned
 	deadline, _ := ctx.Deadline()
 	b.sink.Reset(deadline)
+	if page, ok := b.sink.(shrinker); ok && b.memoryLimit < b.opts.MaxBytes {
+		page.shrink(b.memoryLimit)
+	}
 }
 
 func (b *pageBuilder) empty() bool {
 	return b.records == 0 && len(b.result.Gaps) == 0 && !b.moved && !b.scanEnded
+}
+
+// awaitMemory waits if an attempt has failed for lack of memory, and reports whether to repeat it.
+// The wait frees the page's buffers, which is safe because an empty page refers to none.
+func (b *pageBuilder) awaitMemory(ctx context.Context, failure error) bool {
+	return failure != nil && b.empty() && b.memory.LacksMemory() && b.memory.AwaitMemory(ctx)
 }
 
 // full is checked between batches. The allowance never cuts one, or each page would scan it again.
@@ -309,12 +322,12 @@ func (b *pageBuilder) full() bool { return b.sink.Full() || b.scanEnded || b.roo
 // room returns how many more bytes to read.
 func (b *pageBuilder) room() int {
 	if b.indexed {
-		return max(1, min(scanReadBytes, b.budget.left, b.scanned-b.sparseSince))
+		return max(1, min(scanReadBytes, b.memoryLimit, b.budget.left, b.scanned-b.sparseSince))
 	}
 	if b.scanner != nil {
-		return min(scanReadBytes, max(b.budget.left, 1))
+		return min(scanReadBytes, b.memoryLimit, max(b.budget.left, 1))
 	}
-	return min(b.opts.MaxBytes-b.bytes, b.allowance-b.scanned)
+	return min(b.opts.MaxBytes-b.bytes, b.memoryLimit-b.bytes, b.allowance-b.scanned)
 }
 
 // progress grows whenever a range has had its turn.
@@ -360,6 +373,9 @@ func (s *Service) readRanges(
 		case err == nil:
 		case errors.As(err, &gap) && gap.Reason == v1.Reason_RANGE_BLOCKED:
 			blocked = err
+		case b.hasScanned && b.memory.LacksMemory():
+			b.scanEnded = true // an error would discard the progress of the scan
+			return nil, nil
 		case b.empty():
 			return nil, err
 		default:
