@@ -14,6 +14,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/console"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/ingest"
@@ -92,6 +93,7 @@ func (b *Broker) startFrontend() {
 		}),
 		ReadHeaderTimeout: 10 * time.Second,
 		IdleTimeout:       5 * time.Minute,
+		ConnState:         connlimit.TrackHTTP,
 		Protocols:         new(http.Protocols),
 		ErrorLog:          quietLog(b.log),
 	}
@@ -102,7 +104,7 @@ func (b *Broker) startFrontend() {
 		Handler:     b.cfg.HostAllowlist(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
-		ConnState:   b.net.opsIdle.Track,
+		ConnState:   connlimit.TrackHTTP,
 		ErrorLog:    quietLog(b.log),
 	}
 	for _, s := range []struct {

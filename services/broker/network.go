@@ -31,7 +31,7 @@ var ErrPortInUse = errors.New("port in use")
 
 // network holds a broker's listeners and peer connections.
 type network struct {
-	opsIdle connlimit.IdleConns
+	clients *connlimit.Listener // limits the API and the Kafka listener together
 
 	cfg     Config
 	sockets machine.Network
@@ -94,16 +94,18 @@ func (n *network) open(deps transport.Deps) (err error) {
 			return err
 		}
 	}
-	clients := &connlimit.Listener{Listener: n.api, Limit: connlimit.MaxClients(), Log: deps.Logger}
-	n.api = clients
+	n.clients = &connlimit.Listener{
+		Listener: n.api, Limit: connlimit.MaxClients(), MinIdle: time.Second, Log: deps.Logger,
+	}
+	n.api = n.clients
 	if n.cfg.Kafka != "" {
 		l, err := n.listen("kafka", n.cfg.Kafka)
 		if err != nil {
 			return err
 		}
-		n.kafka = clients.Share(l)
+		n.kafka = n.clients.Share(l)
 	}
-	n.ops = &connlimit.Listener{Listener: n.ops, Limit: connlimit.MaxClients() / 8, Idle: &n.opsIdle, Log: deps.Logger}
+	n.ops = &connlimit.Listener{Listener: n.ops, Limit: connlimit.MaxClients() / 8, Log: deps.Logger}
 	for _, l := range []struct {
 		to         *string
 		name, addr string

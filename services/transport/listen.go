@@ -47,6 +47,9 @@ type mismatchConn struct {
 	refused  atomic.Bool // a peer without TLS at a TLS port
 }
 
+// NetConn returns the wrapped connection.
+func (c *mismatchConn) NetConn() net.Conn { return c.Conn }
+
 // lingerTimeout limits the wait for a rejected peer to read its response.
 const lingerTimeout = time.Second
 

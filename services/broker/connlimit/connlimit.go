@@ -1,16 +1,17 @@
 // Package connlimit limits the connections of a listener, so that clients cannot exhaust the file
-// descriptors.
+// descriptors. At the limit, idle connections give way to new ones.
 package connlimit
 
 import (
+	"container/list"
 	"log/slog"
 	"net"
 	"net/http"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -18,16 +19,45 @@ import (
 // for files and peers.
 func MaxClients() int64 { return int64(vfs.Descriptors() / 2) }
 
-// Listener closes connections above its limit immediately, so that clients try another broker
-// instead of waiting.
+// Listener makes room for a connection above its limit by closing an idle one. If there is none, it
+// closes the new connection immediately, so that its client tries another broker.
 type Listener struct {
 	net.Listener
 	Limit int64
-	Idle  *IdleConns // if not nil, one of these is closed to make room
-	Log   *slog.Logger
+	// MinIdle protects a connection between two requests of a busy client. Closing it would leave
+	// the outcome of the second request unknown.
+	MinIdle time.Duration
+	Log     *slog.Logger
 
-	open     atomic.Int64
 	warnings pause.Limiter
+
+	mu    sync.Mutex
+	hosts map[string]*host // those with open connections
+	stats Stats
+}
+
+// host holds the connections from one IP address.
+type host struct {
+	address string
+	open    int
+	idle    list.List // of *conn, starting with the one that has been idle longest
+}
+
+// Stats counts a listener's connections.
+type Stats struct {
+	Open, Limit int64
+	// Evicted counts the idle connections that were closed at the limit, and Refused the new ones.
+	Evicted, Refused int64
+	LastRefusal      time.Time
+}
+
+// Stats returns the current counts.
+func (l *Listener) Stats() Stats {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	out := l.stats
+	out.Limit = l.Limit
+	return out
 }
 
 // Accept implements net.Listener.
@@ -46,69 +76,144 @@ func (s sharedListener) Accept() (net.Conn, error) { return s.limit.acceptFrom(s
 
 func (l *Listener) acceptFrom(source net.Listener) (net.Conn, error) {
 	for {
-		c, err := source.Accept()
+		socket, err := source.Accept()
 		if err != nil {
 			return nil, err
 		}
-		if l.open.Add(1) <= l.Limit || l.Idle != nil && l.Idle.closeOldest() {
-			return &limitedConn{Conn: c, listener: l}, nil
+		admitted, evicted := l.admit(socket)
+		if evicted != nil {
+			// Closing the socket cannot block, unlike closing a TLS connection around it.
+			_ = evicted.Close()
+			l.warn("too many connections; idle ones are closed")
 		}
-		l.open.Add(-1)
-		_ = c.Close() // nothing was sent
-		if l.warnings.Allow("full") {
-			l.Log.Warn("too many connections; new ones are closed: raise the limit of open files, "+
-				"see `malachi doctor limits`", "connections", l.Limit)
+		if admitted != nil {
+			return admitted, nil
 		}
+		_ = socket.Close() // nothing was sent
+		l.warn("too many connections; new ones are closed")
 	}
 }
 
-// IdleConns are the connections of a server that have no request in
-// progress. They must not keep a liveness probe out.
-type IdleConns struct {
-	mu    sync.Mutex
-	since map[net.Conn]time.Time
+// admit counts a new connection, unless it must be refused. The caller closes the evicted one.
+func (l *Listener) admit(socket net.Conn) (admitted, evicted *conn) {
+	address := admission.HostOf(socket.RemoteAddr().String())
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.stats.Open >= l.Limit {
+		evicted = l.chooseIdle()
+		if evicted == nil {
+			l.stats.Refused++
+			l.stats.LastRefusal = time.Now()
+			return nil, nil
+		}
+		l.stats.Evicted++
+		evicted.forget()
+	}
+	if l.hosts == nil {
+		l.hosts = map[string]*host{}
+	}
+	if l.hosts[address] == nil {
+		l.hosts[address] = &host{address: address}
+	}
+	l.hosts[address].open++
+	l.stats.Open++
+	return &conn{Conn: socket, listener: l, host: l.hosts[address]}, evicted
 }
 
-// Track is an http.Server.ConnState hook.
-func (i *IdleConns) Track(c net.Conn, state http.ConnState) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if state != http.StateNew && state != http.StateIdle {
-		delete(i.since, c)
+// chooseIdle returns the oldest idle connection of the host that has the most idle ones, so that a
+// leak harms its own host first. The caller holds mu.
+func (l *Listener) chooseIdle() (chosen *conn) {
+	now := time.Now()
+	for _, h := range l.hosts {
+		if h.idle.Len() == 0 || (chosen != nil && h.idle.Len() <= chosen.host.idle.Len()) {
+			continue
+		}
+		if oldest := h.idle.Front().Value.(*conn); now.Sub(oldest.idleSince) >= l.MinIdle {
+			chosen = oldest
+		}
+	}
+	return chosen
+}
+
+func (l *Listener) warn(message string) {
+	if !l.warnings.Allow(message) {
 		return
 	}
-	if i.since == nil {
-		i.since = map[net.Conn]time.Time{}
-	}
-	i.since[c] = time.Now()
+	address, open := l.FindLargestHost()
+	l.Log.Warn(message+": fix the client that holds the most, or raise the limit of open files; "+
+		"see `malachi doctor limits`", "connections", l.Limit, "client", address, "client_connections", open)
 }
 
-// closeOldest closes the connection that has been idle longest, if there is one.
-func (i *IdleConns) closeOldest() bool {
-	i.mu.Lock()
-	var oldest net.Conn
-	for c, since := range i.since {
-		if oldest == nil || since.Before(i.since[oldest]) {
-			oldest = c
+// FindLargestHost returns the IP address with the most connections, and their number.
+func (l *Listener) FindLargestHost() (address string, open int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, h := range l.hosts {
+		if h.open > open {
+			address, open = h.address, h.open
 		}
 	}
-	delete(i.since, oldest)
-	i.mu.Unlock()
-	if oldest == nil {
-		return false
-	}
-	_ = oldest.Close() // its caller reconnects
-	return true
+	return address, open
 }
 
-type limitedConn struct {
+// TrackHTTP is an http.Server.ConnState hook that calls SetIdle.
+func TrackHTTP(c net.Conn, state http.ConnState) {
+	SetIdle(c, state == http.StateNew || state == http.StateIdle)
+}
+
+// SetIdle records whether a connection has no request in progress. c must come from a Listener,
+// through wrappers that have a NetConn method like that of tls.Conn.
+func SetIdle(c net.Conn, isIdle bool) {
+	switch c := c.(type) {
+	case *conn:
+		c.setIdle(isIdle)
+	case interface{ NetConn() net.Conn }:
+		SetIdle(c.NetConn(), isIdle)
+	}
+}
+
+type conn struct {
 	net.Conn
 	listener *Listener
-	once     sync.Once
+
+	// The listener's mu guards these.
+	host      *host         // nil once the connection no longer counts
+	idleEntry *list.Element // nil unless it is idle
+	idleSince time.Time
+}
+
+func (c *conn) setIdle(isIdle bool) {
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
+	c.leaveIdleList()
+	if isIdle && c.host != nil {
+		c.idleEntry, c.idleSince = c.host.idle.PushBack(c), time.Now()
+	}
+}
+
+func (c *conn) leaveIdleList() {
+	if c.idleEntry != nil {
+		c.host.idle.Remove(c.idleEntry)
+		c.idleEntry = nil
+	}
+}
+
+// forget frees the connection's place, once. The caller holds the listener's mu.
+func (c *conn) forget() {
+	if c.host == nil {
+		return
+	}
+	c.leaveIdleList()
+	c.listener.stats.Open--
+	c.host.open--
+	if c.host.open == 0 {
+		delete(c.listener.hosts, c.host.address)
+	}
+	c.host = nil
 }
 
 // CloseWrite shuts down the sending side.
-func (c *limitedConn) CloseWrite() error {
+func (c *conn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
 	}
@@ -116,7 +221,13 @@ func (c *limitedConn) CloseWrite() error {
 }
 
 // Close implements net.Conn.
-func (c *limitedConn) Close() error {
-	c.once.Do(func() { c.listener.open.Add(-1) })
+func (c *conn) Close() error {
+	c.release()
 	return c.Conn.Close()
+}
+
+func (c *conn) release() {
+	c.listener.mu.Lock()
+	defer c.listener.mu.Unlock()
+	c.forget()
 }

@@ -7,6 +7,8 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 )
@@ -65,13 +67,13 @@ func TestConnectionsAreBounded(t *testing.T) {
 }
 
 func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
-	var idle IdleConns
 	idled := make(chan struct{}, 1)
 	server := httptest.NewUnstartedServer(http.NotFoundHandler())
-	listener := &Listener{Listener: server.Listener, Limit: 2, Idle: &idle, Log: slog.New(slog.DiscardHandler)}
+	listener := &Listener{Listener: server.Listener, Limit: 2, Log: slog.New(slog.DiscardHandler)}
 	server.Listener = listener
 	server.Config.ConnState = func(c net.Conn, state http.ConnState) {
-		if idle.Track(c, state); state == http.StateIdle {
+		TrackHTTP(c, state)
+		if state == http.StateIdle {
 			idled <- struct{}{}
 		}
 	}
@@ -85,7 +87,47 @@ func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
 		}
 		<-idled
 	}
-	if open := listener.open.Load(); open != 2 {
+	if open := listener.Stats().Open; open != 2 {
 		t.Errorf("%d connections are open, want 2", open)
 	}
+}
+
+// fakeSocket is a connection from an IP address.
+type fakeSocket struct {
+	net.Conn
+	ip string
+}
+
+func (s fakeSocket) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(s.ip)} }
+
+func TestTheHostThatLeaksLosesItsConnectionsFirst(t *testing.T) {
+	inv.Covers(t, "INV-L4")
+	synctest.Test(t, func(t *testing.T) {
+		l := &Listener{Limit: 5, MinIdle: time.Second}
+		connect := func(ip string, isIdle bool) *conn {
+			c, _ := l.admit(fakeSocket{ip: ip})
+			SetIdle(c, isIdle)
+			return c
+		}
+		connect("192.0.2.1", true) // the oldest
+		connect("192.0.2.2", false)
+		leaked := []*conn{connect("192.0.2.2", true), connect("192.0.2.2", true), connect("192.0.2.2", true)}
+		if admitted, evicted := l.admit(fakeSocket{ip: "192.0.2.3"}); admitted != nil || evicted != nil {
+			t.Fatal("a connection that has just been used gave way")
+		}
+		if address, open := l.FindLargestHost(); address != "192.0.2.2" || open != 4 {
+			t.Errorf("the largest host is %s, with %d connections", address, open)
+		}
+		<-time.After(l.MinIdle)
+		for i, want := range leaked[:2] {
+			if admitted, evicted := l.admit(fakeSocket{ip: "192.0.2.3"}); admitted == nil || evicted != want {
+				t.Fatalf("leaked connection %d did not give way", i)
+			}
+			SetIdle(want, true) // its server has not noticed yet
+			want.release()
+		}
+		if s := l.Stats(); s.Open != 5 || s.Evicted != 2 || s.Refused != 1 {
+			t.Errorf("stats: %+v", s)
+		}
+	})
 }

@@ -56,6 +56,9 @@ type timeoutConn struct {
 	closing <-chan struct{}
 }
 
+// NetConn returns the wrapped connection.
+func (c timeoutConn) NetConn() net.Conn { return c.Conn }
+
 // CloseWrite half-closes the connection if supported. net/http uses it when the peer is still
 // sending.
 func (c timeoutConn) CloseWrite() error {
