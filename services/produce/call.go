@@ -204,8 +204,8 @@ func (c *call) takeReadyRetries() (round []*write) {
 // even after the request has ended.
 func (c *call) postResult(a appendResult) {
 	c.mu.Lock()
+	defer c.unlockAndSignal()
 	c.appendResults = append(c.appendResults, a)
-	c.unlockAndSignal()
 }
 
 func (c *call) unlockAndSignal() {
@@ -219,13 +219,17 @@ func (c *call) unlockAndSignal() {
 	}
 }
 
+func (c *call) startSignaling() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.resultReady = make(chan struct{}, 1)
+	tasks.Notify(c.resultReady) // for the results so far
+}
+
 // awaitResult waits for results and processes them. It returns false if ctx ends first.
 func (c *call) awaitResult(ctx context.Context) bool {
 	if c.resultReady == nil {
-		c.mu.Lock()
-		c.resultReady = make(chan struct{}, 1)
-		c.mu.Unlock()
-		tasks.Notify(c.resultReady) // for the results so far
+		c.startSignaling()
 	}
 	select {
 	case <-c.resultReady:

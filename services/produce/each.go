@@ -157,9 +157,7 @@ func (e *each) detach(i int, complete func() ([]Result, error)) {
 	e.detached.Go(func() {
 		defer func() {
 			if cause := recover(); cause != nil {
-				e.mu.Lock()
-				e.panicked = fmt.Sprintf("%v\n%s", cause, debug.Stack())
-				e.mu.Unlock()
+				e.notePanic(cause)
 			}
 			<-e.slots
 			e.post(&e.returned, i)
@@ -168,21 +166,32 @@ func (e *each) detach(i int, complete func() ([]Result, error)) {
 	})
 }
 
+func (e *each) notePanic(cause any) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.panicked = fmt.Sprintf("%v\n%s", cause, debug.Stack())
+}
+
 // post adds an item to one of the lists that mu guards.
 func (e *each) post(list *[]int, i int) {
 	e.mu.Lock()
+	defer e.mu.Unlock()
 	*list = append(*list, i)
-	e.mu.Unlock()
 	tasks.Notify(e.changed)
+}
+
+func (e *each) takePosted() (posted []int, panicked any) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	posted = e.posted
+	e.finished = append(e.finished, e.returned...)
+	e.posted, e.returned = nil, nil
+	return posted, e.panicked
 }
 
 // processPosted repeats the panic of a detached item, so that it ends only this request.
 func (e *each) processPosted(ctx context.Context) {
-	e.mu.Lock()
-	posted, panicked := e.posted, e.panicked
-	e.finished = append(e.finished, e.returned...)
-	e.posted, e.returned = nil, nil
-	e.mu.Unlock()
+	posted, panicked := e.takePosted()
 	if panicked != nil {
 		panic(panicked)
 	}

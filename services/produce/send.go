@@ -223,8 +223,8 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 			c.awaitRangeChange(ctx, r)
 		}
 		c.mu.Lock()
+		defer c.unlockAndSignal()
 		c.lookupResults = append(c.lookupResults, f)
-		c.unlockAndSignal()
 	})
 }
 

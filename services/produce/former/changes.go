@@ -65,11 +65,21 @@ func (l *Loader) HasMoved(from, to *metadata.Topic, named bool) bool {
 		(canMove(from.Partitions, to.Partitions, named) || l.observe(to).lastChange(named).version > from.MetaVersion)
 }
 
+func (l *Loader) findPlacement(uid storage.TopicUID) placement {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.topics[uid]
+}
+
+func (l *Loader) listTopics() []storage.TopicUID {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return slices.Collect(maps.Keys(l.topics))
+}
+
 // observe notes a version of a topic, and returns the latest placement.
 func (l *Loader) observe(t *metadata.Topic) placement {
-	l.mu.RLock()
-	p := l.topics[t.UID]
-	l.mu.RUnlock()
+	p := l.findPlacement(t.UID)
 	if p.covers(t) {
 		return p
 	}
@@ -126,9 +136,7 @@ func (l *Loader) Run(ctx context.Context) {
 		changes := w.Take()
 		if changes.All {
 			l.observeAll()
-			l.mu.RLock()
-			changes.Topics = slices.Collect(maps.Keys(l.topics)) // some can be deleted
-			l.mu.RUnlock()
+			changes.Topics = l.listTopics() // some can be deleted
 		}
 		for _, uid := range changes.Topics {
 			jobs.Guard(ctx, func() { l.refresh(uid) })

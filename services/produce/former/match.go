@@ -97,12 +97,17 @@ func (m Marks) Find(h *batch.Header, pinnedID func(partition int32, n int) stora
 	return parts, err
 }
 
+func (m Marks) cachedPinned(producer storage.ProducerID) ([]pinnedProducer, bool) {
+	m.pinned.mu.Lock()
+	defer m.pinned.mu.Unlock()
+	found, ok := m.pinned.byProducer[producer]
+	return found, ok
+}
+
 // listPinned returns the IDs of a producer's first parts that have marks.
 func (m Marks) listPinned(producer storage.ProducerID, pinnedID func(int32, int) storage.ProducerID) []pinnedProducer {
 	c := m.pinned
-	c.mu.Lock()
-	found, ok := c.byProducer[producer]
-	c.mu.Unlock()
+	found, ok := m.cachedPinned(producer)
 	if ok {
 		return found
 	}

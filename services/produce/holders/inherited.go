@@ -49,16 +49,22 @@ type inheritedSearch struct {
 	values   map[string]map[int32]storage.Time
 }
 
-// findValues notes the inherited values in r, and forgets those that a record of r replaces.
-func (s *inheritedSearch) findValues(ctx context.Context, r *metadata.Range) error {
-	number, wanted := r.Partition.Number, map[string]bool{}
+// selectKeys returns the keys whose inherited values r can have or replace.
+func (s *inheritedSearch) selectKeys(r *metadata.Range) map[string]bool {
 	s.valuesMu.Lock()
+	defer s.valuesMu.Unlock()
+	wanted := map[string]bool{}
 	for _, key := range s.Keys {
-		if _, found := s.values[string(key)][number]; found || s.isInherited(r, key) {
+		if _, found := s.values[string(key)][r.Partition.Number]; found || s.isInherited(r, key) {
 			wanted[string(key)] = true
 		}
 	}
-	s.valuesMu.Unlock()
+	return wanted
+}
+
+// findValues notes the inherited values in r, and forgets those that a record of r replaces.
+func (s *inheritedSearch) findValues(ctx context.Context, r *metadata.Range) error {
+	number, wanted := r.Partition.Number, s.selectKeys(r)
 	return s.scanRecords(ctx, r, 0, wanted, func(rec *batch.Record, origin origin) {
 		if !wanted[string(rec.Key)] {
 			return
