@@ -43,9 +43,10 @@ func (t *Topic) PartitionOf(r *Range) *int32 {
 
 // IsFirstOfPartition reports whether a range begins a Kafka partition to which no producer can have
 // written before: not in a deleted topic of this name, before a conversion, or before a restore.
+// A staging range does not know that of the topics whose sequences it checks.
 func (v *View) IsFirstOfPartition(id storage.RangeID) bool {
 	t := v.st.topic(id.Topic)
-	if t == nil || t.Range(id) == nil {
+	if t == nil || t.IsStaging() || t.Range(id) == nil {
 		return false
 	}
 	reused := false // an elastic topic leaves no floor, but the nonces of any topic outlast it
