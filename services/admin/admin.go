@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -97,6 +98,8 @@ type Deps struct {
 	OwnBucket string
 	// ClockFault returns the reason to distrust this broker's clock, or "".
 	ClockFault func() string
+	// GuardLayout is transactions.Service.GuardLayout.
+	GuardLayout resize.Guard
 	// Fetch reads a page of a topic for the caller.
 	Fetch func(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
 }

@@ -226,6 +226,7 @@ func (b *Broker) wireAPI() {
 		Buckets:      b.cfg.BucketAllowlist(),
 		OwnBucket:    b.tier.Topics.Bucket,
 		ClockFault:   b.tier.Topics.ClockFault,
+		GuardLayout:  b.transactions.GuardLayout,
 		Fetch:        pages.Fetch,
 	})
 	b.services = rpc.Services{

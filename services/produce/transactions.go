@@ -101,10 +101,14 @@ func (s *Service) Divide(
 	if err != nil {
 		return nil, "", err
 	}
+	// Records that are routed at the publication follow their keys into partitions that are added
+	// meanwhile. A tombstone cannot, because it must reach the partitions that have the key's values.
+	deletes := slices.ContainsFunc(parsed, func(r batch.Record) bool { return isKeyedTombstone(&r) })
+	pins := req.pinsRecords(t) || (deletes && t.Partitions.Count > 0)
 	builders, keyless, one := map[int32]*batch.Builder{}, s.chooseKeyless(t, ticket.Zone()), []int32{transaction.ByKey}
 	for i := range parsed {
 		r, numbers := &parsed[i], one
-		if t.Partitions.Count > 0 {
+		if pins {
 			one[0] = choosePartition(t, req.namedAt(i), r.Key, keyless)
 		}
 		if holding, ok := deleted[string(r.Key)]; ok && isKeyedTombstone(r) && req.namedAt(i) == nil {

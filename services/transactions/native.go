@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -21,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -57,6 +59,8 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 		return &v1.TransactResponse{Duplicate: duplicate, Warning: n.warning}, nil
 	case anonymous && errors.Is(err, storage.ErrStaleSequence) && !errors.Is(err, storage.ErrOutcomeUnknown):
 		return nil, fmt.Errorf("a cluster recovery has reset the transactional IDs: %w", storage.ErrUnavailable)
+	case anonymous && errors.Is(err, transaction.ErrBlocked): // it has no earlier attempt
+		return nil, err
 	case rpc.Retryable(err): // this attempt, or an earlier one, can still be published
 		failure := rpc.Annotate(err, "", "producer", req.GetProducer())
 		failure.OutcomeUnknown = true
@@ -144,6 +148,10 @@ type native struct {
 	staging *metadata.Topic
 	parts   [][]produce.Part // by target
 	warning string
+	// checkMember is nil without a position.
+	checkMember func(context.Context) error
+	// placedBy has the topics that must get no partition before the publication.
+	placedBy []*metadata.Topic
 }
 
 // prepare reads the topics linearizably: a publication would skip a deleted topic of the same name.
@@ -183,14 +191,44 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 		}
 		plan.Targets, n.parts = append(plan.Targets, target), append(n.parts, parts)
 		n.warning = cmp.Or(n.warning, warning)
+		if len(target.Partitions) > 0 && followsSplits(t, writes[i].GetRecords()) {
+			n.placedBy = append(n.placedBy, t)
+		}
+	}
+	planned := transaction.Record{Unfinished: transaction.Unfinished{Targets: plan.Targets, Positions: plan.Positions}}
+	if err := n.s.cp.CachedTransactions().CheckBlocked(&planned); err != nil {
+		return plan, err
 	}
 	for _, t := range topics { // last, because a refused request should leave no role
 		if err := n.s.EnsureRole(ctx, t, topicconfig.Output); err != nil {
 			return plan, err
 		}
 	}
+	if n.checkMember != nil || len(n.placedBy) > 0 {
+		plan.Check = n.check
+	}
 	plan.Stage = n.stage
 	return plan, nil
+}
+
+// followsSplits reports whether some records have keys that keep their order when partitions are
+// added. Other partitioners move keys between unrelated partitions, so no write has that guarantee.
+func followsSplits(t *metadata.Topic, records []*v1.Record) bool {
+	return t.Partitions.Partitioner == partition.XXHash &&
+		slices.ContainsFunc(records, func(r *v1.Record) bool { return r.GetKey() != nil && r.ToPartition == nil })
+}
+
+// check implements transaction.Plan.Check.
+func (n *native) check(ctx context.Context) error {
+	for _, t := range n.placedBy {
+		if err := n.s.checkLayout(ctx, t); err != nil {
+			return rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
+		}
+	}
+	if n.checkMember == nil {
+		return nil
+	}
+	return n.checkMember(ctx)
 }
 
 func (n *native) preparePosition(ctx context.Context, plan *transaction.Plan) error {
@@ -201,7 +239,7 @@ func (n *native) preparePosition(ctx context.Context, plan *transaction.Plan) er
 	if err != nil || len(position.At) == 0 {
 		return err
 	}
-	plan.Positions, plan.Check = []transaction.Position{position}, check
+	plan.Positions, n.checkMember = []transaction.Position{position}, check
 	return n.s.EnsureRole(ctx, t, topicconfig.Input)
 }
 

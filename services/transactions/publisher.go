@@ -67,16 +67,23 @@ func (s *Service) startPublisher(r *transaction.Record) *publisher {
 		done: make(chan struct{}),
 	}
 	if !s.work.Start(func(ctx context.Context) {
+		defer p.finish()
 		p.completed = p.run(ctx)
-		s.mu.Lock()
-		delete(s.publishers, p.record.Commit)
-		s.mu.Unlock()
-		close(p.done)
 	}) {
 		return nil
 	}
 	s.publishers[r.Commit] = p
 	return p
+}
+
+// finish releases what the publisher holds. After a panic, the next tick starts another.
+func (p *publisher) finish() {
+	p.page.ReleaseResponse()
+	p.ticket.ReleaseResponse()
+	p.s.mu.Lock()
+	defer p.s.mu.Unlock()
+	delete(p.s.publishers, p.record.Commit)
+	close(p.done)
 }
 
 // run retries until the transaction has ended, and reports whether this publisher has completed it.
@@ -167,14 +174,14 @@ func (p *publisher) Append(ctx context.Context, outputs []transaction.Output) er
 		case errors.Is(err, storage.ErrTopicNotFound):
 			p.skipTopic(ctx, o.Topic, o.Name)
 		case err != nil:
-			return fmt.Errorf("topic %s: %w", o.Name, err)
+			return transaction.BlameTarget(o.Name, err)
 		default:
 			batches = append(batches, produce.OwnBatch{Topic: t, Data: o.Data})
 		}
 	}
 	for i, result := range p.s.deps.Produce.AppendOwn(ctx, batches, nil) {
 		if result.Err != nil { // the next attempt skips a topic that was deleted
-			return fmt.Errorf("topic %s: %w", batches[i].Topic.Name, result.Err)
+			return transaction.BlameTarget(batches[i].Topic.Name, result.Err)
 		}
 		p.s.counters.publishedBytes.Add(uint64(len(batches[i].Data)))
 	}
@@ -228,7 +235,7 @@ func (p *publisher) StorePositions(
 	case errors.Is(err, storage.ErrTopicNotFound):
 		p.skipTopic(ctx, positions[0].Topic, topic)
 	case err != nil:
-		return fmt.Errorf("store positions in topic %s: %w", topic, err)
+		return transaction.BlameInput(topic, err)
 	case len(skipped) > 0:
 		p.s.deps.Logger.WarnContext(ctx, "a committed transaction skips groups that were reset, deleted or replaced",
 			"transaction", of.ID, "topic", topic, "groups", skipped)

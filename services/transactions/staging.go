@@ -47,10 +47,13 @@ func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error
 }
 
 // CheckRoom returns nil if an open Kafka transaction may stage more. Errors: ErrDiskShort,
-// *storage.LimitError.
+// transaction.ErrBlocked, *storage.LimitError.
 func (s *Service) CheckRoom(r *transaction.Record) error {
 	if s.diskShort.Load() {
 		return ErrDiskShort
+	}
+	if err := s.cp.CachedTransactions().CheckBlocked(r); err != nil {
+		return err
 	}
 	t, _ := s.cp.CachedTopic(transaction.StagingTopic)
 	if bytes := measureSpan(t, r); bytes > s.cfg.MaxBytes {

@@ -4,6 +4,7 @@
 //   - native.go serves Transact, and manage.go the calls of operators.
 //   - target.go refuses topics that could not take a publication.
 //   - staging.go writes to the staging topic, and trim.go deletes from it.
+//   - drain.go serves erasures, and layout.go the addition of partitions.
 //   - publisher.go runs publications, which outlive their requests.
 //   - run.go applies timeouts, and takes over the publications of failed brokers.
 //
@@ -39,6 +40,10 @@ const (
 	DefaultMaxTimeout = time.Hour
 	DefaultMaxBytes   = 2 << 30
 )
+
+// maxDeciding limits the commits that a broker proposes at a time. The table does not show them yet,
+// so a topic can exceed its share of the lanes by that many.
+const maxDeciding = 32
 
 // Config holds the settings of a Service. Zero values stand for the defaults.
 type Config struct {
@@ -95,6 +100,8 @@ type Service struct {
 	warnings pause.Limiter
 	counters counters
 	spares   spares
+	// deciding has an element for each commit that is being proposed.
+	deciding chan struct{}
 
 	diskShort, trimming atomic.Bool
 	// firstNative is the native staging partition that this broker tries first.
@@ -110,6 +117,7 @@ func New(cfg Config, deps Deps) *Service {
 	cfg.MaxTimeout, cfg.MaxBytes = cmp.Or(cfg.MaxTimeout, DefaultMaxTimeout), cmp.Or(cfg.MaxBytes, DefaultMaxBytes)
 	s := &Service{
 		cfg: cfg, deps: deps, cp: deps.ControlPlane, work: tasks.NewGroup(),
+		deciding:   make(chan struct{}, maxDeciding),
 		publishers: map[transaction.Commit]*publisher{}, spares: spares{byOwner: map[uint64][]transaction.Request{}},
 	}
 	s.Coordinator = transaction.Coordinator{Env: env{s}, Self: cfg.Self}
@@ -149,11 +157,36 @@ func (e env) ReadTable(ctx context.Context) (*transaction.Table, error) {
 }
 
 func (e env) Put(ctx context.Context, expect uint64, next transaction.Record) error {
+	if next.State == transaction.Committing && next.Commit == (transaction.Commit{}) {
+		return e.decide(ctx, expect, next)
+	}
 	err := e.cp.PutTransaction(ctx, expect, next)
 	if err == nil && next.State == transaction.Idle {
 		e.counters.ended[next.Last].Add(1)
 	}
 	return err
+}
+
+// decide is Put for a record that takes a lane.
+func (e env) decide(ctx context.Context, expect uint64, next transaction.Record) error {
+	select {
+	case e.deciding <- struct{}{}:
+		defer func() { <-e.deciding }()
+	case <-ctx.Done():
+		return transaction.ErrNoLane
+	}
+	table := e.CachedTable()
+	// A Kafka transaction is refused earlier, at its batches. Once those are acknowledged, a timeout
+	// would lose the records of a sink.
+	if next.Native {
+		if err := table.CheckBlocked(&next); err != nil {
+			return err
+		}
+	}
+	if err := table.CheckLaneShare(&next); err != nil {
+		return err
+	}
+	return e.cp.PutTransaction(ctx, expect, next)
 }
 
 func (e env) Detach(step func(context.Context)) {

@@ -3,11 +3,8 @@ package transactions
 import (
 	"context"
 	"errors"
-	"fmt"
-	"slices"
 	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/transaction"
@@ -67,53 +64,4 @@ func (s *Service) trimRange(ctx context.Context, t *metadata.Topic, r *metadata.
 	}
 	_, err := s.cp.Tier(ctx, cmd)
 	return err
-}
-
-// drainTime is about twice what the staging topic takes to seal and trim a segment.
-const drainTime = 8 * tick
-
-// Drain returns a function that returns nil once the metadata has deleted all records that are
-// staged now. That function seals their segments, and waits for some seconds.
-func (s *Service) Drain(ctx context.Context) (await func(context.Context) error, _ error) {
-	before, err := s.cp.ReadTopic(ctx, transaction.StagingTopic)
-	if errors.Is(err, storage.ErrTopicNotFound) { // the erased topic was restored
-		return func(context.Context) error { return nil }, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, drainTime)
-		defer cancel()
-		for {
-			if t, err := s.cp.CachedActiveTopic(before.UID); err == nil && !s.sealRemains(t, before) {
-				return nil
-			}
-			if pause.For(ctx, tick/4) != nil {
-				return fmt.Errorf(
-					"transactions from before the erasure have not ended: see `malachi transaction list`: %w",
-					storage.ErrUnavailable,
-				)
-			}
-		}
-	}, nil
-}
-
-// sealRemains reports whether t has records in segments that an earlier version had, and asks to
-// seal those that are open.
-func (s *Service) sealRemains(t, earlier *metadata.Topic) (remains bool) {
-	for _, was := range earlier.Ranges() {
-		r := t.Range(was.ID)
-		if r == nil { // a recovery has lost it
-			continue
-		}
-		if r.Open != nil && r.Open.ID.Seq < was.NextSegment {
-			s.deps.RequestSeal(r.Open.ID)
-			remains = true
-		}
-		remains = remains || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
-			return seg.ID.Seq < was.NextSegment && seg.DeleteTime() == 0 && seg.HasData() && !seg.HasOnlyControls()
-		})
-	}
-	return remains
 }

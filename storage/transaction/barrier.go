@@ -37,7 +37,7 @@ func OnSlices(topic storage.TopicUID, name string, gained []frontier.Position) B
 func OnChangelog(topic storage.TopicUID, partitions ...int32) Barrier {
 	return func(r *Record) bool {
 		t := r.FindTarget(topic)
-		return t != nil && slices.ContainsFunc(partitions, t.Has) && (len(r.Positions) > 0 || r.State == Committing)
+		return t != nil && t.reachesAny(partitions) && (len(r.Positions) > 0 || r.State == Committing)
 	}
 }
 

@@ -24,7 +24,8 @@ type Plan struct {
 	// Targets and the topics of Positions must have their roles already.
 	Targets   []Target
 	Positions []Position
-	// Check is the linearizable check that the member may commit the positions.
+	// Check is the linearizable check that the member may commit the positions, and that the records
+	// are placed correctly. It may be nil if there are no positions.
 	Check func(context.Context) error
 	// Stage stores the batches with NativeOptions, and returns their span. It may be called again
 	// with another attempt.
@@ -93,7 +94,7 @@ func (c Coordinator) Transact(
 	return false, err
 }
 
-// attempt needs one command before the publication, or two with positions.
+// attempt needs one command before the publication, or two with a check.
 func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error {
 	who := newIdentity(c.Random())
 	begin := func(r Record) (Record, error) {
@@ -110,7 +111,7 @@ func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error 
 		r.Unfinished = Unfinished{Began: c.Now(), Targets: plan.Targets, Positions: plan.Positions}
 		return r, nil
 	}
-	if len(plan.Positions) == 0 {
+	if plan.Check == nil {
 		return c.commitAttempt(ctx, req, plan, who, begin)
 	}
 	_, err := c.changeWhenPublished(ctx, req.ID, begin)
@@ -129,19 +130,19 @@ func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error 
 		})
 	}
 	if err != nil {
-		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, who) })
+		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, who, Aborted) })
 	}
 	return err
 }
 
 // abandon aborts an attempt if it is open, so that its positions do not delay their next owner. If
 // that fails, the attempt times out.
-func (c Coordinator) abandon(ctx context.Context, id string, attempt Identity) {
+func (c Coordinator) abandon(ctx context.Context, id string, attempt Identity, outcome Outcome) {
 	_, _ = c.change(ctx, id, func(r Record) (Record, error) {
 		if r.State != Open || r.Identity != attempt {
 			return r, errUnchanged
 		}
-		return r.finish(Aborted, true), nil
+		return r.finish(outcome, true), nil
 	})
 }
 

@@ -6,6 +6,8 @@
 //     shard stores it.
 //   - coordinator.go serves Kafka's calls, and native.go the native one.
 //   - staging.go labels the staged batches, and publication.go copies them.
+//   - lanes.go keeps a blocked topic from stopping the commits of others.
+//   - layout.go orders transactions with the addition of partitions.
 //   - barrier.go makes the next owner of a position wait for the transactions that can move it.
 //
 // Every change of a record is a compare-and-swap, and a publication is repeatable, so any number of
@@ -123,6 +125,11 @@ type Target struct {
 func (t *Target) Has(number int32) bool {
 	_, found := slices.BinarySearch(t.Partitions, number)
 	return found || number == ByKey && len(t.Partitions) == 0
+}
+
+// reachesAny reports whether the target's records can be published in one of some partitions.
+func (t *Target) reachesAny(partitions []int32) bool {
+	return t.Has(ByKey) || slices.ContainsFunc(partitions, t.Has)
 }
 
 // Position is what a transaction commits for one consumer group in one topic.

@@ -1,6 +1,7 @@
 package transaction
 
 import (
+	"bytes"
 	"encoding/binary"
 	"slices"
 
@@ -20,7 +21,7 @@ const (
 	NativePartitions = 64
 )
 
-// ByKey stands for the partition of a batch whose topic is elastic.
+// ByKey stands for the partition of a batch whose records are routed by key when it is published.
 const ByKey int32 = -1
 
 // Destination is where the records of a staged batch are published.
@@ -64,6 +65,23 @@ func (r *Record) findDestination(h *batch.Header) (_ Destination, ok bool) {
 		return Destination{}, false
 	}
 	return Destination{r.Targets[target].Topic, number}, true
+}
+
+// MayBeFor reports false only if a staged batch has no records for a topic. Only the record of its
+// transaction has the topic of a native batch, so that is unknown once the transaction has ended.
+func (t *Table) MayBeFor(h *batch.Header, topic storage.TopicUID) bool {
+	switch {
+	case h.Kind == batch.KindControl:
+		return false
+	case h.Kafka:
+		return bytes.HasPrefix(topic[:], h.Producer[8:14]) // see KafkaProducer
+	}
+	for r := range t.Unfinished("") {
+		if to, found := r.findDestination(h); found {
+			return to.Topic == topic
+		}
+	}
+	return true
 }
 
 // ChoosePartition returns the staging partition for the next epoch of a Kafka producer. Sharing one

@@ -60,6 +60,8 @@ type Table struct {
 	taken  [producers.Lanes / 64]uint64
 	total  usage
 	owners map[uint64]usage
+	// delayed counts the records with a cause.
+	delayed int
 }
 
 // NewTable returns a table with the contents of a snapshot.
@@ -104,6 +106,9 @@ func (t *Table) account(r *Record, sign int) {
 	if r.State == Committing {
 		change.lanes = sign
 		t.taken[r.Commit.Lane/64] ^= 1 << (r.Commit.Lane % 64)
+	}
+	if r.Cause != "" {
+		t.delayed += sign
 	}
 	held := t.owners[r.Owner]
 	t.total = usage{t.total.bytes + change.bytes, t.total.lanes + change.lanes}

@@ -4,8 +4,12 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"sync"
 	"testing"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
@@ -13,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // listVoters returns the voters of the shard that a topic's name belongs to.
@@ -78,5 +83,132 @@ func TestDelayedCommitWithoutRecordsFinishes(t *testing.T) {
 		if got := f.getTransaction("p"); got.GetLastOutcome() != v1.Transaction_COMMITTED {
 			f.t.Errorf("the transaction is %v", got)
 		}
+	})
+}
+
+// Each delayed commit also writes to the healthy topic.
+func TestBlockedTopicRefusesTransactionsWhileOthersCommit(t *testing.T) {
+	inv.Covers(t, "INV-L2")
+	simulate(t, setup{}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		_, holder := f.blockCommit()
+		api := malachiv1connect.NewTransactionServiceClient(f.connectTo(f.Running()[0]))
+		transact := func(value string, topics ...string) error {
+			_, err := api.Transact(f.within(callTimeout), &v1.TransactRequest{Writes: writeText(value, topics...)})
+			return err
+		}
+		for range transaction.MaxDelayed - 1 {
+			_ = transact("x", topic, other) // it times out after its commit
+		}
+		f.Sleep(10 * time.Second) // for the causes to be stored
+
+		f.requireReason(transact("refused", topic, other), v1.Reason_UNAVAILABLE)
+		k := f.connectKafkaProducer(kgo.TransactionalID("waiting"), kgo.TransactionTimeout(time.Hour))
+		f.must(k.BeginTransaction())
+		staged := make(chan error, 1)
+		k.Produce(f.ctx, &kgo.Record{Topic: other, Value: []byte("k")}, func(_ *kgo.Record, err error) { staged <- err })
+		f.Sleep(10 * time.Second)
+		if len(staged) > 0 {
+			f.t.Fatalf("the Kafka producer did not keep retrying: %v", <-staged)
+		}
+		f.must(transact("y", topic))
+		f.must(f.commitKafka(f.connectKafkaProducer(kgo.TransactionalID("healthy")), 0, "z"))
+
+		f.start(holder)
+		f.must(<-staged)
+		f.until("the delayed commits have ended", func() bool { return len(f.listUnfinished()) == 1 })
+		f.must(k.EndTransaction(f.within(time.Minute), kgo.TryCommit))
+		f.requireValues(topic, "xxxxyz")
+		f.requireValues(other, "-xxxxk")
+	})
+}
+
+// A key is in order if no record of it follows a split in the partition that it has left.
+func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
+	inv.Covers(t, "INV-X3")
+	for name, extra := range map[string][]*v1.Record{
+		"by key":                 nil,
+		"with a named partition": {{Value: text("-"), ToPartition: new(int32(0))}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, setup{brokers: 1}, func(f *fixture) {
+				call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1})
+				records := slices.Clone(extra)
+				for _, key := range spreadKeys(16) {
+					records = append(records, &v1.Record{Key: text(key), Value: text("x")})
+				}
+				req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic, Records: records}}}
+				f.setDefaults(&v1.PolicySettings{KeyIndex: new(true)})
+				call(f, f.Client.Transactions().Transact, req)
+				var writers sync.WaitGroup
+				for i := range 40 {
+					writers.Go(func() {
+						f.Sleep(time.Duration(i) * 500 * time.Microsecond)
+						_, err := f.Client.Transactions().Transact(f.ctx, req)
+						f.checkTemporary(f.ctx, err)
+					})
+				}
+				f.Sleep(3 * time.Millisecond)
+				f.setPartitions(2)
+				writers.Wait()
+				call(f, f.Client.Transactions().Transact, req)
+				for _, key := range spreadKeys(16) {
+					f.requireOnePlace(key)
+				}
+			})
+		})
+	}
+}
+
+// requireOnePlace makes a conditional append, which is refused unless the key's records have one order.
+func (f *fixture) requireOnePlace(key string) {
+	f.t.Helper()
+	b := f.connectTo(f.pickAny())
+	last := call(f, malachiv1connect.NewFetchServiceClient(b).ReadLast,
+		&v1.ReadLastRequest{Topic: topic, Count: 1, Filter: &v1.Filter{Key: text(key)}})
+	call(f, malachiv1connect.NewConditionalServiceClient(b).ProduceIf, &v1.ProduceIfRequest{
+		Topic: topic, Records: []*v1.Record{{Key: text(key), Value: text("y")}},
+		Condition: &v1.ProduceIfRequest_IfLastId{IfLastId: last.GetRecords()[0].GetId()},
+	})
+}
+
+func TestErasureWaitsOnlyForSegmentsWithItsTopic(t *testing.T) {
+	inv.Covers(t, "INV-X9", "INV-X8")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.createTopic(other, 1, "")
+		begin := func(k *kgo.Client, name, value string) {
+			f.must(k.BeginTransaction())
+			f.must(k.ProduceSync(f.ctx, &kgo.Record{Topic: name, Key: []byte("anna"), Value: []byte(value)}).FirstErr())
+		}
+		isComplete := func() bool { return f.getCompaction().GetErasures()[0].GetState() == v1.Erasure_COMPLETE }
+		begin(f.connectKafkaProducer(kgo.TransactionalID("unrelated"), kgo.TransactionTimeout(time.Hour)), other, "-")
+		k := f.connectKafkaProducer(kgo.TransactionalID("k"), kgo.TransactionTimeout(time.Hour))
+		begin(k, topic, "anna wrote this")
+		f.must(k.EndTransaction(f.ctx, kgo.TryCommit))
+		begin(k, other, "-")
+
+		call(f, f.Client.Compaction().EraseKey, &v1.EraseKeyRequest{Topic: topic, Key: text("anna")})
+		f.Sleep(time.Minute)
+		if isComplete() {
+			f.t.Fatal("the erasure is complete while a transaction holds a segment with the value")
+		}
+		f.must(k.EndTransaction(f.ctx, kgo.TryAbort))
+		f.until("the erasure is complete", isComplete)
+		if found := f.searchDisks("anna wrote"); len(found) > 0 || len(f.listUnfinished()) != 1 {
+			f.t.Errorf("the erased value is in %v, and these are unfinished: %v", found, f.listUnfinished())
+		}
+	})
+}
+
+// Without KIP-890 and topic IDs, a producer continues its sequence in the new topic.
+func TestTransactionalProducerContinuesInARecreatedTopic(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		k := f.newKafkaProducer(1, "", kgo.TransactionalID("k"), kgo.MaxVersions(kversion.V2_7_0()))
+		f.must(f.commitKafka(k, 0, "a"))
+		f.deleteTopic()
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: "again", KafkaPartitions: 1})
+		f.must(f.commitKafka(k, 0, "b"))
+		f.requireValues(topic, "b")
 	})
 }

@@ -21,10 +21,14 @@ type Coordinator interface {
 	Repartition(ctx context.Context, partitions uint32, ids ...storage.RangeID) error
 }
 
+// Guard runs a round that adds a partition to a partitioned topic.
+type Guard func(ctx context.Context, t *metadata.Topic, add func(context.Context) error) error
+
 // Job resizes one topic. It is not safe for concurrent use.
 type Job struct {
 	Coordinator Coordinator
 	ReadTopic   func(ctx context.Context, name string) (*metadata.Topic, error)
+	Guard       Guard
 
 	// Run updates these. Topic must come from a linearizable read.
 	Topic          *metadata.Topic
@@ -39,7 +43,7 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 		if err != nil || len(round.Steps) == 0 {
 			return err
 		}
-		failure := j.applyRound(ctx, round)
+		failure := j.guardRound(ctx, round)
 		next, err := j.ReadTopic(ctx, t.Name)
 		switch {
 		case err != nil:
@@ -55,6 +59,13 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 		}
 		j.Topic = next
 	}
+}
+
+func (j *Job) guardRound(ctx context.Context, round Round) error {
+	if round.Partitions == nil || *round.Partitions <= 1 {
+		return j.applyRound(ctx, round)
+	}
+	return j.Guard(ctx, j.Topic, func(ctx context.Context) error { return j.applyRound(ctx, round) })
 }
 
 func (j *Job) applyRound(ctx context.Context, round Round) error {

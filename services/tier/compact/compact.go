@@ -93,7 +93,7 @@ type Broker struct {
 	// FinishReplicas seals the local replicas of sealed segments.
 	FinishReplicas func(context.Context)
 	// DrainStaging is transactions.Service.Drain.
-	DrainStaging func(context.Context) (await func(context.Context) error, _ error)
+	DrainStaging func(context.Context, storage.TopicUID) (await func(context.Context) error, _ error)
 	// Rest pauses after a step that started at began, if clients are active.
 	Rest func(ctx context.Context, began time.Time)
 	Peer func(storage.BrokerID) (Peer, error)

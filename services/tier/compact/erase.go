@@ -176,7 +176,7 @@ func (s *Service) drainStaging(ctx context.Context, t *metadata.Topic, last uint
 	known, _ := s.drains.Load(t.UID)
 	d, _ := known.(drain)
 	if d.through < t.Compaction.Incomplete()[0].ID {
-		await, err := s.Broker.DrainStaging(ctx)
+		await, err := s.Broker.DrainStaging(ctx, t.UID)
 		if err != nil {
 			return 0, err
 		}

@@ -1,0 +1,42 @@
+package transactions
+
+import (
+	"context"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/topicconfig"
+)
+
+// GuardLayout runs a step that adds a partition to a topic, after the native transactions that have
+// placed records in its current partitions. t must be current. Errors: those of add, and retryable
+// ones.
+func (s *Service) GuardLayout(ctx context.Context, t *metadata.Topic, add func(context.Context) error) error {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return add(ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	defer cancel()
+	if err := s.EnsureStaging(ctx); err != nil { // a restore brings back only the role
+		return err
+	}
+	return s.Coordinator.WithLayoutLock(ctx, transaction.Target{Topic: t.UID, Name: t.Name},
+		int32(t.Partitions.Count), func() error { return add(ctx) })
+}
+
+// checkLayout returns nil if a topic keeps the partitions of placedBy until a stored transaction has
+// ended. Errors: transaction.ErrLayoutChanging, and those of reading the metadata.
+func (s *Service) checkLayout(ctx context.Context, placedBy *metadata.Topic) error {
+	table, err := s.cp.ReadTransactions(ctx)
+	if err != nil {
+		return err
+	}
+	if err := table.CheckLayoutUnlocked(placedBy.UID); err != nil {
+		return err
+	}
+	t, err := s.cp.ReadTopic(ctx, placedBy.Name) // second, because a lock ends after its change
+	if err == nil && t.Partitions.Count != placedBy.Partitions.Count {
+		return transaction.ErrLayoutChanging
+	}
+	return err
+}

@@ -1,0 +1,70 @@
+package transaction
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+func newCommit(id any, topics ...string) *Record {
+	r := &Record{ID: fmt.Sprint(id), Native: true, State: Committing}
+	for _, name := range topics {
+		r.Targets = append(r.Targets, Target{Name: name})
+	}
+	return r
+}
+
+func TestBlockedTopicLeavesLanesForOthers(t *testing.T) {
+	inv.Covers(t, "INV-L2")
+	s, c := newShard()
+	for i := range producers.Lanes {
+		if r := newCommit(i, "shared", "blocked"); s.table.CheckLaneShare(r) == nil {
+			expect(t, "a commit of the burst", s.store(*r), nil)
+		}
+	}
+	expect(t, "another topic's share", s.table.CheckLaneShare(newCommit("", "other")), nil)
+	expect(t, "before a delay", s.table.CheckBlocked(newCommit("", "blocked")), nil)
+
+	for r := range s.table.Unfinished("") {
+		expect(t, "explain", c.Explain(t.Context(), r, storage.Text(BlameTarget("blocked", ErrBusy))), nil)
+	}
+	expect(t, "the blocked topic", s.table.CheckBlocked(newCommit("", "other", "blocked")), ErrBlocked)
+	healthy := newCommit("", "shared")
+	healthy.Positions = []Position{{Name: "blocked"}}
+	expect(t, "the shared topic", s.table.CheckBlocked(healthy), nil)
+	expect(t, "the shared topic's share", s.table.CheckLaneShare(healthy), nil)
+}
+
+func TestLayoutLockExcludesPinnedTransactions(t *testing.T) {
+	inv.Covers(t, "INV-X3")
+	s, c := newShard()
+	topic := Target{Topic: storage.TopicUID{1}, Partitions: []int32{1}}
+	add := func() error {
+		expect(t, "a later transaction", s.table.CheckLayoutUnlocked(topic.Topic), ErrLayoutChanging)
+		return s.table.CheckLayoutUnlocked(storage.TopicUID{2})
+	}
+	expect(t, "without transactions", c.WithLayoutLock(t.Context(), topic, 2, add), nil)
+	earlier := newCommit("earlier")
+	earlier.Targets = []Target{topic}
+	expect(t, "commit", s.store(*earlier), nil)
+	expect(t, "after a transaction", c.WithLayoutLock(t.Context(), topic, 2, add), ErrBusy)
+	expect(t, "for the partition that it lacks", c.WithLayoutLock(t.Context(), topic, 1, add), nil)
+	expect(t, "afterwards", s.table.CheckLayoutUnlocked(topic.Topic), nil)
+}
+
+func TestNativeBatchOfAnEndedTransactionCanBeForAnyTopic(t *testing.T) {
+	inv.Covers(t, "INV-X9")
+	s, _ := newShard()
+	stuck := newCommit("stuck", "t")
+	stuck.Producer = 1
+	expect(t, "commit", s.store(*stuck), nil)
+	own, ended := &batch.Header{Kind: batch.KindData, Sequence: 1}, &batch.Header{Kind: batch.KindData, Sequence: 3}
+	target, other := storage.TopicUID{}, storage.TopicUID{1}
+	if !s.table.MayBeFor(own, target) || s.table.MayBeFor(own, other) || !s.table.MayBeFor(ended, other) {
+		t.Error("a batch is attributed to the wrong topics")
+	}
+}

@@ -1,0 +1,63 @@
+package transaction
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// A native transaction that has placed its keys in partitions must be published before a partition
+// is added. Otherwise a key that has moved lands behind the split in its old partition, where it has
+// no order with its later records (INV-X3).
+//
+// Whoever adds a partition stores a lock, and then waits for such transactions. A transaction stores
+// its targets, and then checks for a lock and reads the topic again. So one of them sees the other.
+// A lock is an open transaction without records, which brokers of all versions abort at its timeout.
+
+// lockPrefix begins the IDs of locks. No client can use such an ID.
+const lockPrefix = PrivatePrefix + "/add-partitions/"
+
+// ErrLayoutChanging means that a transaction must place its records again.
+var ErrLayoutChanging = fmt.Errorf("the topic is getting more partitions: retry: %w", storage.ErrUnavailable)
+
+// WithLayoutLock calls add while no native transaction has records for the current partitions, whose
+// number is count. ctx must end within NativeTimeoutMS. Errors: ErrBusy, and those of add.
+func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int32, add func() error) error {
+	id, who := fmt.Sprintf("%s%x", lockPrefix, c.Random()), newIdentity(c.Random())
+	defer c.Detach(func(ctx context.Context) { c.abandon(ctx, id, who, 0) })
+	take := func(r Record) (Record, error) {
+		r.Native, r.Identity, r.State, r.TimeoutMS = true, who, Open, NativeTimeoutMS
+		r.Unfinished = Unfinished{Began: c.Now(), Targets: []Target{{Topic: topic.Topic, Name: topic.Name}}}
+		return r, nil
+	}
+	if _, err := c.change(ctx, id, take); err != nil {
+		return err
+	}
+	err := c.Await(ctx, func(r *Record) bool {
+		t := r.FindTarget(topic.Topic)
+		isPinned := r.Native && t != nil && len(t.Partitions) > 0
+		// After a recovery, a commit can itself be waiting for a lost partition.
+		return isPinned && slices.Max(t.Partitions) < count
+	})
+	if err != nil {
+		return err
+	}
+	return add()
+}
+
+// CheckLayoutUnlocked returns ErrLayoutChanging if a topic has a lock. The table must reflect the
+// record of the caller's transaction.
+func (t *Table) CheckLayoutUnlocked(topic storage.TopicUID) error {
+	for r := range t.Unfinished(lockPrefix) {
+		if !strings.HasPrefix(r.ID, lockPrefix) {
+			break
+		}
+		if r.FindTarget(topic) != nil {
+			return ErrLayoutChanging
+		}
+	}
+	return nil
+}
