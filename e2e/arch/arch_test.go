@@ -119,7 +119,7 @@ func violations(all []pkg) (out []string) {
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
-		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction",
+		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction", "storage/space",
 		"storage/schema", "storage/schema/registry",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/compact"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -40,6 +41,7 @@ func (s *Service) GetClusterStatus(
 	policy, _ := s.deps.ControlPlane.CachedState().NamedPolicy(root.DefaultPolicy)
 	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
+	e.Shortage = s.deps.Examiner.Shortage()
 	e.Transactions, e.Now = s.deps.Examiner.Transactions(), now()
 	var calls each.ErrGroup // in an outage, each call uses up its timeout
 	calls.Go(func() (err error) {
@@ -88,6 +90,8 @@ type Examiner struct {
 	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
 	// Transactions returns the cached table, or nil if it may be stale.
 	Transactions func() *transaction.Table
+	// Shortage is diskspace.Service.Describe.
+	Shortage func() space.Shortage
 	// AdviseSalvage is salvage.Dir.Advise.
 	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.

@@ -31,6 +31,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
+	"github.com/malachilog/malachi/services/diskspace"
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
@@ -106,6 +107,7 @@ type Broker struct {
 	services     rpc.Services
 	groups       *groups.Service
 	former       *former.Loader
+	space        *diskspace.Service
 	transactions *transactions.Service
 	kafka        *kafka.Server // nil if the listener is off
 	kafkaGroups  *kafkagroups.Service

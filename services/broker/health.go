@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/health"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // monitor is the health monitor with the disks that it watches. It implements
@@ -34,6 +35,7 @@ func (b *Broker) newMonitor() *monitor {
 		DiskDelay: func() time.Duration { return max(m.data.Delay(), m.raft.Delay()) },
 
 		SegmentsBehind: b.countSegmentsBehind,
+		Space:          func() *space.Report { return b.space.Report() },
 	})
 	return m
 }
@@ -109,7 +111,8 @@ func (b *Broker) countSegmentsBehind() (n int) {
 	return n
 }
 
-func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.Report, error) {
+func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (report health.Report, err error) {
+	defer func() { b.space.Observe(id, report.Space, err) }()
 	c, err := b.net.peers.Client(id)
 	if err != nil {
 		return health.Report{}, err

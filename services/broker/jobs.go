@@ -50,6 +50,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("decommission", b.decommission.Run)
 	start("slot-takeover", b.slot.Run)
 	start("partition-history", b.former.Run)
+	start("disk-space", b.space.Run)
 	start("schema-refresh", b.schemas.Run)
 	start("group-expiry", b.expireGroups)
 	start("group-lag", b.groups.RunLagLoop)

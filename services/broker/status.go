@@ -55,6 +55,7 @@ func (b *Broker) newStats() *stats.Service {
 func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	return &admin.Examiner{
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
+		Shortage:      b.space.Describe,
 		AdviseSalvage: b.salvageDir().Advise,
 		DiskReserve:   b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
 		Transactions: func() *transaction.Table {

@@ -131,6 +131,7 @@ func (b *Broker) wireDataPath() {
 		RequestSeal: b.coord.RequestSeal,
 	})
 	b.keyIndex = b.newKeyIndex()
+	b.space = b.newDiskSpace()
 }
 
 // segmentMaxBytes returns the size at which a topic's segments are sealed.
@@ -194,6 +195,7 @@ func (b *Broker) wireAPI() {
 		API:         b.apiURLOf,
 		Servers:     b.listAPIURLs,
 		Level:       func() storage.Level { return b.cp.CachedState().Level },
+		AdmitSpace:  b.space.Admit,
 		CheckQuorum: b.checkQuorum,
 		Observe:     b.telemetry.Produced,
 		Trace:       traceWrite,
@@ -309,8 +311,7 @@ func (b *Broker) newTransactions(appender *produce.Service) *transactions.Servic
 		PreparePosition: b.groups.PreparePosition, SaveProducers: b.tier.Compact.SaveProducers,
 		Impaired: b.isImpaired, ClockFault: b.clock.Fault, NextPolicy: b.coord.NextPolicy,
 		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
-		// A full disk takes no more records, so its broker can stage them on others.
-		IsDiskShort: func() bool { return b.store.SpaceShortfall(2) > 0 && !b.store.DiskFull() },
+		CheckSpace:  b.space.CheckStaging,
 	})
 }
 

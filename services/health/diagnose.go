@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // Report is what one broker observes.
@@ -28,6 +29,8 @@ type Report struct {
 	Unreachable []storage.BrokerID
 	// SegmentsBehind is the result of Deps.SegmentsBehind. It affects no verdict.
 	SegmentsBehind int
+	// Space is the result of Deps.Space, or nil. It affects no verdict.
+	Space *space.Report
 	// Relayed are the answers to its last probes that report a fault. They relay nothing
 	// themselves, so an old report cannot circulate.
 	Relayed map[storage.BrokerID]Report

@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // peersPerInterval bounds the probe rate: larger clusters have longer rounds.
@@ -40,6 +41,8 @@ type Deps struct {
 	// SegmentsBehind counts the open segments that this broker serves with a
 	// lagging follower, which only their primary knows.
 	SegmentsBehind func() int
+	// Space returns the last measurement of the data disk, or nil.
+	Space func() *space.Report
 }
 
 // Monitor probes the other brokers in rounds and keeps a verdict on each, this

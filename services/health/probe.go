@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // ProbePeer asks a broker for its report, and checks its Raft port if the address is known.
@@ -46,7 +47,9 @@ func probePort(ctx context.Context, dial machine.DialFunc, address string) error
 
 // Probe handles another broker's health probe.
 func (m *Monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
-	return encodeReport(m.Report()), nil
+	report := m.Report()
+	report.Space = m.deps.Space()
+	return encodeReport(report), nil
 }
 
 func encodeReport(report Report) *intrav1.ProbeResponse {
@@ -54,6 +57,7 @@ func encodeReport(report Report) *intrav1.ProbeResponse {
 	for _, peer := range report.Unreachable {
 		res.Unreachable = append(res.Unreachable, uint64(peer))
 	}
+	res.Space = encodeSpace(report.Space)
 	res.Relayed = map[uint64]*intrav1.ProbeResponse{}
 	for peer, relayed := range report.Relayed {
 		res.Relayed[uint64(peer)] = encodeReport(relayed)
@@ -66,9 +70,36 @@ func decodeReport(res *intrav1.ProbeResponse) Report {
 	for _, peer := range res.GetUnreachable() {
 		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
 	}
+	report.Space = decodeSpace(res.GetSpace())
 	report.Relayed = map[storage.BrokerID]Report{}
 	for peer, relayed := range res.GetRelayed() {
 		report.Relayed[storage.BrokerID(peer)] = decodeReport(relayed)
 	}
 	return report
+}
+
+func encodeSpace(r *space.Report) *intrav1.DiskSpace {
+	if r == nil {
+		return nil
+	}
+	out := &intrav1.DiskSpace{FreeBytes: r.Free, ReserveBytes: r.Reserve, PromisedBytes: r.Promised, Full: r.Unwritable}
+	for _, topic := range r.Filling {
+		out.FillingTopics = append(out.FillingTopics, topic[:])
+	}
+	return out
+}
+
+func decodeSpace(p *intrav1.DiskSpace) *space.Report {
+	if p == nil {
+		return nil
+	}
+	r := &space.Report{
+		Free: p.GetFreeBytes(), Reserve: p.GetReserveBytes(), Promised: p.GetPromisedBytes(), Unwritable: p.GetFull(),
+	}
+	for _, topic := range p.GetFillingTopics() {
+		if len(topic) == len(storage.TopicUID{}) {
+			r.Filling = append(r.Filling, storage.TopicUID(topic))
+		}
+	}
+	return r
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // levelScopedProducers is the feature level from which a token has producer names of its own, and
@@ -157,6 +158,7 @@ func (j *job) submit(ctx context.Context, shared bool) (err error) {
 	c := newCall(j.s, j.topic, writes, req.isStrict())
 	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
 	c.placedBy, c.named, c.onResult = req.placedBy, req.named != nil, j.onResult
+	c.claim = space.Plain
 	j.call, j.warning = c, warning
 	c.sharesGoroutine = shared
 	c.sendRound(ctx, c.firstRound)

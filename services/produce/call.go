@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/producers"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // write is one batch of a request, or one part of a batch that was split.
@@ -61,10 +62,11 @@ const (
 type call struct {
 	s              *Service
 	topic          storage.TopicUID
-	name           string    // of the topic
-	strict         bool      // every record must be stored, so a blocked range is waited for
-	unordered      bool      // its writes may overtake one another
-	waitUntil      time.Time // ends that wait, unless it is zero
+	name           string     // of the topic
+	strict         bool       // every record must be stored, so a blocked range is waited for
+	unordered      bool       // its writes may overtake one another
+	claim          space.Kind // on disk space; space.Owed for the broker's own writes
+	waitUntil      time.Time  // ends that wait, unless it is zero
 	writes         []*write
 	firstRound     []*write                                     // the writes, or their parts if they were placed
 	conditional    *conditional                                 // may be nil

@@ -31,6 +31,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 const (
@@ -101,6 +102,8 @@ type Deps struct {
 	ZoneOf func(storage.BrokerID) string
 	// CheckQuorum, if not nil, fails if too few brokers are reachable to commit a write to a topic.
 	CheckQuorum func(topic string) error
+	// AdmitSpace, if not nil, is diskspace.Service.Admit.
+	AdmitSpace func(kind space.Kind, seg *metadata.Segment, bytes int) error
 	// Level, if not nil, returns the cluster's feature level.
 	Level func() storage.Level
 	Now   func() time.Time

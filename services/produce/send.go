@@ -154,6 +154,11 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 		c.retryElsewhere(w)
 		return nil
 	}
+	if admit := c.s.deps.AdmitSpace; admit != nil {
+		if err := admit(c.claim, head, len(w.data)); err != nil {
+			return err
+		}
+	}
 	if c.conditional != nil { // the call has no other write, so it can wait here
 		c.markInFlight(w, r)
 		a, err := c.appendIf(ctx, r, w)

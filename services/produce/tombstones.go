@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/space"
 )
 
 // maxSearchTime limits the search for the partitions that hold the keys of a request, and leaves
@@ -104,7 +105,9 @@ func (s *Service) deleteElsewhere(
 		}
 		copies, w.copied = append(copies, parts...), len(parts) > 0
 	}
-	newCall(s, t, copies, req.isStrict()).run(ctx)
+	c := newCall(s, t, copies, req.isStrict())
+	c.claim = space.Plain
+	c.run(ctx)
 	if i := slices.IndexFunc(copies, func(w *write) bool { return w.state != written }); i >= 0 {
 		failure := rpc.Annotate(
 			copies[i].err,

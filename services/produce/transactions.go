@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/space"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -24,7 +25,8 @@ type OwnBatch struct {
 }
 
 // AppendOwn stores batches in any order, and returns the result of each. It waits for failovers
-// until ctx ends. It checks nothing, and never follows a topic's name to another topic.
+// until ctx ends. It checks only the disk space for staged batches, and never follows a topic's name
+// to another topic.
 //
 // order may be nil. Otherwise all batches are for one range, and it treats them as one.
 func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order) []Result {
@@ -42,6 +44,9 @@ func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order
 	for i, t := range topics {
 		c := newCall(s, t, byTopic[t.UID], true)
 		calls[i], c.order, c.unordered, c.sharesGoroutine = c, order, true, true
+		if t.IsStaging() {
+			c.claim = space.Staged
+		}
 		c.sendRound(ctx, c.firstRound)
 		c.sharesGoroutine = false
 	}

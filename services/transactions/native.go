@@ -157,9 +157,6 @@ type native struct {
 // prepare reads the topics linearizably: a publication would skip a deleted topic of the same name.
 func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 	writes := n.req.GetWrites()
-	if len(writes) > 0 && n.s.diskShort.Load() {
-		return plan, ErrDiskShort
-	}
 	topics := make([]*metadata.Topic, len(writes))
 	var reads errgroup.Group
 	for i, w := range writes {
@@ -186,7 +183,7 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 				target.Partitions = append(target.Partitions, p.Partition)
 			}
 		}
-		if err := n.s.CheckPolicy(ctx, t, target); err != nil {
+		if err := cmp.Or(n.s.CheckPolicy(ctx, t, target), n.s.checkSpace(target)); err != nil {
 			return plan, rpc.Annotate(err, "", "topic", t.Name)
 		}
 		plan.Targets, n.parts = append(plan.Targets, target), append(n.parts, parts)

@@ -46,7 +46,6 @@ func (s *Service) Run(ctx context.Context) {
 		elapsed := min(time.Since(last), 2*tick) // the process may have been paused
 		last = time.Now()
 		if staging, ok := s.cp.CachedTopic(transaction.StagingTopic); ok {
-			s.diskShort.Store(s.deps.IsDiskShort())
 			s.visit(ctx, staging, w, elapsed)
 		}
 	}

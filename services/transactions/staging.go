@@ -13,10 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
-// ErrDiskShort refuses to stage more, so that committed transactions can still be published.
-var ErrDiskShort = fmt.Errorf("the free disk space is reserved for committed transactions: "+
-	"add space, shorten retention, or end open transactions: %w", storage.ErrDiskFull)
-
 // ReadEnd implements transaction.Env. It waits for a failover. No later segment exists at the time
 // of its linearizable read, so the primary need not contact a quorum.
 func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error) {
@@ -46,16 +42,23 @@ func (e env) ReadEnd(ctx context.Context, number int32) (transaction.Span, error
 	}
 }
 
-// CheckRoom returns nil if an open Kafka transaction may stage more. Errors: ErrDiskShort,
+// CheckRoom returns nil if an open Kafka transaction may stage more. Errors: storage.ErrDiskFull,
 // transaction.ErrBlocked, *storage.LimitError.
 func (s *Service) CheckRoom(r *transaction.Record) error {
-	if s.diskShort.Load() {
-		return ErrDiskShort
+	for _, target := range r.Targets {
+		if err := s.checkSpace(target); err != nil {
+			return err
+		}
 	}
 	if err := s.cp.CachedTransactions().CheckBlocked(r); err != nil {
 		return err
 	}
 	t, _ := s.cp.CachedTopic(transaction.StagingTopic)
+	if held := findHeldRange(t, r); held != nil {
+		if err := s.deps.CheckSpace(t, []*metadata.Range{held}); err != nil {
+			return err
+		}
+	}
 	if bytes := measureSpan(t, r); bytes > s.cfg.MaxBytes {
 		limit := storage.Limit{
 			Name:    "transaction_bytes",

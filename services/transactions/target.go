@@ -27,16 +27,28 @@ func (s *Service) CheckPolicy(ctx context.Context, t *metadata.Topic, target tra
 	return s.checkRanges(t, target.Partitions)
 }
 
-// checkRanges checks the given partitions, or else all ranges: keys are routed at the publication.
-func (s *Service) checkRanges(t *metadata.Topic, partitions []int32) error {
-	var ranges []*metadata.Range
+// checkSpace refuses a target whose own replicas lack room. Errors: storage.ErrDiskFull.
+func (s *Service) checkSpace(target transaction.Target) error {
+	t, err := s.cp.CachedActiveTopic(target.Topic)
+	if err == nil {
+		return s.deps.CheckSpace(t, listRanges(t, target.Partitions))
+	}
+	return nil // the publication skips a deleted topic
+}
+
+// listRanges returns the ranges of some partitions, or else all: keys are routed at the publication.
+func listRanges(t *metadata.Topic, partitions []int32) (ranges []*metadata.Range) {
+	if len(partitions) == 0 {
+		return t.Owners()
+	}
 	for _, number := range partitions {
 		ranges = append(ranges, t.RangeAt(partition.PositionOf(number)))
 	}
-	if len(ranges) == 0 {
-		ranges = t.Owners()
-	}
-	for _, r := range ranges {
+	return ranges
+}
+
+func (s *Service) checkRanges(t *metadata.Topic, partitions []int32) error {
+	for _, r := range listRanges(t, partitions) {
 		if _, err := s.deps.NextPolicy(r); errors.Is(err, storage.ErrPolicyUnresolved) {
 			return err
 		}

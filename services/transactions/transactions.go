@@ -80,8 +80,8 @@ type Deps struct {
 	RequestSeal func(storage.SegmentID)
 	// Impaired reports whether a broker is down or degraded.
 	Impaired func(storage.BrokerID) bool
-	// IsDiskShort reports whether this broker's free space is needed for publications.
-	IsDiskShort func() bool
+	// CheckSpace is diskspace.Service.CheckStaging.
+	CheckSpace func(*metadata.Topic, []*metadata.Range) error
 	// ClockFault returns the reason to distrust this broker's clock, or "".
 	ClockFault func() string
 	Logger     *slog.Logger
@@ -103,7 +103,7 @@ type Service struct {
 	// deciding has an element for each commit that is being proposed.
 	deciding chan struct{}
 
-	diskShort, trimming atomic.Bool
+	trimming atomic.Bool
 	// firstNative is the native staging partition that this broker tries first.
 	firstNative atomic.Uint32
 	stuckNative atomic.Uint64 // see findStuckNative

@@ -455,7 +455,7 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 	if r.file == nil {
 		return fmt.Errorf("it was just sealed or dropped: %w", storage.ErrUnavailable)
 	}
-	step := min(max(have, firstReserve), maxReserve)
+	step := min(max(have, firstReserve), cmp.Or(s.maxStep.Load(), maxReserve))
 	var err error
 	for _, want := range []int64{max(need, have+step), need} { // fall back to the minimum
 		if err = s.allocate(r, have, want); err == nil {

@@ -109,6 +109,7 @@ type Store struct {
 	diskFull         atomic.Bool
 	refusedBytes     atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
 	reserving        atomic.Int64 // bytes being preallocated for client appends
+	maxStep          atomic.Int64 // see LimitPreallocation; 0 until its first call
 	lateReservations atomic.Int32 // preallocations that continue after their timeout
 	failOnce         sync.Once
 	failedSignal     chan struct{} // closed by fail

@@ -15,6 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -32,6 +33,8 @@ type Evidence struct {
 	Holds *v1.Reductions
 	// IncompleteTopic and IncompleteSegment name a sealed segment without a complete replica.
 	IncompleteTopic, IncompleteSegment string
+	// Shortage has the writes that are refused before a disk is full.
+	Shortage space.Shortage
 	// Transactions is the table of transactional IDs at the time Now. It may be nil.
 	Transactions *transaction.Table
 	Now          storage.Time
@@ -55,6 +58,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	a.countQuorums()
 	a.checkBrokers()
 	brokersExplain := len(a.causes) > 0
+	a.checkShortage()
 	a.checkWrites()
 	if !brokersExplain {
 		a.checkReplication()
@@ -134,6 +138,8 @@ func (a *assessment) describeWrites() (writes v1.ClusterHealth_Writes, text stri
 			a.MinReplicas, a.writable)
 	case len(a.Blocked.GetRanges()) > 0:
 		text = "Writes to some keys wait or fail."
+	case len(a.Shortage.Filling) > 0:
+		text = "Writes to the topics that fill the disks are refused."
 	case a.areBatchesFailing():
 		text = "Some writes fail."
 	case len(a.Blocked.GetUnansweredVnodes()) > 0:

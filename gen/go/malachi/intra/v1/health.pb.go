@@ -67,7 +67,9 @@ type ProbeResponse struct {
 	// follower is behind.
 	SegmentsBehind uint32 `protobuf:"varint,3,opt,name=segments_behind,json=segmentsBehind,proto3" json:"segments_behind,omitempty"`
 	// The responses to its last probes that report a fault, by broker. They relay nothing themselves.
-	Relayed       map[uint64]*ProbeResponse `protobuf:"bytes,4,rep,name=relayed,proto3" json:"relayed,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Relayed map[uint64]*ProbeResponse `protobuf:"bytes,4,rep,name=relayed,proto3" json:"relayed,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Unset before the first measurement, and by version 0.5.0 and earlier.
+	Space         *DiskSpace `protobuf:"bytes,5,opt,name=space,proto3" json:"space,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -130,20 +132,115 @@ func (x *ProbeResponse) GetRelayed() map[uint64]*ProbeResponse {
 	return nil
 }
 
+func (x *ProbeResponse) GetSpace() *DiskSpace {
+	if x != nil {
+		return x.Space
+	}
+	return nil
+}
+
+// The last measurement of a broker's data disk.
+type DiskSpace struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	FreeBytes    int64                  `protobuf:"varint,1,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
+	ReserveBytes int64                  `protobuf:"varint,2,opt,name=reserve_bytes,json=reserveBytes,proto3" json:"reserve_bytes,omitempty"`
+	// What the publication of its staged batches needs.
+	PromisedBytes int64 `protobuf:"varint,3,opt,name=promised_bytes,json=promisedBytes,proto3" json:"promised_bytes,omitempty"`
+	Full          bool  `protobuf:"varint,4,opt,name=full,proto3" json:"full,omitempty"`
+	// The UIDs of the topics that the broker refuses, because they fill a disk while their uploads are
+	// stalled.
+	FillingTopics [][]byte `protobuf:"bytes,5,rep,name=filling_topics,json=fillingTopics,proto3" json:"filling_topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiskSpace) Reset() {
+	*x = DiskSpace{}
+	mi := &file_malachi_internal_v1_health_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskSpace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskSpace) ProtoMessage() {}
+
+func (x *DiskSpace) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_health_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskSpace.ProtoReflect.Descriptor instead.
+func (*DiskSpace) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_health_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DiskSpace) GetFreeBytes() int64 {
+	if x != nil {
+		return x.FreeBytes
+	}
+	return 0
+}
+
+func (x *DiskSpace) GetReserveBytes() int64 {
+	if x != nil {
+		return x.ReserveBytes
+	}
+	return 0
+}
+
+func (x *DiskSpace) GetPromisedBytes() int64 {
+	if x != nil {
+		return x.PromisedBytes
+	}
+	return 0
+}
+
+func (x *DiskSpace) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
+func (x *DiskSpace) GetFillingTopics() [][]byte {
+	if x != nil {
+		return x.FillingTopics
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\n" +
 	" malachi/internal/v1/health.proto\x12\x13malachi.internal.v1\"\x0e\n" +
-	"\fProbeRequest\"\xa8\x02\n" +
+	"\fProbeRequest\"\xde\x02\n" +
 	"\rProbeResponse\x12!\n" +
 	"\fdisk_stalled\x18\x01 \x01(\bR\vdiskStalled\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\x06R\vunreachable\x12'\n" +
 	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind\x12I\n" +
-	"\arelayed\x18\x04 \x03(\v2/.malachi.internal.v1.ProbeResponse.RelayedEntryR\arelayed\x1a^\n" +
+	"\arelayed\x18\x04 \x03(\v2/.malachi.internal.v1.ProbeResponse.RelayedEntryR\arelayed\x124\n" +
+	"\x05space\x18\x05 \x01(\v2\x1e.malachi.internal.v1.DiskSpaceR\x05space\x1a^\n" +
 	"\fRelayedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x128\n" +
-	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x012_\n" +
+	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x01\"\xb1\x01\n" +
+	"\tDiskSpace\x12\x1d\n" +
+	"\n" +
+	"free_bytes\x18\x01 \x01(\x03R\tfreeBytes\x12#\n" +
+	"\rreserve_bytes\x18\x02 \x01(\x03R\freserveBytes\x12%\n" +
+	"\x0epromised_bytes\x18\x03 \x01(\x03R\rpromisedBytes\x12\x12\n" +
+	"\x04full\x18\x04 \x01(\bR\x04full\x12%\n" +
+	"\x0efilling_topics\x18\x05 \x03(\fR\rfillingTopics2_\n" +
 	"\rHealthService\x12N\n" +
 	"\x05Probe\x12!.malachi.internal.v1.ProbeRequest\x1a\".malachi.internal.v1.ProbeResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
@@ -159,22 +256,24 @@ func file_malachi_internal_v1_health_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_health_proto_rawDescData
 }
 
-var file_malachi_internal_v1_health_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_malachi_internal_v1_health_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_malachi_internal_v1_health_proto_goTypes = []any{
 	(*ProbeRequest)(nil),  // 0: malachi.internal.v1.ProbeRequest
 	(*ProbeResponse)(nil), // 1: malachi.internal.v1.ProbeResponse
-	nil,                   // 2: malachi.internal.v1.ProbeResponse.RelayedEntry
+	(*DiskSpace)(nil),     // 2: malachi.internal.v1.DiskSpace
+	nil,                   // 3: malachi.internal.v1.ProbeResponse.RelayedEntry
 }
 var file_malachi_internal_v1_health_proto_depIdxs = []int32{
-	2, // 0: malachi.internal.v1.ProbeResponse.relayed:type_name -> malachi.internal.v1.ProbeResponse.RelayedEntry
-	1, // 1: malachi.internal.v1.ProbeResponse.RelayedEntry.value:type_name -> malachi.internal.v1.ProbeResponse
-	0, // 2: malachi.internal.v1.HealthService.Probe:input_type -> malachi.internal.v1.ProbeRequest
-	1, // 3: malachi.internal.v1.HealthService.Probe:output_type -> malachi.internal.v1.ProbeResponse
-	3, // [3:4] is the sub-list for method output_type
-	2, // [2:3] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3, // 0: malachi.internal.v1.ProbeResponse.relayed:type_name -> malachi.internal.v1.ProbeResponse.RelayedEntry
+	2, // 1: malachi.internal.v1.ProbeResponse.space:type_name -> malachi.internal.v1.DiskSpace
+	1, // 2: malachi.internal.v1.ProbeResponse.RelayedEntry.value:type_name -> malachi.internal.v1.ProbeResponse
+	0, // 3: malachi.internal.v1.HealthService.Probe:input_type -> malachi.internal.v1.ProbeRequest
+	1, // 4: malachi.internal.v1.HealthService.Probe:output_type -> malachi.internal.v1.ProbeResponse
+	4, // [4:5] is the sub-list for method output_type
+	3, // [3:4] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_health_proto_init() }
@@ -188,7 +287,7 @@ func file_malachi_internal_v1_health_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_health_proto_rawDesc), len(file_malachi_internal_v1_health_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,24 @@
+package broker
+
+import (
+	"github.com/malachilog/malachi/services/diskspace"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
+)
+
+func (b *Broker) newDiskSpace() *diskspace.Service {
+	return diskspace.New(diskspace.Deps{
+		Self: b.self, ControlPlane: b.cp, Store: b.store, Logger: b.log,
+		Peers: b.listPeers, Policy: b.tier.Topics.Policy, FailingBuckets: b.listFailingBuckets,
+		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
+	})
+}
+
+func (b *Broker) listFailingBuckets() (urls []string) {
+	for _, bucket := range b.tier.Buckets.Status() {
+		if bucket.Failing != "" || bucket.Fault != "" {
+			urls = append(urls, bucket.URL)
+		}
+	}
+	return urls
+}

@@ -1,0 +1,130 @@
+package space
+
+import (
+	"errors"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+)
+
+const reserve, maxBatch = 100_000, 500
+
+var (
+	brokers     = []storage.BrokerID{0, 1, 2}
+	busy, quiet = storage.TopicUID{1}, storage.TopicUID{2}
+)
+
+// cluster has three brokers, which all receive writes and store each of them.
+type cluster struct {
+	rng     *rand.Rand
+	disks   [3]Report
+	ledgers [3]Ledger
+}
+
+func newCluster(seed uint64) *cluster {
+	c := &cluster{rng: rand.New(rand.NewPCG(seed, 1))}
+	for i := range c.disks {
+		c.disks[i] = Report{Free: 4*reserve + c.rng.Int64N(8*reserve), Reserve: reserve}
+	}
+	c.probe(brokers...)
+	return c
+}
+
+// probe gives the current reports to some brokers.
+func (c *cluster) probe(receivers ...storage.BrokerID) {
+	for _, to := range receivers {
+		for from, r := range c.disks {
+			r.Filling = c.ledgers[from].ListFilling()
+			c.ledgers[to].Observe(brokers[from], r)
+		}
+	}
+}
+
+// write sends a batch through any broker. Reports are so rare that a disk can fill between two.
+func (c *cluster) write(w Write) error {
+	if c.rng.IntN(3000) == 0 {
+		c.probe(brokers...)
+	}
+	w.Replicas, w.Quorum = brokers, 2
+	if err := c.ledgers[c.rng.IntN(3)].Admit(w); err != nil {
+		return err
+	}
+	for i := range c.disks {
+		d := &c.disks[i]
+		d.Free -= w.Bytes
+		d.Unwritable = d.Free < reserve
+		if w.Kind == Staged {
+			d.Promised += w.Bytes
+		}
+	}
+	return nil
+}
+
+func TestQuorumKeepsRoomForAllStagedBytes(t *testing.T) {
+	inv.Covers(t, "INV-L2")
+	for seed := range uint64(20) {
+		c := newCluster(seed)
+		for range 20_000 {
+			_ = c.write(Write{Kind: Plain + Kind(c.rng.IntN(2)), Bytes: c.rng.Int64N(maxBatch)})
+		}
+		able := 0
+		for _, d := range c.disks {
+			if d.Room() >= 0 {
+				able++
+			}
+		}
+		if able < 2 || c.disks[0].Promised < reserve/2 || c.write(Write{Kind: Owed}) != nil {
+			t.Fatalf("seed %d: the disks are %+v", seed, c.disks)
+		}
+	}
+}
+
+func TestOnlyTheTopicThatFillsADiskIsRefused(t *testing.T) {
+	for seed := range uint64(20) {
+		c := newCluster(seed)
+		fill := Write{Kind: Plain, Bytes: maxBatch, Topic: busy, Stalled: true}
+		for range 10_000 {
+			_ = c.write(fill)
+			if err := c.write(Write{Kind: Plain, Bytes: 1, Topic: quiet, Stalled: true}); err != nil {
+				t.Fatalf("seed %d: the quiet topic got %v", seed, err)
+			}
+		}
+		for _, d := range c.disks {
+			if d.Room() < reserve {
+				t.Fatalf("seed %d: the busy topic has left %+v", seed, d)
+			}
+		}
+		for i := range c.ledgers {
+			c.ledgers[i].Retain(brokers, func(storage.TopicUID) bool { return false })
+		}
+		c.probe(brokers...)
+		if err := c.write(fill); err != nil {
+			t.Fatalf("seed %d: after the outage, the busy topic got %v", seed, err)
+		}
+	}
+}
+
+func TestStagingNeedsRoomOnAQuorum(t *testing.T) {
+	roomy, short := Report{Free: 9 * reserve, Reserve: reserve}, Report{Free: reserve + 1, Reserve: reserve}
+	full := Report{Unwritable: true}
+	for name, c := range map[string]struct {
+		reports []Report
+		want    error
+	}{
+		"one short disk":          {[]Report{short, roomy, roomy}, nil},
+		"two short followers":     {[]Report{roomy, short, short}, ErrPromised},
+		"a short and a full disk": {[]Report{roomy, short, full}, ErrPromised},
+		"a range that will move":  {[]Report{roomy, full, full}, nil},
+		"brokers without reports": {[]Report{short}, nil},
+	} {
+		var l Ledger
+		for i, r := range c.reports {
+			l.Observe(brokers[i], r)
+		}
+		if err := l.Admit(Write{Kind: Staged, Replicas: brokers, Quorum: 2}); !errors.Is(err, c.want) {
+			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		}
+	}
+}
