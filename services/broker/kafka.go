@@ -5,6 +5,7 @@ import (
 	"context"
 	"sync"
 
+	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/kafka/admin"
@@ -21,6 +22,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	b.kafka = kafka.New(kafka.Config{
 		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
 	}, kafka.Deps{
+		SetIdle:   connlimit.SetIdle,
 		Admission: b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
 		Fetch: pages, Replicas: b.router, Gate: b.gate, Transactions: b.transactions,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,

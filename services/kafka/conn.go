@@ -93,6 +93,7 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 	var err error
 	if secure, ok := socket.(*tls.Conn); ok {
 		c.setReadTimeout(bodyTimeout)
+		c.setAwaitsRequest(true)
 		err = secure.HandshakeContext(ctx)
 		c.certificates = secure.ConnectionState().PeerCertificates
 	}
@@ -172,7 +173,9 @@ type frame struct {
 func (c *conn) readPrefix() (f frame, _ error) {
 	c.setReadTimeout(cmp.Or(c.idle, firstRequestTimeout))
 	c.idle = idleTimeout
+	c.setAwaitsRequest(true)
 	prefix, err := c.in.Peek(prefixBytes)
+	c.setAwaitsRequest(false)
 	if err != nil {
 		return f, err
 	}

@@ -23,6 +23,8 @@ type overlap struct {
 	mu      sync.Mutex
 	changed sync.Cond
 	state   pipeline.Pipeline
+	// awaitsRequest means that the connection is waiting for the start of a request.
+	awaitsRequest bool
 }
 
 func (o *overlap) update(change func()) {
@@ -58,6 +60,21 @@ func (o *overlap) status() (unfinished int, failed bool) {
 	return o.state.Len(), o.state.Err() != nil
 }
 
+// setAwaitsRequest marks the start or the end of the wait for a request.
+func (c *conn) setAwaitsRequest(awaits bool) {
+	c.overlap.mu.Lock()
+	defer c.overlap.mu.Unlock()
+	c.overlap.awaitsRequest = awaits
+	c.reportIdle()
+}
+
+// reportIdle is called with the overlap's mutex held, so that the last report is the true one.
+func (c *conn) reportIdle() {
+	if setIdle := c.server.deps.SetIdle; setIdle != nil {
+		setIdle(c.socket, c.overlap.awaitsRequest && c.overlap.state.Len() == 0)
+	}
+}
+
 // serveOverlapped starts a Produce request, and returns when the next request may be read.
 func (c *conn) serveOverlapped(ctx context.Context, f frame) error {
 	o := &c.overlap
@@ -70,6 +87,7 @@ func (c *conn) serveOverlapped(ctx context.Context, f frame) error {
 			if o.state.Finish(err); err != nil {
 				_ = c.socket.SetReadDeadline(time.Now()) // ends the wait for the next request
 			}
+			c.reportIdle()
 		})
 	}()
 	return o.await(o.state.MayBegin)
