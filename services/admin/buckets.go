@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -110,16 +111,16 @@ type sourceRefs struct {
 func (s *sources) acquireSource(
 	ctx context.Context, url string, closeIt func(context.Context, string) error,
 ) (done func() error, err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	lock := locks.Acquire(&s.mu)
+	defer lock.Release()
 	for s.of[url] != nil && s.of[url].closed != nil {
 		closing := s.of[url].closed
-		s.mu.Unlock()
+		lock.Release()
 		select {
 		case <-closing:
 		case <-ctx.Done():
 		}
-		s.mu.Lock()
+		lock = locks.Acquire(&s.mu)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/tiering"
@@ -139,9 +140,10 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 // WarnIfSteppedBack logs once per backward step. The Raft transport retries an unreachable peer
 // only after the clock has caught up again.
 func (g *Guard) WarnIfSteppedBack() {
-	g.mu.Lock()
+	lock := locks.Acquire(&g.mu)
+	defer lock.Release()
 	by := -g.baseline.measureStep(time.Now())
-	g.mu.Unlock()
+	lock.Release()
 	if by > tiering.MaxSkew && !g.warned && g.deps.Brokers() > 1 {
 		g.deps.Logger.Warn("the clock stepped backward, which can delay reconnecting to other brokers by as much; "+
 			"restart this broker", "by", by.Round(time.Second))

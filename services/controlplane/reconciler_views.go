@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -38,10 +39,11 @@ type groupView struct {
 
 // markDirty notes that a group may have other members or another leader.
 func (g *groupViews) markDirty(shard uint64) {
-	g.mu.Lock()
+	lock := locks.Acquire(&g.mu)
+	defer lock.Release()
 	v := g.getOrCreate(shard)
 	v.dirty, v.since = true, time.Now()
-	g.mu.Unlock()
+	lock.Release()
 	g.wake.Fire()
 }
 

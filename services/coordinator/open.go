@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -305,13 +306,14 @@ func (c *Coordinator) retryLateFollowers(
 // addLateOpen queues an open for a follower. One goroutine retries all opens of a broker, so that
 // an outage costs the same for any number of segments.
 func (c *Coordinator) addLateOpen(b storage.BrokerID, id storage.SegmentID, o wire.Open) {
-	c.mu.Lock()
+	lock := locks.Acquire(&c.mu)
+	defer lock.Release()
 	first := c.lateOpens[b] == nil
 	if first {
 		c.lateOpens[b] = map[storage.SegmentID]wire.Open{}
 	}
 	c.lateOpens[b][id] = o
-	c.mu.Unlock()
+	lock.Release()
 	if first {
 		c.spawn(func(ctx context.Context) {
 			for more := true; more && pause.For(ctx, openRetryDelay) == nil; {

@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/locks"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -149,10 +149,11 @@ const sealRequestInterval = 500 * time.Millisecond
 // RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated
 // requests.
 func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
-	c.mu.Lock()
+	lock := locks.Acquire(&c.mu)
+	defer lock.Release()
 	now := c.deps.Now()
 	if now.Sub(c.asked[id]) < sealRequestInterval {
-		c.mu.Unlock()
+		lock.Release()
 		return
 	}
 	if now.Sub(c.askedPruned) >= sealRequestInterval {
@@ -163,7 +164,7 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 		)
 	}
 	c.asked[id] = now
-	c.mu.Unlock()
+	lock.Release()
 	c.spawn(func(ctx context.Context) {
 		if err := c.sendSealRequest(ctx, id, why); err != nil && ctx.Err() == nil {
 			c.log.DebugContext(ctx, "seal request failed", "segment", id.String(), "reason", string(why), "error", err)

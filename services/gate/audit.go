@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
@@ -128,7 +129,8 @@ func (a *auditLog) logDenial(
 		need = access.Need{}
 	}
 	now := time.Now()
-	a.mu.Lock()
+	lock := locks.Acquire(&a.mu)
+	defer lock.Release()
 	e := a.touch(key)
 	first := e.logged == e.Count && now.Sub(e.Last) >= time.Minute && a.lines < maxDenialLines
 	e.Grantable, e.Route, e.Count, e.Last = d.Grantable, call.Route, e.Count+1, now
@@ -138,7 +140,7 @@ func (a *auditLog) logDenial(
 		a.lines++
 		attrs = e.takeUnlogged()
 	}
-	a.mu.Unlock()
+	lock.Release()
 	if first {
 		a.write(ctx, slog.LevelWarn, "access denied", attrs...)
 	}
@@ -176,7 +178,8 @@ func (d *Denial) takeUnlogged() []slog.Attr {
 // summarize logs the denials that were only counted.
 func (a *auditLog) summarize(ctx context.Context) {
 	var events [][]slog.Attr
-	a.mu.Lock()
+	lock := locks.Acquire(&a.mu)
+	defer lock.Release()
 	for d := range a.denials.Values() {
 		if d.Count > d.logged {
 			events = append(events, d.takeUnlogged())
@@ -188,7 +191,7 @@ func (a *auditLog) summarize(ctx context.Context) {
 		})
 	}
 	a.lines, a.dropped = 0, 0
-	a.mu.Unlock()
+	lock.Release()
 	for _, attrs := range events {
 		a.write(ctx, slog.LevelWarn, "access denied", attrs...)
 	}
@@ -199,11 +202,12 @@ func (a *auditLog) summarize(ctx context.Context) {
 // needed: a producer that also describes its topic needs only `write`.
 func (a *auditLog) list(st *access.State) []Denial {
 	var all []Denial
-	a.mu.Lock()
+	lock := locks.Acquire(&a.mu)
+	defer lock.Release()
 	for d := range a.denials.Values() {
 		all = append(all, *d)
 	}
-	a.mu.Unlock()
+	lock.Release()
 	slices.Reverse(all)
 	return slices.DeleteFunc(slices.Clone(all), func(d Denial) bool {
 		if !d.Grantable {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
@@ -78,9 +79,10 @@ func (a *attempts) try(peer, name string, check func() (*access.Proof, error)) (
 	peer = networkOf(peer)
 	name = peer + " " + name[:min(len(name), access.MaxUserName)]
 	defer a.awaitTurn(peer)()
-	a.mu.Lock()
+	lock := locks.Acquire(&a.mu)
+	defer lock.Release()
 	wait := max(time.Until(a.peers.Get(peer)), time.Until(a.names.Get(name)), 0) - failureBurst
-	a.mu.Unlock()
+	lock.Release()
 	if wait > 0 {
 		return nil, &rpc.Error{
 			Reason: v1.Reason_OVERLOADED, Retry: max(wait, failureCostOfPeer),

@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -179,13 +180,14 @@ func (b *subscription) takeDue() []*slot {
 	case <-b.changed: // what it announces is taken below
 	default:
 	}
-	b.mu.Lock()
+	lock := locks.Acquire(&b.mu)
+	defer lock.Release()
 	altered := b.altered
 	for _, s := range altered {
 		s.isAltered = false
 	}
 	b.altered = nil
-	b.mu.Unlock()
+	lock.Release()
 	if time.Since(b.swept) >= pollInterval {
 		b.swept, altered = time.Now(), b.topics
 		for _, s := range b.topics {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -94,9 +95,10 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 	if err != nil {
 		return
 	}
-	d.mu.Lock()
+	lock := locks.Acquire(&d.mu)
+	defer lock.Release()
 	if d.retired {
-		d.mu.Unlock()
+		lock.Release()
 		return
 	}
 	now := time.Now()
@@ -109,7 +111,7 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 		d.keyMismatch = "" // the keys evidently match now
 	}
 	d.notifyChanged()
-	d.mu.Unlock()
+	lock.Release()
 	switch {
 	case n.Name == d.name:
 	case id == d.cfg.Self && boot >= d.cfg.Boot: // a stale entry for an earlier process has a lower boot
@@ -138,10 +140,11 @@ func (d *delegate) NotifyUpdate(n *memberlist.Node) {
 
 // NotifyLeave drops a process from the view.
 func (d *delegate) NotifyLeave(n *memberlist.Node) {
-	d.mu.Lock()
+	lock := locks.Acquire(&d.mu)
+	defer lock.Release()
 	p := d.nodes[n.Name]
 	if d.retired || p == nil {
-		d.mu.Unlock()
+		lock.Release()
 		return
 	}
 	delete(d.nodes, n.Name)
@@ -156,7 +159,7 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 		d.recordAddresses(left)
 	}
 	d.notifyChanged()
-	d.mu.Unlock()
+	lock.Release()
 	if left == nil && n.Name != d.name {
 		d.log.Info("broker left gossip", "broker", p.id.String(), "boot", uint64(p.boot), "gossip", p.gossip)
 	}
@@ -170,10 +173,11 @@ func (d *delegate) AckPayload() []byte {
 // NotifyPingComplete records a probe response and the peer's clock skew.
 func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
 	now := time.Now()
-	d.mu.Lock()
+	lock := locks.Acquire(&d.mu)
+	defer lock.Release()
 	p := d.nodes[n.Name]
 	if d.retired || p == nil {
-		d.mu.Unlock()
+		lock.Release()
 		return
 	}
 	p.seen, d.lastAck = now, now
@@ -188,7 +192,7 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	if rival {
 		boot, at = h.boot, h.gossip
 	}
-	d.mu.Unlock()
+	lock.Release()
 	if rival {
 		d.logDuplicateBroker(p.id, p.boot, p.gossip, boot, at)
 	}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -94,9 +95,10 @@ func (m *Membership) savePeersFile() {
 	if m.cfg.PeersFile == "" {
 		return
 	}
-	m.mu.Lock()
+	lock := locks.Acquire(&m.mu)
+	defer lock.Release()
 	if !m.dirty {
-		m.mu.Unlock()
+		lock.Release()
 		return
 	}
 	m.dirty = false
@@ -105,7 +107,7 @@ func (m *Membership) savePeersFile() {
 		copied := *e
 		f.Peers[id.String()] = &copied
 	}
-	m.mu.Unlock()
+	lock.Release()
 	if err := writePeersFile(m.deps.FS, m.cfg.PeersFile, f); err != nil {
 		m.mu.Lock()
 		m.dirty = true

@@ -13,6 +13,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -104,19 +105,26 @@ func (f *forwarder) enqueueBatch(b forwardedBatch) error {
 	return nil
 }
 
+// beginRequest takes the batches of the next request. If there are none, it frees the loop's slot.
+func (f *forwarder) beginRequest() (taken []forwardedBatch, size int64, number uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	taken, size = f.takeBatches()
+	if len(taken) == 0 {
+		f.inFlight--
+	} else {
+		f.number++
+	}
+	return taken, size, f.number
+}
+
 // sendLoop sends queued batches until the queue is empty or the loop has lost its slot.
 func (f *forwarder) sendLoop(ctx context.Context) {
 	for {
-		f.mu.Lock()
-		taken, size := f.takeBatches()
+		taken, size, number := f.beginRequest()
 		if len(taken) == 0 {
-			f.inFlight--
-			f.mu.Unlock()
 			return
 		}
-		f.number++
-		number := f.number
-		f.mu.Unlock()
 		inTime := true
 		if f.isolated {
 			f.sendRequest(ctx, 0, taken) // only the shared forwarder numbers its requests
@@ -142,7 +150,8 @@ func (f *forwarder) sendLoop(ctx context.Context) {
 // segments to isolated forwarders.
 func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	apart := f.router.isolateSegments(f.to, late)
-	f.mu.Lock()
+	lock := locks.Acquire(&f.mu)
+	defer lock.Release()
 	f.inFlight--
 	var moved []forwardedBatch
 	f.queue = slices.DeleteFunc(f.queue, func(b forwardedBatch) bool {
@@ -156,7 +165,7 @@ func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	if len(f.queue) > 0 && f.inFlight < MaxForwardsInFlight && f.router.work.Start(f.sendLoop) {
 		f.inFlight++
 	}
-	f.mu.Unlock()
+	lock.Release()
 	for _, b := range moved {
 		if err := apart[b.id].enqueueBatch(b); err != nil {
 			b.done(wire.Appended{}, err)

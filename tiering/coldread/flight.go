@@ -7,6 +7,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -44,10 +45,11 @@ type flight struct {
 // to fetch a small object whole, and otherwise 0.
 func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
-	r.mu.Lock()
+	lock := locks.Acquire(&r.mu)
+	defer lock.Release()
 	if b := r.lookupCached(id); b != nil {
 		r.stats.Hits++
-		r.mu.Unlock()
+		lock.Release()
 		return b, b.err
 	}
 	s := r.inFlight[id]
@@ -55,24 +57,24 @@ func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, l
 		r.stats.Joined++
 		r.markRequested(s)
 	} else if s = r.startFlight(o, t, n, last, upto); s == nil {
-		r.mu.Unlock()
+		lock.Release()
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, storage.ErrClosed)
 	}
 	s.f.waiters++
-	r.mu.Unlock()
+	lock.Release()
 	if ctx.Err() == nil {
 		select {
 		case <-s.done:
 		case <-ctx.Done():
 		}
 	}
-	r.mu.Lock()
+	lock = locks.Acquire(&r.mu)
 	s.f.waiters--
 	landed := s.completed
 	if !landed && s.f.waiters == 0 {
 		r.cancelFlight(s.f)
 	}
-	r.mu.Unlock()
+	lock.Release()
 	if !landed {
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, context.Cause(ctx))
 	}
@@ -180,6 +182,13 @@ func (r *Reader) chunkBounds(t *segment.Tally, n int64) (pos, size int64) {
 	return pos, min((n+1)*r.cfg.ChunkBytes, t.Pos) - pos
 }
 
+// deliverSlot is completeSlot for a caller that does not hold mu.
+func (r *Reader) deliverSlot(s *slot, b *block, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.completeSlot(s, b, err)
+}
+
 // runFlight performs a GET and fails any slots that it did not complete.
 func (r *Reader) runFlight(f *flight, held bool) {
 	var err error
@@ -257,9 +266,7 @@ func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, pat
 		}
 		patience.Reset(r.cfg.StallTimeout)
 		b, err := validateChunk(f, s, buf)
-		r.mu.Lock()
-		r.completeSlot(s, b, err) // a bad chunk does not affect later ones
-		r.mu.Unlock()
+		r.deliverSlot(s, b, err) // a bad chunk does not affect later ones
 	}
 	return nil
 }

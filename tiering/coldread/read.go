@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
@@ -79,17 +80,24 @@ func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, whole bool, f
 		if !errors.As(err, &d) {
 			return err
 		}
-		r.mu.Lock()
-		for _, u := range v.used {
-			r.cache.drop(u.id, u.b)
-		}
+		r.dropDamaged(v)
 		if again {
-			r.stats.Damaged++
-			r.mu.Unlock()
 			return err
 		}
+	}
+}
+
+// dropDamaged removes the chunks of a failed attempt from the cache, and counts the failure.
+func (r *Reader) dropDamaged(v *view) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, u := range v.used {
+		r.cache.drop(u.id, u.b)
+	}
+	if v.isRetry {
+		r.stats.Damaged++
+	} else {
 		r.stats.Again++
-		r.mu.Unlock()
 	}
 }
 
@@ -247,10 +255,11 @@ func (v *view) readPage(
 	if err != nil {
 		return nil, err
 	}
-	v.r.mu.Lock()
+	lock := locks.Acquire(&v.r.mu)
+	defer lock.Release()
 	v.r.stats.Delivered += next.pos - at.pos
 	v.r.recordRead(v.o.Key, from, at, next, v.prefetch)
-	v.r.mu.Unlock()
+	lock.Release()
 	return out, nil
 }
 

@@ -8,6 +8,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"
 )
@@ -102,9 +103,10 @@ func (r *Reader) rebuildFooter(f *flight, body io.Reader, progress func()) error
 	if err == nil && r.deps.Rebuilt != nil {
 		r.deps.Rebuilt(*o) // before any read uses it
 	}
-	r.mu.Lock()
+	lock := locks.Acquire(&r.mu)
+	defer lock.Release()
 	r.completeScan(s, t, err)
-	r.mu.Unlock()
+	lock.Release()
 	return nil
 }
 

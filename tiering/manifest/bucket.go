@@ -11,8 +11,7 @@ import (
 	"strconv"
 	"strings"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -224,7 +223,7 @@ func probeNewerVersions(ctx context.Context, b objectstore.Bucket, r Ref) (uint6
 	best := r.Version
 	for probed := best; probed-best < probes && probed < math.MaxUint64; {
 		found := make([]bool, min(probes-(probed-best), math.MaxUint64-probed))
-		running, ctx := errgroup.WithContext(ctx)
+		running, ctx := each.WithContext(ctx)
 		for i := range found {
 			next := r
 			next.Version = probed + 1 + uint64(i)

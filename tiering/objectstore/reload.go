@@ -1,6 +1,7 @@
 package objectstore
 
 import (
+	"errors"
 	"sync"
 	"time"
 )
@@ -24,19 +25,39 @@ type Reloader[T any] struct {
 // Get returns the source. It calls load at first, and after Invalidate at a limited rate. If a
 // reload fails, the previous source remains.
 func (r *Reloader[T]) Get(load func() (T, error)) (T, error) {
+	loading, isOwn := r.beginLoad()
+	if isOwn {
+		r.runLoad(load)
+	} else if loading != nil {
+		<-loading
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if loading := r.loading; loading != nil {
-		r.mu.Unlock()
-		<-loading
+	return r.current, r.err
+}
+
+// beginLoad returns the load to wait for, if any, and whether the caller must run it.
+func (r *Reloader[T]) beginLoad() (loading <-chan struct{}, isOwn bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	isDue := (!r.loaded || r.stale) && !time.Now().Before(r.reloadAt)
+	if r.loading != nil || !isDue {
+		return r.loading, false
+	}
+	r.loading = make(chan struct{})
+	return r.loading, true
+}
+
+// runLoad stores the result of load and wakes the other callers, also if load panics.
+func (r *Reloader[T]) runLoad(load func() (T, error)) {
+	var next T
+	err := errors.New("internal error while loading the credentials")
+	defer func() {
 		r.mu.Lock()
-	} else if (!r.loaded || r.stale) && !time.Now().Before(r.reloadAt) {
-		r.loading = make(chan struct{})
-		r.mu.Unlock()
-		next, err := load()
-		r.mu.Lock()
+		defer r.mu.Unlock()
 		close(r.loading)
-		if r.loading = nil; r.loaded || err != nil { // the first refusal causes a reload at once
+		r.loading = nil
+		if r.loaded || err != nil { // the first refusal causes a reload at once
 			r.reloadAt = time.Now().Add(reloadInterval)
 		}
 		if err == nil {
@@ -44,8 +65,8 @@ func (r *Reloader[T]) Get(load func() (T, error)) (T, error) {
 		} else if !r.loaded {
 			r.err = err
 		}
-	}
-	return r.current, r.err
+	}()
+	next, err = load()
 }
 
 // Invalidate notes that the source has failed, or that the store has refused its credentials.

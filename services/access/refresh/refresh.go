@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -44,13 +45,14 @@ func New(cfg Config, read func(context.Context) error) *Shared {
 // Wait returns the result of a read that starts after the call, so the state is then at least as
 // new as it was at the call.
 func (s *Shared) Wait(ctx context.Context) error {
-	s.mu.Lock()
+	lock := locks.Acquire(&s.mu)
+	defer lock.Release()
 	if s.next == nil {
 		s.next = &round{done: make(chan struct{})}
 		s.wake <- struct{}{} // never blocks: Run takes the signal before it clears next
 	}
 	r := s.next
-	s.mu.Unlock()
+	lock.Release()
 	limit := time.NewTimer(s.cfg.Interval + 2*s.cfg.Timeout) // in case Run has ended
 	defer limit.Stop()
 	select {

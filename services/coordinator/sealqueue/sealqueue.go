@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -60,14 +61,15 @@ func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) err
 		return nil
 	case <-ctx.Done():
 	}
-	d.mu.Lock()
+	lock := locks.Acquire(&d.mu)
+	defer lock.Release()
 	there := false
 	for i, l := range d.waiting {
 		if at := slices.Index(l, v); at >= 0 {
 			d.waiting[i], there = slices.Delete(l, at, at+1), true
 		}
 	}
-	d.mu.Unlock()
+	lock.Release()
 	if !there { // it was admitted meanwhile
 		d.Release()
 	}

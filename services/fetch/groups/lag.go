@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -195,10 +196,15 @@ func (s *Service) countLags(
 	}
 	for i, shown := range s.present(changed) {
 		g := slots[i]
-		lag := measureGroup(g.Topic, shown, ends)
-		lag.inputs, lag.ranges = inputs[i], nil
-		lag.estimateAge(g.report, s.deps.Now())
-		g.report = lag
+		measured := jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
+			lag := measureGroup(g.Topic, shown, ends)
+			lag.inputs, lag.ranges = inputs[i], nil
+			lag.estimateAge(g.report, s.deps.Now())
+			g.report = lag
+		})
+		if !measured {
+			g.report = &lagReport{total: fetch.Backlog{Incomplete: true}}
+		}
 	}
 	return slices.DeleteFunc(all, func(g groupLag) bool { return g.report.total.Incomplete })
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -76,9 +77,11 @@ func (s *Service) readAges(ctx context.Context, groups []groupLag) {
 		lag := groups[i].report
 		lag.lastRead = began
 		read := lagReport{at: lag.at}
-		if s.readNextTimes(ctx, groups[i].Topic, &read) == nil {
-			lag.oldest = read.oldest
-			lag.estimate = time.Time{} // the backlog may turn out to hold no readable record
-		}
+		jobs.Try(ctx, jobs.Topic(groups[i].Topic.UID), func() {
+			if s.readNextTimes(ctx, groups[i].Topic, &read) == nil {
+				lag.oldest = read.oldest
+				lag.estimate = time.Time{} // the backlog may turn out to hold no readable record
+			}
+		})
 	})
 }

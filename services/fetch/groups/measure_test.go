@@ -122,7 +122,7 @@ func TestStalledMemberIsVisible(t *testing.T) {
 		if got := describeBills(t, s).GetMembers()[0].GetStalledMs(); got != want.Milliseconds() {
 			t.Errorf("stalled for %d ms, want %v", got, want)
 		}
-		s.sampleProgress(changes)
+		s.sampleProgress(t.Context(), changes)
 	}
 	commit := func(offset uint64) {
 		t.Helper()

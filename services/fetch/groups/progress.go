@@ -1,10 +1,12 @@
 package groups
 
 import (
+	"context"
 	"hash/maphash"
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -127,7 +129,7 @@ func (c *sampler) indexMembership(name string, m *membership, add bool) {
 
 // sampleProgress samples the topics that are due, also those of other coordinators, because any
 // broker may be asked about a group.
-func (s *Service) sampleProgress(c *sampler) {
+func (s *Service) sampleProgress(ctx context.Context, c *sampler) {
 	changes := c.takeDue()
 	now, next, active := s.deps.Now(), map[storage.TopicUID]samples{}, s.listActive(c, changes)
 	for i, g := range s.present(active) {
@@ -135,7 +137,7 @@ func (s *Service) sampleProgress(c *sampler) {
 		if next[uid] == nil {
 			next[uid] = samples{}
 		}
-		s.progress.sampleGroup(uid, g, now, next[uid])
+		jobs.Try(ctx, jobs.Topic(uid), func() { s.progress.sampleGroup(uid, g, now, next[uid]) })
 	}
 	for uid, members := range next {
 		s.progress.byTopic.Store(uid, members)

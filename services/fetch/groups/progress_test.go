@@ -13,9 +13,9 @@ import (
 func TestIdleGroupsAreNotSampled(t *testing.T) {
 	c, s, _ := startBacklog(t)
 	changes := newSampler(c)
-	s.sampleProgress(changes)
+	s.sampleProgress(t.Context(), changes)
 	c.lookups, c.now = 0, c.now.Add(time.Minute)
-	if s.sampleProgress(changes); c.lookups > 0 {
+	if s.sampleProgress(t.Context(), changes); c.lookups > 0 {
 		t.Errorf("%d lookups of an unchanged group", c.lookups)
 	}
 	if got := describeBills(t, s).GetMembers()[0].GetStalledMs(); got != time.Minute.Milliseconds() {
@@ -29,7 +29,7 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 	uid := storage.TopicUID{2}
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{5}, UID: uid, Name: "k", InitialRanges: 1, Partitions: 1})
 	first, changes := c.machine.View().TopicByUID(uid).Ranges()[0].ID, newSampler(c)
-	s.sampleProgress(changes)
+	s.sampleProgress(t.Context(), changes)
 	assign := func(assignment string) {
 		old := c.CachedKafkaGroup("g")
 		c.apply(&metadata.PutKafkaGroup{Name: "g", Expect: old.Stamp, Record: classic.Record{
@@ -40,7 +40,7 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 	expectSample := func(after string, want bool) {
 		t.Helper()
 		c.now = c.now.Add(time.Second)
-		s.sampleProgress(changes)
+		s.sampleProgress(t.Context(), changes)
 		stored, _ := s.progress.byTopic.Load(uid)
 		members, _ := stored.(samples)
 		fresh := false
@@ -51,7 +51,7 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 			t.Errorf("after %s, the samples are %v", after, members)
 		}
 		c.lookups = 0
-		if s.sampleProgress(changes); c.lookups > 0 {
+		if s.sampleProgress(t.Context(), changes); c.lookups > 0 {
 			t.Errorf("after %s, %d lookups without a change", after, c.lookups)
 		}
 	}

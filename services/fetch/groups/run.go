@@ -33,7 +33,7 @@ func (s *Service) sampleLoop(ctx context.Context) {
 	changes := newSampler(s.deps.Records)
 	defer changes.close()
 	for pause.For(ctx, sampleEvery) == nil {
-		s.sampleProgress(changes)
+		s.sampleProgress(ctx, changes)
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/schemas"
@@ -85,9 +86,10 @@ func (r *Registry) Close() { r.client.http.CloseIdleConnections() }
 
 // Find implements schemas.Registry.
 func (r *Registry) Find(ctx context.Context, name schema.Name, since time.Time) (*schemas.Known, error) {
-	r.mu.Lock()
+	lock := locks.Acquire(&r.mu)
+	defer lock.Release()
 	e := r.entries.Get(name)
-	r.mu.Unlock()
+	lock.Release()
 	if e != nil && since.IsZero() && e.err == nil && time.Since(e.began) > maxAge {
 		r.startLookup(ctx, name) // for the next caller
 	}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
@@ -52,7 +53,9 @@ func (s *Service) ScrubFolded(ctx context.Context) (complete bool) {
 		if entry.State != metadata.SegmentFolded {
 			continue
 		}
-		if err := s.scrubFolded(ctx, entry, pace); ctx.Err() != nil {
+		err := jobs.ErrPanicked
+		jobs.Try(ctx, jobs.Topic(entry.ID.Range.Topic), func() { err = s.scrubFolded(ctx, entry, pace) })
+		if ctx.Err() != nil {
 			return false
 		} else if err != nil {
 			complete = false

@@ -20,6 +20,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -310,11 +311,12 @@ func (bs *Buckets) closeIfMoved(b *Bucket) bool {
 	if !b.directoryMoved(time.Now()) {
 		return false
 	}
-	bs.mu.Lock()
+	lock := locks.Acquire(&bs.mu)
+	defer lock.Release()
 	before := len(bs.byPlace)
 	maps.DeleteFunc(bs.byPlace, func(_ root.Place, open *Bucket) bool { return open == b })
 	left := len(bs.byPlace) < before
-	bs.mu.Unlock()
+	lock.Release()
 	if left {
 		bs.log.Warn("bucket directory was moved or remounted; reopening it", "bucket", b.URL)
 		b.close(bs.log)

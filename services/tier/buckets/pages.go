@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/coldread"
@@ -121,7 +122,7 @@ func (bs *Buckets) CheckPage(ctx context.Context, folded *metadata.Segment) (met
 	}
 	for {
 		shared := true
-		done := bs.pages.reading.DoChan(url+" "+key, func() (any, error) {
+		done := bs.pages.reading.DoChan(url+" "+key, panics.AsError(func() (any, error) {
 			shared = false
 			p, err := ReadPage(ctx, b, url, key, f.Page)
 			if err != nil && ctx.Err() != nil {
@@ -131,12 +132,13 @@ func (bs *Buckets) CheckPage(ctx context.Context, folded *metadata.Segment) (met
 				bs.log.ErrorContext(ctx, "a page is missing or corrupt", "segment", folded.ID.String(), "error", err)
 			}
 			return p, err
-		})
+		}))
 		select {
 		case <-ctx.Done():
 			why := fmt.Errorf("read page %q: %w: %w", key, storage.ErrUnavailable, context.Cause(ctx))
 			return metadata.Page{}, &coldread.UnreachableError{Bucket: url, Why: why}
 		case r := <-done:
+			panics.Raise(r.Err)
 			if r.Err == nil {
 				return bs.bindPage(folded, r.Val.(*page.Page))
 			}

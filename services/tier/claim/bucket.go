@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -59,7 +60,8 @@ func (b *Bucket) Renew(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 4*b.every)
 	defer cancel()
-	err := b.holder.Renew(ctx)
+	err := jobs.ErrPanicked
+	jobs.Guard(ctx, func() { err = b.holder.Renew(ctx) })
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.renewing, b.err = false, err

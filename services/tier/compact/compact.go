@@ -23,6 +23,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/due"
@@ -252,7 +253,8 @@ func (s *Service) findFailure(id task) *pause.Breaker {
 func (s *Service) reviewFailures(ctx context.Context) {
 	var purges []*metadata.Topic
 	outages := s.listOutages()
-	s.mu.Lock()
+	lock := locks.Acquire(&s.mu)
+	defer lock.Release()
 	for id := range s.failures {
 		t := s.topics.Active(id.topic)
 		if t == nil || !s.worksOn(t) ||
@@ -266,7 +268,7 @@ func (s *Service) reviewFailures(ctx context.Context) {
 			purges = append(purges, t)
 		}
 	}
-	s.mu.Unlock()
+	lock.Release()
 	for _, t := range purges {
 		s.attempt(ctx, t, taskPurge, s.completeErasures)
 	}

@@ -3,6 +3,7 @@ package keys
 import (
 	"sync"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage/keyindex"
 )
@@ -33,9 +34,10 @@ func (c *blockCache) loader(
 ) func(keyindex.Block) ([]byte, error) {
 	return func(b keyindex.Block) (data []byte, err error) {
 		id := blockID{run, b}
-		c.mu.Lock()
+		lock := locks.Acquire(&c.mu)
+		defer lock.Release()
 		data = c.blocks.Get(id)
-		c.mu.Unlock()
+		lock.Release()
 		if data != nil {
 			return data, nil
 		}

@@ -58,11 +58,15 @@ func (l *localIndex) loadFiles(ctx context.Context) {
 		if uint64(e.Size) != run.Bytes() {
 			x.broken.Store(true)
 		}
-		x.mu.Lock()
-		x.runs = append(slices.Clip(x.runs), run)
-		slices.SortFunc(x.runs, func(a, b runFile) int { return cmp.Compare(a.From, b.From) })
-		x.mu.Unlock()
+		x.insertRun(run)
 	}
+}
+
+func (x *segmentIndex) insertRun(run runFile) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.runs = append(slices.Clip(x.runs), run)
+	slices.SortFunc(x.runs, func(a, b runFile) int { return cmp.Compare(a.From, b.From) })
 }
 
 func (l *localIndex) writeFile(ctx context.Context, id storage.SegmentID, table *keyindex.Table) (runFile, error) {

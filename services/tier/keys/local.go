@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -215,12 +216,13 @@ func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneede
 
 // clear empties an index that the caller has marked as busy.
 func (l *localIndex) clear(ctx context.Context, x *segmentIndex) {
-	x.mu.Lock()
+	lock := locks.Acquire(&x.mu)
+	defer lock.Release()
 	runs := x.runs
 	x.runs = nil
 	l.dropTable(x)
 	x.broken.Store(false)
-	x.mu.Unlock()
+	lock.Release()
 	for _, run := range runs {
 		l.removeFile(ctx, run.name)
 	}
@@ -318,10 +320,11 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 		if backlog.Len() == 0 {
 			return false
 		}
-		x.mu.Lock()
+		lock := locks.Acquire(&x.mu)
+		defer lock.Release()
 		x.table = keyindex.NewTable(r.KeySlice(), backlog.From)
 		l.tables.Add(1)
-		x.mu.Unlock()
+		lock.Release()
 	}
 	scanned, err := l.extend(ctx, seg, x, backlog.To, stepBytes)
 	if seg.State == metadata.SegmentOpen {
@@ -374,6 +377,16 @@ func (l *localIndex) extend(
 	return scanned, err
 }
 
+// narrowByTable advances q by the table, and returns the runs of the same moment.
+func (x *segmentIndex) narrowByTable(q *keyindex.Query) []runFile {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	if x.table != nil {
+		x.table.Narrow(q)
+	}
+	return x.runs
+}
+
 // narrow advances q as far as the index of one segment allows.
 func (l *localIndex) narrow(ctx context.Context, id storage.SegmentID, q *keyindex.Query) {
 	x := l.find(id)
@@ -382,12 +395,7 @@ func (l *localIndex) narrow(ctx context.Context, id storage.SegmentID, q *keyind
 	}
 	l.catchUp(ctx, id, x)
 	for {
-		x.mu.RLock()
-		if x.table != nil {
-			x.table.Narrow(q)
-		}
-		runs := x.runs
-		x.mu.RUnlock()
+		runs := x.narrowByTable(q)
 		i := slices.IndexFunc(runs, func(run runFile) bool { return q.IsIn(run.Span) })
 		if i < 0 {
 			return

@@ -6,8 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
@@ -88,7 +87,7 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 	for _, ref := range listed {
 		versions[ref.Topic] = ref.Version
 	}
-	var writes errgroup.Group
+	var writes each.ErrGroup
 	writes.SetLimit(workersPerBucket)
 	for _, t := range unbound {
 		writes.Go(func() error {
@@ -116,7 +115,7 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
-	var writes errgroup.Group
+	var writes each.ErrGroup
 	writes.SetLimit(workersPerBucket)
 	for _, ref := range listed {
 		if write := s.prepareTombstone(ctx, b, ref); write != nil {

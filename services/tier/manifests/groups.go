@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -101,7 +102,7 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Change
 			continue
 		}
 		if p := s.topics.Policy(t); p.Tiering {
-			s.syncs.add(ctx, t.UID, s.topics.Place(p.Bucket), s.runSync)
+			s.syncs.add(ctx, t.UID, s.topics.Place(p.Bucket), s.supervise(s.runSync))
 			u.groupChecks.Schedule(t.UID, due.Again) // the backup may be postponed, or fail
 		}
 	}
@@ -130,16 +131,17 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	to := s.topics.Place(p.Bucket)
 	last := uint64(0)
 	u := &s.syncer
-	u.mu.Lock()
+	lock := locks.Acquire(&u.mu)
+	defer lock.Release()
 	if known := u.groups[t.UID]; known != nil && known.to == to {
 		since := now.Sub(known.at)
 		if since >= 0 && since < s.cfg.RewriteEvery && (!known.changed || since < groupBackupInterval) {
-			u.mu.Unlock()
+			lock.Release()
 			return nil
 		}
 		last = known.version
 	}
-	u.mu.Unlock()
+	lock.Release()
 	version, groups, err := s.putGroups(ctx, to, t, last)
 	defer u.groupChecks.Schedule(t.UID, due.Again) // a check in the meantime saw the previous backup
 	u.mu.Lock()

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -59,18 +60,27 @@ func (s *Service) Run(ctx context.Context) {
 	defer s.syncs.workers.Wait()
 	s.syncer.scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		if s.topics.Leads(t.UID) {
-			s.syncs.add(ctx, t.UID, s.topics.Place(s.topics.Policy(t).Bucket), s.runSync)
+			s.syncs.add(ctx, t.UID, s.topics.Place(s.topics.Policy(t).Bucket), s.supervise(s.runSync))
 		} else {
 			s.syncer.forgetTopic(t.UID)
 		}
 		return storage.Never // runSync schedules it
 	}, func(ctx context.Context, scanned watch.Changes) {
 		if s.topics.LeadsCluster() {
-			s.syncs.add(ctx, clusterKey, s.topics.Place(s.topics.Bucket), s.runSync)
+			s.syncs.add(ctx, clusterKey, s.topics.Place(s.topics.Bucket), s.supervise(s.runSync))
 		}
 		s.enqueueChangedGroups(ctx, scanned)
 		s.forgetDeletedTopics(scanned)
 	}, nil)
+}
+
+// supervise returns a job for a workQueue, which schedules its topic again after a panic.
+func (s *Service) supervise(job func(context.Context, storage.TopicUID)) func(context.Context, storage.TopicUID) {
+	return func(ctx context.Context, uid storage.TopicUID) {
+		if !jobs.Try(ctx, jobs.Topic(uid), func() { job(ctx, uid) }) {
+			s.syncer.scanner.Schedule(uid, due.Again)
+		}
+	}
 }
 
 // runSync syncs one topic, or the cluster manifest for clusterKey. A later scan retries failures.
@@ -98,7 +108,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		s.syncer.mu.Lock()
 		s.syncer.synced[uid] = maps.Clone(known)
 		s.syncer.mu.Unlock()
-		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.runRemoval)
+		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.supervise(s.runRemoval))
 	}
 	err = s.syncGroups(ctx, t)
 	s.failures.observe(backup{of: ofGroups, topic: uid}, err)

@@ -25,8 +25,8 @@ func (f *foldedObjects) classify(
 	n tiering.Name,
 ) verdict {
 	if f.entry != entry {
-		f.entry = entry
 		f.page, f.err = f.read(ctx, entry)
+		f.entry = entry // last, so that a panic cannot pair it with the page of another entry
 	}
 	if f.err != nil {
 		return verdict{Live: true} // the page can be rebuilt from these objects

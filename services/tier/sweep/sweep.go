@@ -191,7 +191,7 @@ func (s *Service) prepareSweep(
 	}
 	folded := &foldedObjects{read: s.buckets.Page}
 	judge := func(n tiering.Name) verdict {
-		v := s.classifyObject(ctx, n, folded)
+		v := tryClassify(ctx, n.Segment.Range.Topic, func() verdict { return s.classifyObject(ctx, n, folded) })
 		if lent.hasObject(n) {
 			return verdict{Live: true, Lent: !v.Live}
 		}
@@ -201,19 +201,29 @@ func (s *Service) prepareSweep(
 		if lent.hasPage(r, ref) {
 			return verdict{Live: true}
 		}
-		return s.classifyPage(r, ref)
+		return tryClassify(ctx, r.Topic, func() verdict { return s.classifyPage(r, ref) })
+	}
+	judgeRun := func(n tiering.RunName) verdict {
+		return tryClassify(ctx, n.Range.Topic, func() verdict { return s.classifyRun(n) })
 	}
 	return b, options{
 		Cluster:       s.buckets.Cluster,
 		Classify:      judge,
 		ClassifyPage:  judgePage,
-		ClassifyRun:   s.classifyRun,
+		ClassifyRun:   judgeRun,
 		ClassifyTopic: s.classifyTopic,
 		Grace:         s.cfg.Grace,
 		Now:           time.Now(),
 		DryRun:        dryRun,
 		WriteManifest: func(t *metadata.Topic) error { return s.deps.WriteManifest(ctx, url, t) },
 	}, nil
+}
+
+// tryClassify keeps the objects of a topic that causes a panic.
+func tryClassify(ctx context.Context, uid storage.TopicUID, classify func() verdict) verdict {
+	v := verdict{Live: true}
+	jobs.Try(ctx, jobs.Topic(uid), func() { v = classify() })
+	return v
 }
 
 // classifyObject classifies an object from cached metadata. Staleness is safe because deletion

@@ -18,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -118,7 +119,7 @@ type job struct {
 
 // Run uploads segments until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var running sync.WaitGroup
+	var running jobs.Group
 	defer running.Wait()
 	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time { return s.refreshQueue(t) },
 		func(ctx context.Context, _ watch.Changes) { s.startUploads(ctx, &running) }, s.queue.freed)
@@ -167,7 +168,7 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 }
 
 // startUploads begins as many uploads as may run, oldest seal first.
-func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
+func (s *Service) startUploads(ctx context.Context, running *jobs.Group) {
 	u, now := &s.queue, time.Now()
 	if s.topics.Paused() { // the queue may predate the pause
 		return
@@ -188,8 +189,13 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 		if b.CheckWritable() != nil || b.Writes.IsOpen(now) || !u.acquireSlot(j.seg, b, now) {
 			continue
 		}
-		running.Go(func() {
-			u.releaseSlot(j.seg.ID, s.uploadOne(ctx, b, j.topic, j.seg, p))
+		running.Go(ctx, func() {
+			uploaded := false
+			upload := func() { uploaded = s.uploadOne(ctx, b, j.topic, j.seg, p) }
+			if !jobs.Try(ctx, jobs.Topic(j.topic.UID), upload) {
+				u.postponeTopic(j.topic.UID)
+			}
+			u.releaseSlot(j.seg.ID, uploaded)
 		})
 	}
 }
@@ -336,6 +342,14 @@ func (u *queue) countRunning(now time.Time, own *buckets.Bucket) (n int) {
 		}
 	}
 	return n
+}
+
+// postponeTopic keeps the segments of a failing topic, which soon are the oldest, from taking all
+// slots.
+func (u *queue) postponeTopic(uid storage.TopicUID) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.refused[uid] = time.Now().Add(topics.RoundInterval)
 }
 
 // releaseSlot marks an upload as finished. It wakes the loop on success; failures wait for the next

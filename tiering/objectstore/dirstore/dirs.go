@@ -6,6 +6,7 @@ import (
 	"path"
 	"syscall"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -51,9 +52,10 @@ func (s *Store) syncObject(key string, justWritten bool) error {
 	if err := s.syncDir(dir); err != nil {
 		return err
 	}
-	s.mu.Lock()
+	lock := locks.Acquire(&s.mu)
+	defer lock.Release()
 	witness := s.witnesses.Peek(dir)
-	s.mu.Unlock()
+	lock.Release()
 	if witness == "" || witness == key && justWritten || !s.exists(witness) {
 		if err := s.syncParents(dir); err != nil {
 			return err

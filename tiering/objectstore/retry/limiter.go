@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -66,10 +67,11 @@ func (l *limiter) acquire(ctx context.Context, op string) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	l.mu.Lock()
+	lock := locks.Acquire(&l.mu)
+	defer lock.Release()
 	if l.hasRoom(op) { // then no such request waits
 		l.start(op)
-		l.mu.Unlock()
+		lock.Release()
 		return nil
 	}
 	turn, queue := make(chan struct{}), &l.foreground
@@ -77,7 +79,7 @@ func (l *limiter) acquire(ctx context.Context, op string) error {
 		queue = &l.background
 	}
 	e := queue.PushBack(waiter{op, turn})
-	l.mu.Unlock()
+	lock.Release()
 	select {
 	case <-turn:
 		return nil

@@ -1,0 +1,148 @@
+package arch
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/panics"
+)
+
+// inspectRecoverable visits the syntax of the broker's packages in which a panic can be recovered.
+func inspectRecoverable(t *testing.T, visit func(file string, line func(ast.Node) int, n ast.Node)) {
+	forTests := []string{
+		tierTest, "services/internal/fakecluster", "storage/vfs/faultfs", "storage/vfs/memfs", "storage/vfs/vfstest",
+		"tiering/objectstore/memstore", "tiering/objectstore/objecttest",
+	}
+	critical, files := panics.ListCritical(), token.NewFileSet()
+	line := func(n ast.Node) int { return files.Position(n.Pos()).Line }
+	for _, p := range load(t) {
+		dir := strings.TrimPrefix(p.ImportPath, module+"/")
+		if i := slices.Index(critical, dir); i >= 0 {
+			critical = slices.Delete(critical, i, i+1)
+			continue
+		}
+		if rank(dir) == 0 || rank(dir) > rank("services") || slices.Contains(forTests, dir) {
+			continue
+		}
+		for _, name := range p.GoFiles {
+			syntax, err := parser.ParseFile(files, filepath.Join(p.Dir, name), nil, parser.SkipObjectResolution)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for n := range ast.Preorder(syntax) {
+				visit(dir+"/"+name, line, n)
+			}
+		}
+	}
+	if len(critical) > 0 {
+		t.Errorf("panics.ListCritical names packages that do not exist: %v", critical)
+	}
+}
+
+// A mutex is unlocked by a deferred call, unless it only guards plain reads and assignments.
+func TestARecoveredPanicLeavesNoLockHeld(t *testing.T) {
+	inv.Covers(t, "INV-L1")
+	inspectRecoverable(t, func(file string, line func(ast.Node) int, n ast.Node) {
+		statements := listStatements(n)
+		for i, s := range statements {
+			if callsMethod(s, "Lock", "RLock") && !isUnlockedSafely(statements[i+1:]) {
+				t.Errorf("%s:%d: a panic would leave this mutex locked: defer the unlock, or use package locks",
+					file, line(s))
+			}
+		}
+	})
+}
+
+func listStatements(n ast.Node) []ast.Stmt {
+	switch n := n.(type) {
+	case *ast.BlockStmt:
+		return n.List
+	case *ast.CaseClause:
+		return n.Body
+	case *ast.CommClause:
+		return n.Body
+	}
+	return nil
+}
+
+// callsMethod reports whether n calls or defers one of the methods, without arguments.
+func callsMethod(n ast.Node, names ...string) bool {
+	switch n := n.(type) {
+	case *ast.ExprStmt:
+		return callsMethod(n.X, names...)
+	case *ast.DeferStmt:
+		return callsMethod(n.Call, names...)
+	case *ast.CallExpr:
+		method, ok := n.Fun.(*ast.SelectorExpr)
+		return ok && len(n.Args) == 0 && slices.Contains(names, method.Sel.Name)
+	}
+	return false
+}
+
+func isUnlockedSafely(following []ast.Stmt) bool {
+	for _, s := range following {
+		if callsMethod(s, "Unlock", "RUnlock", "unlockAndSignal") {
+			return true
+		}
+		if slices.ContainsFunc(slices.Collect(ast.Preorder(s)), canPanic) {
+			return false
+		}
+	}
+	return false
+}
+
+// canPanic judges by syntax alone. It takes a single index to be that of an initialized map.
+func canPanic(n ast.Node) bool {
+	harmless := []string{
+		"len", "append", "delete", "clear", "make", "int64", "maps.Clone", "maps.Keys", "slices.Collect", "cmp.Or",
+		"time.Now", "time.Since", "time.Now().Add", "time.Now().Before",
+	}
+	isIndexed := func(x ast.Expr) bool { _, ok := x.(*ast.IndexExpr); return ok }
+	switch n := n.(type) {
+	case *ast.CallExpr:
+		return !slices.Contains(harmless, types.ExprString(n.Fun)) && !callsMethod(n, "Unlock", "RUnlock")
+	case *ast.IndexExpr:
+		return isIndexed(n.X)
+	case *ast.SelectorExpr:
+		return isIndexed(n.X)
+	case *ast.BinaryExpr:
+		return slices.Contains([]token.Token{token.QUO, token.REM, token.SHL, token.SHR}, n.Op)
+	case *ast.SliceExpr, *ast.TypeAssertExpr, *ast.RangeStmt, *ast.SendStmt:
+		return true
+	}
+	return false
+}
+
+// Goroutines come from package jobs, which recovers their panics, or each, which passes them on.
+func TestGoroutinesAreSupervised(t *testing.T) {
+	inv.Covers(t, "INV-L1")
+	exempt := map[string]string{
+		"services/broker/":                "it owns the listeners, the store and the supervised loops",
+		"services/kafka/":                 "it serves requests",
+		"services/produce/":               "it serves requests",
+		"services/rpc/":                   "it serves and batches requests",
+		"services/router/":                "it forwards appends, which is a part of replication",
+		"services/tier/tier.go":           "it closes the buckets at shutdown",
+		"services/transactions/":          "it wraps each task in jobs.Guard",
+		"tiering/coldread/coldread.go":    "it passes panics to the readers",
+		"tiering/objectstore/pipeline.go": "it passes panics to its owner",
+		"tiering/objectstore/gcsstore/":   "it calls a library that cannot be canceled",
+	}
+	unsupervised := []string{"sync.WaitGroup", "errgroup.Group", "errgroup.WithContext", "tasks.NewGroup"}
+	inspectRecoverable(t, func(file string, line func(ast.Node) int, n ast.Node) {
+		_, starts := n.(*ast.GoStmt)
+		if name, ok := n.(*ast.SelectorExpr); ok {
+			starts = slices.Contains(unsupervised, types.ExprString(name))
+		}
+		if starts && exempt[file] == "" && exempt[filepath.Dir(file)+"/"] == "" {
+			t.Errorf("%s:%d: a panic in this goroutine would end the broker: use package jobs or each", file, line(n))
+		}
+	})
+}
