@@ -124,16 +124,16 @@ func canPanic(n ast.Node) bool {
 func TestGoroutinesAreSupervised(t *testing.T) {
 	inv.Covers(t, "INV-L1")
 	exempt := map[string]string{
-		"services/broker/":                "it owns the listeners, the store and the supervised loops",
-		"services/kafka/":                 "it serves requests",
-		"services/produce/":               "it serves requests",
-		"services/rpc/":                   "it serves and batches requests",
-		"services/router/":                "it forwards appends, which is a part of replication",
-		"services/tier/tier.go":           "it closes the buckets at shutdown",
-		"services/transactions/":          "it wraps each task in jobs.Guard",
-		"tiering/coldread/coldread.go":    "it passes panics to the readers",
-		"tiering/objectstore/pipeline.go": "it passes panics to its owner",
-		"tiering/objectstore/gcsstore/":   "it calls a library that cannot be canceled",
+		"services/broker/":                      "it owns the listeners, the store and the supervised loops",
+		"services/kafka/":                       "it serves requests",
+		"services/produce/":                     "it serves requests",
+		"services/rpc/":                         "it serves and batches requests",
+		"services/router/":                      "it forwards appends, which is a part of replication",
+		"services/tier/tier.go":                 "it closes the buckets at shutdown",
+		"services/transactions/transactions.go": "it wraps each task in jobs.Guard",
+		"tiering/coldread/coldread.go":          "it passes panics to the readers",
+		"tiering/objectstore/pipeline.go":       "it passes panics to its owner",
+		"tiering/objectstore/gcsstore/":         "it calls a library that cannot be canceled",
 	}
 	unsupervised := []string{"sync.WaitGroup", "errgroup.Group", "errgroup.WithContext", "tasks.NewGroup"}
 	inspectRecoverable(t, func(file string, line func(ast.Node) int, n ast.Node) {

@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
@@ -158,7 +158,7 @@ type native struct {
 func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 	writes := n.req.GetWrites()
 	topics := make([]*metadata.Topic, len(writes))
-	var reads errgroup.Group
+	var reads each.ErrGroup
 	for i, w := range writes {
 		reads.Go(func() (err error) {
 			if err = metadata.ValidTopicName(w.GetTopic()); err != nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -54,6 +55,8 @@ func (e env) Publish(ctx context.Context, r transaction.Record) (completed bool,
 	}
 }
 
+const publicationJob = "transaction-publication"
+
 // startPublisher returns the running publisher of a commit, or nil once the service has stopped.
 func (s *Service) startPublisher(r *transaction.Record) *publisher {
 	s.mu.Lock()
@@ -66,7 +69,7 @@ func (s *Service) startPublisher(r *transaction.Record) *publisher {
 		s: s, record: *r, ticket: s.deps.Admission.Background(account), page: s.deps.Admission.Background(account),
 		done: make(chan struct{}),
 	}
-	if !s.work.Start(func(ctx context.Context) {
+	if !s.startTask(publicationJob, func(ctx context.Context) {
 		defer p.finish()
 		p.completed = p.run(ctx)
 	}) {
@@ -92,7 +95,12 @@ func (p *publisher) run(ctx context.Context) bool {
 	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
 	explainAt, explained := time.Now().Add(explainAfter), ""
 	for p.isCurrent() {
-		err := p.s.Coordinator.Publish(ctx, publication, p)
+		err := jobs.ErrPanicked
+		publish := func() { err = p.s.Coordinator.Publish(ctx, publication, p) }
+		if !jobs.Try(ctx, jobs.Subject{Name: p.record.ID}, publish) {
+			// Its progress may be half recorded. Starting again is safe, as it is after a takeover.
+			publication = transaction.NewPublication(p.record)
+		}
 		p.page.ReleaseResponse()
 		if p.ticket.ReleaseResponse(); err == nil {
 			return true

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage/transaction"
@@ -41,7 +42,20 @@ type watch struct {
 // before the first transaction of the cluster.
 func (s *Service) Run(ctx context.Context) {
 	defer s.work.Stop()
+	// The trimmer's state outlives a restart of the loop, because a trim can still be running.
 	w := &watch{}
+	jobs.Run(ctx, "transaction-timeouts", func(ctx context.Context) { s.watchLoop(ctx, w) })
+}
+
+// startTask runs a task of a job in the background. It returns false once the service has stopped.
+func (s *Service) startTask(job string, task func(context.Context)) bool {
+	return s.work.Start(func(ctx context.Context) {
+		ctx = jobs.WithName(s.deps.Supervisor.Attach(ctx), job)
+		jobs.Guard(ctx, func() { task(ctx) })
+	})
+}
+
+func (s *Service) watchLoop(ctx context.Context, w *watch) {
 	for last := time.Now(); pause.For(ctx, tick) == nil; {
 		elapsed := min(time.Since(last), 2*tick) // the process may have been paused
 		last = time.Now()
@@ -59,7 +73,7 @@ func (s *Service) leads(staging *metadata.Topic) bool {
 func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, elapsed time.Duration) {
 	table, leads, before := s.cp.CachedTransactions(), s.leads(staging), w.ages
 	w.ages = map[phase]time.Duration{}
-	s.stuckNative.Store(findStuckNative(staging, table))
+	jobs.Guard(ctx, func() { s.stuckNative.Store(findStuckNative(staging, table)) })
 	var overdue []*transaction.Record
 	for r := range table.Unfinished("") {
 		key, age := phase{r.ID, r.Serial, r.State}, time.Duration(0)
@@ -81,15 +95,15 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 		return
 	}
 	if s.trimming.CompareAndSwap(false, true) { // a blocked partition must not delay the timeouts
-		s.work.Start(func(ctx context.Context) {
+		s.startTask("transaction-trim", func(ctx context.Context) {
 			defer s.trimming.Store(false)
-			s.trim(ctx, staging, table, &w.trimmer)
+			jobs.Try(ctx, jobs.Subject{}, func() { s.trim(ctx, staging, table, &w.trimmer) })
 		})
 	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	for i := 0; i < len(overdue) && ctx.Err() == nil; i++ {
-		s.timeOut(ctx, overdue[i])
+		jobs.Try(ctx, jobs.Subject{Name: overdue[i].ID}, func() { s.timeOut(ctx, overdue[i]) })
 	}
 	if time.Since(w.expiredAt) > expireEvery && s.deps.ClockFault() == "" {
 		expired := table.ListExpired(now(), maxExpired)

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
@@ -85,6 +86,8 @@ type Deps struct {
 	// ClockFault returns the reason to distrust this broker's clock, or "".
 	ClockFault func() string
 	Logger     *slog.Logger
+	// Supervisor recovers the panics of tasks that requests start. It may be nil.
+	Supervisor *jobs.Supervisor
 }
 
 // Service implements malachiv1connect.TransactionServiceHandler, and the transactions of the Kafka
@@ -190,7 +193,7 @@ func (e env) decide(ctx context.Context, expect uint64, next transaction.Record)
 }
 
 func (e env) Detach(step func(context.Context)) {
-	e.work.Start(func(ctx context.Context) {
+	e.startTask(publicationJob, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 		defer cancel()
 		step(ctx)

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
