@@ -143,7 +143,9 @@ func newRouter(s Services, d Deps) *router {
 		server.Register(m.Method)
 	}
 	grpcreflect.Register(server)
-	mux := &router{mux: http.NewServeMux(), wrap: requireContentType}
+	mux := &router{mux: http.NewServeMux(), wrap: func(h http.Handler) http.Handler {
+		return requireContentType(announceLength(h))
+	}}
 	connecthttp.Mount(mux, server,
 		connecthttp.WithCodecs(binaryCodec{codec.New(), shared.gunzip}, newJSONCodec(shared.gunzip)),
 		connecthttp.WithCompressors(deferredGzip{connectgzip.New()}),
