@@ -123,6 +123,13 @@ groups:
         annotations:
           summary: "{{ $value }} objects are missing from the bucket"
           runbook: docs/alerts.md#malachiobjectsmissing
+      - alert: MalachiBackupIncomplete
+        expr: sum by (malachi_cluster) (malachi_tier_failing_backups) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} metadata objects cannot be backed up"
+          runbook: docs/alerts.md#malachibackupincomplete
       - alert: MalachiCompactionFails
         expr: sum by (malachi_cluster) (malachi_compaction_failing_topics) > 0
         for: 30m

@@ -25,6 +25,7 @@ tests:
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="ok"}', values: '0+1000x120'}
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="delete", outcome="denied"}', values: '0+2x120'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '1x120'}
+      - {series: 'malachi_tier_failing_backups{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '90000x120'}
@@ -44,6 +45,7 @@ tests:
         eval_time: 110m
         exp_samples:
           - {labels: '{alertname="MalachiAccessNotEnforced"}', value: 1}
+          - {labels: '{alertname="MalachiBackupIncomplete"}', value: 1}
           - {labels: '{alertname="MalachiBrokerDown"}', value: 1}
           - {labels: '{alertname="MalachiBrokerMissing"}', value: 1}
           - {labels: '{alertname="MalachiBrokerNotReady"}', value: 1}
@@ -95,6 +97,7 @@ tests:
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="ok"}', values: '0+10x120'}
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="not_found"}', values: '0+10x120'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '0x120'}
+      - {series: 'malachi_tier_failing_backups{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '600x120'}

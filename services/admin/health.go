@@ -96,6 +96,8 @@ type Examiner struct {
 	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.
 	CertificateEnds func() time.Time
+	// FirstToExpire names the certificate that expires then. It is called only with TLS.
+	FirstToExpire func() string
 }
 
 // Examine returns this broker's observations.
@@ -118,6 +120,9 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		SalvageAdvice:        x.AdviseSalvage(),
 		Compaction:           x.Compactor.Stats().Backlog,
 	}
+	if n := len(tier.FailingBackups); n > 0 {
+		out.FailingBackups, out.FailingBackup = uint64(n), tier.FailingBackups[0]
+	}
 	for _, b := range tier.Buckets {
 		if !b.ReadFailedRecently { // there may be no later read to clear it
 			b.ReadFault = ""
@@ -135,6 +140,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		}
 	}
 	if x.CertificateEnds != nil {
+		out.ExpiringCertificate = x.FirstToExpire()
 		out.CertificateLeftSeconds = proto.Int64(int64(time.Until(x.CertificateEnds()).Seconds()))
 	}
 	ctx, cancel := context.WithTimeout(ctx, lagTimeout)

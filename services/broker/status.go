@@ -58,6 +58,7 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 		Shortage:      b.space.Describe,
 		AdviseSalvage: b.salvageDir().Advise,
 		DiskReserve:   b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
+		FirstToExpire: func() string { return b.net.source.FirstToExpire() },
 		Transactions: func() *transaction.Table {
 			if b.cp.CheckContact(transaction.StagingTopic) != nil { // its commits would only seem stuck
 				return nil

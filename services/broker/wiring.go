@@ -89,6 +89,7 @@ func (b *Broker) wireDataPath() {
 		Store:              b.store,
 		Logger:             b.log,
 		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.replicaClientOf(id) },
+		AgreedTime:         b.clock.AgreedTime,
 		BeforeTopicRemoval: b.tier.Manifests.WriteTombstone,
 	})
 	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
@@ -271,13 +272,14 @@ func (b *Broker) registerGauges() error {
 		Tier: func() telemetry.Tier {
 			st := b.tier.Status()
 			return telemetry.Tier{
-				WaitingBytes: st.Bytes,
-				StoredBytes:  st.TieredBytes,
-				Oldest:       st.Oldest,
-				Missing:      st.Missing,
-				Folded:       st.Folded,
-				FoldedAudit:  st.FoldedAudit,
-				Trusted:      st.Clock == "",
+				WaitingBytes:   st.Bytes,
+				StoredBytes:    st.TieredBytes,
+				Oldest:         st.Oldest,
+				FailingBackups: len(st.FailingBackups),
+				Missing:        st.Missing,
+				Folded:         st.Folded,
+				FoldedAudit:    st.FoldedAudit,
+				Trusted:        st.Clock == "",
 			}
 		},
 		Short: func() (int, int64) {

@@ -72,7 +72,9 @@ type Tier struct {
 	Oldest  time.Duration
 	Missing int // objects
 	Folded  int // segments
-	// FoldedAudit is the age of the last complete check of their objects.
+	// FailingBackups counts the metadata objects that this broker keeps failing to write.
+	FailingBackups int
+	// FoldedAudit is the age of the last complete check of the objects of folded segments.
 	FoldedAudit time.Duration
 	Trusted     bool // this broker's clock
 }
@@ -237,6 +239,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.tier.missing", "{object}",
 		"Objects and pages that this broker's last check did not find in the bucket.",
 		func(l *snapshot) int64 { return int64(l.tier.Missing) })
+	s.addGauge("malachi.tier.failing_backups", "{object}",
+		"Backups of topics, groups, policies and schemas that this broker has failed to write for over a minute.",
+		func(l *snapshot) int64 { return int64(l.tier.FailingBackups) })
 	s.addGauge("malachi.tier.folded", "{segment}", "Segments whose metadata entries are in pages in the bucket.",
 		func(l *snapshot) int64 { return int64(l.tier.Folded) })
 	s.addGauge("malachi.tier.folded_audit_age", "s",
@@ -247,7 +252,8 @@ func (t *Telemetry) Observe(g Gauges) error {
 			return boolToInt(l.tier.Trusted)
 		})
 	if ends := g.CertificateEnds; ends != nil {
-		s.addGauge("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.",
+		s.addGauge("malachi.tls.certificate_end", "s",
+			"Earliest expiry time of the TLS certificate, its issuers and the client CAs, as a Unix timestamp.",
 			func(*snapshot) int64 { return max(0, ends().Unix()) })
 	}
 	if g.KafkaConnections != nil {

@@ -131,9 +131,10 @@ func (a *assessment) checkHosts() {
 		}
 		switch left := r.GetCertificateLeftSeconds(); {
 		case left < 0:
-			a.addBroker(b, "MalachiCertificateEnds", "has an expired certificate", "")
+			a.addBroker(b, "MalachiCertificateEnds", "has an expired certificate", r.GetExpiringCertificate())
 		case r.CertificateLeftSeconds != nil && left < minCertificateDays*86400:
-			a.addBroker(b, "MalachiCertificateEnds", "has a certificate that expires in "+formatSeconds(left), "")
+			text := "has a certificate that expires in " + formatSeconds(left)
+			a.addBroker(b, "MalachiCertificateEnds", text, r.GetExpiringCertificate())
 		}
 	}
 }
@@ -161,10 +162,25 @@ func (a *assessment) checkTiering() {
 	for _, url := range slices.Sorted(maps.Keys(faults)) {
 		a.add("MalachiBucketFails", "The bucket %s is failing.%s", url, behind).Detail = faults[url]
 	}
+	a.checkBackups()
 	if a.TieringPaused {
 		a.add("", "Uploads, eviction and retention are paused until `malachi tiering resume`.%s", behind)
 	} else if behind != "" && len(faults) == 0 {
 		a.add("MalachiBucketBehind", "%s", behind[1:])
+	}
+}
+
+func (a *assessment) checkBackups() {
+	var failing uint64
+	example := ""
+	for _, b := range a.Status.GetBrokers() {
+		r := a.Reports[b.GetId()]
+		failing += r.GetFailingBackups()
+		example = cmp.Or(example, r.GetFailingBackup())
+	}
+	if failing > 0 {
+		const text = "The backup is incomplete: %s cannot be written."
+		a.add("MalachiBackupIncomplete", text, count(failing, "metadata object")).Detail = example
 	}
 }
 

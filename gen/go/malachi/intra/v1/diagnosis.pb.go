@@ -79,6 +79,11 @@ type ExamineResponse struct {
 	// The current minute, followed by the earlier ones.
 	Minutes    []*MinuteCounts    `protobuf:"bytes,10,rep,name=minutes,proto3" json:"minutes,omitempty"`
 	Compaction *CompactionBacklog `protobuf:"bytes,11,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// The number of metadata backups that the broker keeps failing to write, and the error of one.
+	FailingBackups uint64 `protobuf:"varint,40,opt,name=failing_backups,json=failingBackups,proto3" json:"failing_backups,omitempty"`
+	FailingBackup  string `protobuf:"bytes,41,opt,name=failing_backup,json=failingBackup,proto3" json:"failing_backup,omitempty"`
+	// The certificate that certificate_left_seconds refers to. It can be a CA.
+	ExpiringCertificate string `protobuf:"bytes,42,opt,name=expiring_certificate,json=expiringCertificate,proto3" json:"expiring_certificate,omitempty"`
 	// Set if the broker has saved data that a cluster recovery left out. It says what to do.
 	SalvageAdvice string `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -190,6 +195,27 @@ func (x *ExamineResponse) GetCompaction() *CompactionBacklog {
 		return x.Compaction
 	}
 	return nil
+}
+
+func (x *ExamineResponse) GetFailingBackups() uint64 {
+	if x != nil {
+		return x.FailingBackups
+	}
+	return 0
+}
+
+func (x *ExamineResponse) GetFailingBackup() string {
+	if x != nil {
+		return x.FailingBackup
+	}
+	return ""
+}
+
+func (x *ExamineResponse) GetExpiringCertificate() string {
+	if x != nil {
+		return x.ExpiringCertificate
+	}
+	return ""
 }
 
 func (x *ExamineResponse) GetSalvageAdvice() string {
@@ -448,7 +474,7 @@ var File_malachi_internal_v1_diagnosis_proto protoreflect.FileDescriptor
 const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"\x10\n" +
-	"\x0eExamineRequest\"\xf7\x05\n" +
+	"\x0eExamineRequest\"\xfa\x06\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -465,7 +491,10 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	" \x03(\v2!.malachi.internal.v1.MinuteCountsR\aminutes\x12F\n" +
 	"\n" +
 	"compaction\x18\v \x01(\v2&.malachi.internal.v1.CompactionBacklogR\n" +
-	"compaction\x12%\n" +
+	"compaction\x12'\n" +
+	"\x0ffailing_backups\x18( \x01(\x04R\x0efailingBackups\x12%\n" +
+	"\x0efailing_backup\x18) \x01(\tR\rfailingBackup\x121\n" +
+	"\x14expiring_certificate\x18* \x01(\tR\x13expiringCertificate\x12%\n" +
 	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
