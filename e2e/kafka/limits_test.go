@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -26,16 +27,29 @@ import (
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
-// readMetric returns the first sample that matches a pattern, or 0.
-func (c *cluster) readMetric(pattern string) (value float64) {
-	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodGet, c.Brokers[0].OpsURL()+"/metrics", nil)
+// readMetric is findSample for the first broker.
+func (c *cluster) readMetric(pattern string) float64 {
+	text, err := scrape(c.t.Context(), c.Brokers[0])
 	check(c.t, err)
+	return findSample(text, pattern)
+}
+
+func scrape(ctx context.Context, b *testcluster.Broker) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, b.OpsURL()+"/metrics", nil)
+	if err != nil {
+		return nil, err
+	}
 	key, _ := newKey("admin")
-	req.Header.Set("Authorization", "Bearer "+key)
-	res, err := http.DefaultClient.Do(req)
-	check(c.t, err)
+	res, err := bearer(key).RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
 	defer res.Body.Close()
-	text, _ := io.ReadAll(res.Body)
+	return io.ReadAll(res.Body)
+}
+
+// findSample returns the first sample that matches a pattern, or 0.
+func findSample(text []byte, pattern string) (value float64) {
 	if found := regexp.MustCompile(`(?m)^malachi_` + pattern + `.* (\S+)$`).FindSubmatch(text); found != nil {
 		value, _ = strconv.ParseFloat(string(found[1]), 64)
 	}

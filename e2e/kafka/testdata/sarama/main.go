@@ -19,6 +19,10 @@ func check(err error) {
 }
 
 func main() {
+	if os.Args[1] == "burst" {
+		sendBurst(os.Args[2:])
+		return
+	}
 	brokers, name := os.Args[1:2], os.Args[2]
 	first, err := strconv.Atoi(os.Args[3])
 	check(err)
