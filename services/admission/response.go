@@ -3,6 +3,7 @@ package admission
 import (
 	"context"
 	"math"
+	"math/bits"
 	"slices"
 	"sync"
 	"time"
@@ -11,8 +12,9 @@ import (
 // maxPooled is the largest buffer that is pooled.
 const maxPooled = 9 << 20
 
-// buffers is the process-wide pool of request and response buffers.
-var buffers = sync.Pool{New: func() any { return new([]byte) }}
+// buffers are the process-wide pools of request and response buffers, by the bit length of their
+// size. With one pool, a small page of a slow reader could pin the buffer of a large request.
+var buffers [bits.UintSize]sync.Pool
 
 // Borrow returns an uninitialized buffer of n bytes. The caller reserves the memory first, and may
 // call release once nothing refers to the buffer.
@@ -20,11 +22,12 @@ func Borrow(n int) (b []byte, release func()) {
 	if n > maxPooled {
 		return make([]byte, n), func() {}
 	}
-	pooled := buffers.Get().(*[]byte)
-	if cap(*pooled) < n {
-		*pooled = make([]byte, n)
+	pool := &buffers[bits.Len(uint(n))]
+	pooled, _ := pool.Get().(*[]byte)
+	if pooled == nil || cap(*pooled) < n {
+		pooled = new(make([]byte, n))
 	}
-	return (*pooled)[:n], func() { buffers.Put(pooled) }
+	return (*pooled)[:n], func() { pool.Put(pooled) }
 }
 
 // response is the memory of the response that a call is building or sending.
@@ -98,6 +101,10 @@ func (t *Ticket) ReleaseResponse() {
 		p.firstHold, p.firstBuffer, p.earlier = 0, 0, 0
 	}
 }
+
+// KeepEncoded frees the buffers of a response that has been encoded into n other bytes, and reduces
+// its reservation to those.
+func (t *Ticket) KeepEncoded(n int) { t.releaseFrom(0, 0, int64(n)) }
 
 // releaseFrom frees the buffers and the holds from the given indexes on, except for keep bytes.
 func (t *Ticket) releaseFrom(firstHold, firstBuffer int, keep int64) {

@@ -89,11 +89,18 @@ type Call struct {
 	releases []func()
 }
 
-// borrow returns a buffer that is valid until the response is sent.
+// borrow returns a buffer that is valid until the response is encoded.
 func (c *Call) borrow(n int) []byte {
 	b, release := admission.Borrow(n)
 	c.releases = append(c.releases, release)
 	return b
+}
+
+func (c *Call) releaseBuffers() {
+	for _, release := range c.releases {
+		release()
+	}
+	c.releases = nil
 }
 
 // Warn logs a constant message about the client, at most once a minute. It is for causes that the

@@ -314,11 +314,7 @@ func (c *conn) reserve(ctx context.Context, ticket *admission.Ticket, n int) err
 }
 
 func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
-	defer func() {
-		for _, release := range call.releases {
-			release()
-		}
-	}()
+	defer call.releaseBuffers()
 	if !f.api.inPortions {
 		if err := c.readRequest(ctx, call, f); err != nil {
 			return err
@@ -396,7 +392,9 @@ func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32,
 	}
 	out := make([]byte, 4, 256)
 	if call.ResponseBytes > cap(out) {
-		out = call.borrow(call.ResponseBytes)[:4]
+		buffer, release := admission.Borrow(call.ResponseBytes)
+		defer release()
+		out = buffer[:4]
 	}
 	out = kbin.AppendInt32(out, correlation)
 	if response.IsFlexible() && response.Key() != kmsg.ApiVersions.Int16() { // whose header never has tags
@@ -404,6 +402,9 @@ func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32,
 	}
 	out = response.AppendTo(out)
 	binary.BigEndian.PutUint32(out, uint32(len(out)-4))
+	// A slow client holds only the encoded response.
+	call.releaseBuffers()
+	call.Ticket.KeepEncoded(len(out))
 	_, err := c.socket.Write(out)
 	call.Ticket.Sent(ctx, len(out))
 	return err

@@ -341,11 +341,29 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		if len(result.Gaps) > 0 {
 			f.reportJump(ctx, r)
 		}
+		if errors.Is(err, storage.ErrOverloaded) && f.endEarly(r) {
+			return nil
+		}
 		if err != nil || next == at {
 			return err
 		}
 	}
 	return nil
+}
+
+// endEarly completes the response after a read has lacked memory, and reports whether it did. An
+// error would make the client pause the partition, and look for another leader. It is still needed
+// if the request has neither progressed nor waited, or the client would repeat it without a pause.
+func (f *fetchCall) endEarly(r *read) bool {
+	switch {
+	case f.ready > 0 || f.countReady(r) > 0:
+		f.room = 0
+	case f.Ticket.HasTimedOut():
+		r.filled = true // the readers of the request's other topics may still have memory
+	default:
+		return false
+	}
+	return true
 }
 
 // reportJump records a gap, which the protocol cannot report. OFFSET_OUT_OF_RANGE would make the
@@ -358,11 +376,11 @@ func (f *fetchCall) reportJump(ctx context.Context, r *read) {
 
 // finish converts the pages, and completes the entries of the response.
 func (f *fetchCall) finish(ctx context.Context) {
-	size, decoded := 0, 0
+	size, charge := 0, 0
 	for _, r := range f.reads {
-		size, decoded = size+r.bytes, decoded+r.decoded
+		size, charge = size+r.bytes, charge+r.charge
 	}
-	f.Ticket.Charge(decoded)
+	f.Ticket.Charge(charge)
 	var exporter records.Exporter
 	free := f.borrow(size)
 	f.conn.passedOver = pipeline.Partition{}

@@ -30,8 +30,9 @@ type page struct {
 	base, end int64
 
 	batches []pageBatch
-	bytes   int   // at least their size in Kafka's format
-	decoded int   // the least that they are charged
+	bytes   int // at least their size in Kafka's format
+	decoded int
+	charge  int   // the least that they are charged
 	next    int64 // the Kafka offset after them
 	filled  bool  // there is no room for another batch
 }
@@ -81,10 +82,11 @@ func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 		p.bytes += size
 		p.filled = p.bytes >= p.maxBytes
 	}
+	p.decoded += int(h.PlainBytes)
 	if isPart {
-		p.decoded += int(h.PlainBytes) / minPartShare
+		p.charge += int(h.PlainBytes) / minPartShare
 	} else {
-		p.decoded += int(h.PlainBytes)
+		p.charge += int(h.PlainBytes)
 	}
 	p.next = p.base + int64(h.End())
 	return fetch.Taken{Records: min(h.Stored(), h.Records-skip), Offsets: h.Records - skip, Bytes: len(b.Data)}, nil
