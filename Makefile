@@ -14,6 +14,9 @@ LDFLAGS_COMMIT := -X github.com/malachilog/malachi/internal/version.commit=$(COM
 PKGS := ./...
 RACE ?=
 
+# In tests, a panic of a background job ends its broker, so that the test fails.
+test e2e quickstarts modules drill chaos sdk-test conformance console-test: export TEST_MALACHI_EXIT_ON_PANIC := 1
+
 .PHONY: help
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):[^#]*## /\1\t/' | expand -t 18

@@ -155,6 +155,10 @@ func metricsPage(t *testing.T) string {
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
 		Transactions:     func() telemetry.Transactions { return telemetry.Transactions{Used: true} },
+		Resources: func() telemetry.Resources {
+			one := map[string]uint64{"a": 0}
+			return telemetry.Resources{Panics: one, Shortages: one}
+		},
 
 		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
 		AccessMode: func() access.Mode { return access.Open },

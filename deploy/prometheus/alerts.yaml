@@ -81,6 +81,28 @@ groups:
         annotations:
           summary: "{{ $value }} Raft groups and segments are less redundant than the live brokers allow"
           runbook: docs/alerts.md#malachiredundancylow
+      - alert: MalachiJobPanics
+        # The second term covers a job that has panicked before its first scrape.
+        expr: >-
+          increase(malachi_job_panics_total[15m]) > 0
+          or (malachi_job_panics_total > 0 unless last_over_time(malachi_job_panics_total[1h] offset 15m))
+        labels: {severity: warning}
+        annotations:
+          summary: "The background job {{ $labels.name }} has panicked on {{ $labels.instance }}"
+          runbook: docs/alerts.md#malachijobpanics
+      - alert: MalachiMemoryBudgetExhausted
+        expr: increase(malachi_admission_shortages_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks memory for {{ $labels.budget }}"
+          runbook: docs/alerts.md#malachimemorybudgetexhausted
+      - alert: MalachiConnectionsRefused
+        expr: increase(malachi_client_connections_refused_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses new connections"
+          runbook: docs/alerts.md#malachiconnectionsrefused
       - alert: MalachiQuorumSlow
         expr: histogram_quantile(0.99, sum by (malachi_cluster, le) (rate(malachi_quorum_wait_seconds_bucket[5m]))) > 1
         for: 10m

@@ -37,6 +37,9 @@ tests:
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
       - {series: 'malachi_ingest_refused_requests_total{cause="not_found"}', values: '0x100 1x19'}
+      - {series: 'malachi_job_panics_total{instance="a", name="upload"}', values: '_x100 1x19'}
+      - {series: 'malachi_admission_shortages_total{instance="a", budget="responses"}', values: '0+1x120'}
+      - {series: 'malachi_client_connections_refused_total{instance="a"}', values: '0+1x120'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '0x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '100000x120'}
       - {series: 'malachi_access_mode{instance="a", mode="audit"}', values: '1x120'}
@@ -56,6 +59,7 @@ tests:
           - {labels: '{alertname="MalachiClusterDown"}', value: 1}
           - {labels: '{alertname="MalachiCompactionBehind"}', value: 1}
           - {labels: '{alertname="MalachiCompactionFails"}', value: 1}
+          - {labels: '{alertname="MalachiConnectionsRefused"}', value: 1}
           - {labels: '{alertname="MalachiCopiesMissing"}', value: 1}
           - {labels: '{alertname="MalachiDeletionHeld"}', value: 1}
           - {labels: '{alertname="MalachiDiskFillsSoon"}', value: 1}
@@ -65,6 +69,8 @@ tests:
           - {labels: '{alertname="MalachiGroupRecordsExpired"}', value: 1}
           - {labels: '{alertname="MalachiIngestRefusesRequests"}', value: 1}
           - {labels: '{alertname="MalachiIngestRejectsRecords"}', value: 1}
+          - {labels: '{alertname="MalachiJobPanics"}', value: 1}
+          - {labels: '{alertname="MalachiMemoryBudgetExhausted"}', value: 1}
           - {labels: '{alertname="MalachiNoLeader"}', value: 1}
           - {labels: '{alertname="MalachiObjectsMissing"}', value: 1}
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}

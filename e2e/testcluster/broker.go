@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/broker"
@@ -32,6 +33,8 @@ type Broker struct {
 
 	Log      process.Log   // of all its runs
 	LogLevel slog.LevelVar // only for a broker in this process
+	// InterceptJob injects panics, only into a broker in this process.
+	InterceptJob jobs.Interceptor
 
 	Binary  string          // empty for a broker in this process
 	Dir     string          // the working directory of the process
@@ -97,11 +100,8 @@ func (b *Broker) launchHere() {
 	b.instance.Store(nil)
 	go func() {
 		defer close(exited)
-		opened, err := broker.Open(
-			ctx,
-			cfg,
-			broker.Deps{Logger: slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel}))},
-		)
+		log := slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel}))
+		opened, err := broker.Open(ctx, cfg, broker.Deps{Logger: log, InterceptJob: b.InterceptJob})
 		if err != nil {
 			if ctx.Err() == nil {
 				b.t.Errorf("open broker %d: %v", b.Number, err)

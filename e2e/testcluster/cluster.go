@@ -26,6 +26,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
@@ -174,6 +175,9 @@ func (c *Cluster) close() {
 	for _, b := range c.Brokers {
 		if b.Running() {
 			b.Wait()
+		}
+		if b.InterceptJob == nil && strings.Contains(b.Log.String(), jobs.LogMessage) {
+			c.t.Errorf("a background job of broker %d has panicked", b.Number)
 		}
 		if c.forbidErrors {
 			c.checkLog(b)

@@ -92,6 +92,8 @@ type Examiner struct {
 	Transactions func() *transaction.Table
 	// Shortage is diskspace.Service.Describe.
 	Shortage func() space.Shortage
+	// ExamineResources adds the recent panics and shortages to a report.
+	ExamineResources func(*intrav1.ExamineResponse)
 	// AdviseSalvage is salvage.Dir.Advise.
 	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.
@@ -123,6 +125,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 	if n := len(tier.FailingBackups); n > 0 {
 		out.FailingBackups, out.FailingBackup = uint64(n), tier.FailingBackups[0]
 	}
+	x.ExamineResources(out)
 	for _, b := range tier.Buckets {
 		if !b.ReadFailedRecently { // there may be no later read to clear it
 			b.ReadFault = ""

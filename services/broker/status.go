@@ -1,9 +1,8 @@
 package broker
 
 import (
-	"slices"
-
 	"context"
+	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/admin"
@@ -56,8 +55,8 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	return &admin.Examiner{
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
 		Shortage:      b.space.Describe,
-		AdviseSalvage: b.salvageDir().Advise,
-		DiskReserve:   b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
+		AdviseSalvage: b.salvageDir().Advise, ExamineResources: b.examineResources,
+		DiskReserve: b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
 		FirstToExpire: func() string { return b.net.source.FirstToExpire() },
 		Transactions: func() *transaction.Table {
 			if b.cp.CheckContact(transaction.StagingTopic) != nil { // its commits would only seem stuck

@@ -290,6 +290,7 @@ func (b *Broker) registerGauges() error {
 		Transactions:    func() telemetry.Transactions { return telemetry.Transactions(b.transactions.Stats()) },
 		SchemaBytes:     func() int { return b.cp.CachedSchemas().CountBytes() },
 		Reserved:        b.admission.Reserved,
+		Resources:       b.measureResources,
 		Users:           b.gate.UserUsage,
 		Survey:          b.surveyor().Cached,
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
@@ -308,6 +309,7 @@ func (b *Broker) newTransactions(appender *produce.Service) *transactions.Servic
 	return transactions.New(transactions.Config{
 		Self: b.self, MaxTimeout: b.cfg.TransactionMaxTimeout, MaxBytes: b.cfg.TransactionMaxBytes,
 	}, transactions.Deps{
+		Supervisor:   b.supervisor,
 		ControlPlane: b.cp, Produce: appender, Admission: b.admission, Logger: b.log,
 		Replicas:        router.InZone{Router: b.router},
 		PreparePosition: b.groups.PreparePosition, SaveProducers: b.tier.Compact.SaveProducers,

@@ -33,6 +33,8 @@ type Gauges struct {
 	Short func() (segments int, missing int64)
 	// Reserved returns the memory that calls hold, by budget.
 	Reserved func() map[string]int64
+	// Resources may be nil.
+	Resources func() Resources
 	// KafkaConnections returns the open connections of the Kafka listener.
 	KafkaConnections func() int64
 	// KafkaJumps counts the gaps that Kafka consumers have crossed. KafkaConnections requires it.
@@ -272,6 +274,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addCompaction()
 	s.addRedundancy(g.Survey)
 	s.addAdmission(g.Reserved, g.Users)
+	s.addResources(g.Resources)
 	s.addAccessMode(g.AccessMode)
 	s.addReplicaLag(g.Lags)
 	s.addGroupLag(g.Groups)

@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/broker"
 )
@@ -47,6 +48,7 @@ type setup struct {
 	zones         []string
 	bucket, slots bool
 	configure     func(*broker.Config)
+	interceptJob  jobs.Interceptor
 }
 
 // scenario is one run of a test.
@@ -105,7 +107,7 @@ func simulate(t *testing.T, cluster setup, test func(*fixture)) {
 func (s *scenario) newCluster(cfg setup) *fixture {
 	s.clusters++
 	c, err := s.NewCluster(world.ClusterConfig{
-		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones,
+		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
 		Configure: func(c *broker.Config) {
 			if !cfg.bucket {
 				c.Bucket = ""

@@ -116,6 +116,7 @@ func (b *Broker) start(reportExit func(error)) {
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, exited: make(chan struct{})}
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
+	deps.InterceptJob = b.cluster.cfg.InterceptJob
 	if !b.ExactJoin {
 		cfg.Join = append(b.cluster.listSeeds(), cfg.Join...)
 	}

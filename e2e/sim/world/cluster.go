@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/broker"
 )
 
@@ -20,6 +21,8 @@ type ClusterConfig struct {
 	Brokers int
 	// Zones are assigned to these brokers in turn. Default: none.
 	Zones []string
+	// InterceptJob, if not nil, injects panics into the jobs of all brokers.
+	InterceptJob jobs.Interceptor
 	// Configure, if not nil, adjusts the settings of each broker, including those added later.
 	Configure func(*broker.Config)
 }

@@ -65,6 +65,8 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	}
 	a.checkIncomplete()
 	a.checkCommits()
+	a.checkJobs()
+	a.checkShortages()
 	a.checkHosts()
 	a.checkTiering()
 	a.checkCompaction()

@@ -102,6 +102,12 @@ var (
 	failing  = &minute{Batches: 100, FailedBatches: 2}
 )
 
+var (
+	panicked  = reports(&report{PanickedJobs: []*intrav1.PanickedJob{{Name: "upload", Topic: "t", Panics: 1}}})
+	exhausted = reports(&report{ExhaustedBudgets: []*intrav1.ExhaustedBudget{{Name: "responses", Topic: "t"}}})
+	crowded   = reports(&report{RefusedConnections: &intrav1.RefusedConnections{Limit: 512}})
+)
+
 // cases give the state and the alerts of all causes ("-" for none), and a part of the text.
 var cases = []struct {
 	want, text string
@@ -113,6 +119,10 @@ var cases = []struct {
 	{"HEALTHY", "", []fault{lags(3600, 0), reports(&report{OldestWaitingSeconds: 14400})}},
 	{"HEALTHY", "", []fault{lasting(3, failing)}},
 	{"HEALTHY", "", []fault{lasting(5, &minute{DeniedRequests: 1})}},
+
+	{"DEGRADED JobPanics", "job upload has panicked for topic t", []fault{panicked, panicked}},
+	{"DEGRADED MemoryBudgetExhausted", "budget for responses", []fault{exhausted}},
+	{"DEGRADED ConnectionsRefused", "refused new connections", []fault{crowded}},
 
 	// Problems that follow from others are omitted.
 	{"DEGRADED BrokerDown", "Writes work. 2 segments are under-replicated.", []fault{offline, short, improvable}},

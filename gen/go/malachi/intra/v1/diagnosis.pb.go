@@ -85,9 +85,13 @@ type ExamineResponse struct {
 	// The certificate that certificate_left_seconds refers to. It can be a CA.
 	ExpiringCertificate string `protobuf:"bytes,42,opt,name=expiring_certificate,json=expiringCertificate,proto3" json:"expiring_certificate,omitempty"`
 	// Set if the broker has saved data that a cluster recovery left out. It says what to do.
-	SalvageAdvice string `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SalvageAdvice    string             `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
+	PanickedJobs     []*PanickedJob     `protobuf:"bytes,30,rep,name=panicked_jobs,json=panickedJobs,proto3" json:"panicked_jobs,omitempty"`
+	ExhaustedBudgets []*ExhaustedBudget `protobuf:"bytes,31,rep,name=exhausted_budgets,json=exhaustedBudgets,proto3" json:"exhausted_budgets,omitempty"`
+	// Set if the broker has recently refused a client's connection.
+	RefusedConnections *RefusedConnections `protobuf:"bytes,32,opt,name=refused_connections,json=refusedConnections,proto3" json:"refused_connections,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -225,6 +229,221 @@ func (x *ExamineResponse) GetSalvageAdvice() string {
 	return ""
 }
 
+func (x *ExamineResponse) GetPanickedJobs() []*PanickedJob {
+	if x != nil {
+		return x.PanickedJobs
+	}
+	return nil
+}
+
+func (x *ExamineResponse) GetExhaustedBudgets() []*ExhaustedBudget {
+	if x != nil {
+		return x.ExhaustedBudgets
+	}
+	return nil
+}
+
+func (x *ExamineResponse) GetRefusedConnections() *RefusedConnections {
+	if x != nil {
+		return x.RefusedConnections
+	}
+	return nil
+}
+
+// A background job that has panicked recently.
+type PanickedJob struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The topic of the last panic, if it had one.
+	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	// All of the job's panics since the broker started.
+	Panics        uint64 `protobuf:"varint,3,opt,name=panics,proto3" json:"panics,omitempty"`
+	AgeSeconds    int64  `protobuf:"varint,4,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PanickedJob) Reset() {
+	*x = PanickedJob{}
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PanickedJob) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PanickedJob) ProtoMessage() {}
+
+func (x *PanickedJob) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PanickedJob.ProtoReflect.Descriptor instead.
+func (*PanickedJob) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PanickedJob) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PanickedJob) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *PanickedJob) GetPanics() uint64 {
+	if x != nil {
+		return x.Panics
+	}
+	return 0
+}
+
+func (x *PanickedJob) GetAgeSeconds() int64 {
+	if x != nil {
+		return x.AgeSeconds
+	}
+	return 0
+}
+
+// A memory budget that has recently refused or delayed a call.
+type ExhaustedBudget struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The user or connection, and the topic, that held the most memory. Each can be empty.
+	Holder        string `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	Topic         string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExhaustedBudget) Reset() {
+	*x = ExhaustedBudget{}
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExhaustedBudget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExhaustedBudget) ProtoMessage() {}
+
+func (x *ExhaustedBudget) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExhaustedBudget.ProtoReflect.Descriptor instead.
+func (*ExhaustedBudget) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ExhaustedBudget) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ExhaustedBudget) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *ExhaustedBudget) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+type RefusedConnections struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Limit int64                  `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The IP address with the most connections, and their number.
+	Host            string `protobuf:"bytes,2,opt,name=host,proto3" json:"host,omitempty"`
+	HostConnections int64  `protobuf:"varint,3,opt,name=host_connections,json=hostConnections,proto3" json:"host_connections,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *RefusedConnections) Reset() {
+	*x = RefusedConnections{}
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedConnections) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedConnections) ProtoMessage() {}
+
+func (x *RefusedConnections) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedConnections.ProtoReflect.Descriptor instead.
+func (*RefusedConnections) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RefusedConnections) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *RefusedConnections) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *RefusedConnections) GetHostConnections() int64 {
+	if x != nil {
+		return x.HostConnections
+	}
+	return 0
+}
+
 // The compaction and erasure work of the topics that a broker coordinates.
 type CompactionBacklog struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -242,7 +461,7 @@ type CompactionBacklog struct {
 
 func (x *CompactionBacklog) Reset() {
 	*x = CompactionBacklog{}
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -254,7 +473,7 @@ func (x *CompactionBacklog) String() string {
 func (*CompactionBacklog) ProtoMessage() {}
 
 func (x *CompactionBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -267,7 +486,7 @@ func (x *CompactionBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionBacklog.ProtoReflect.Descriptor instead.
 func (*CompactionBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{2}
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CompactionBacklog) GetFailingTopics() int64 {
@@ -317,7 +536,7 @@ type LaggingGroup struct {
 
 func (x *LaggingGroup) Reset() {
 	*x = LaggingGroup{}
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -329,7 +548,7 @@ func (x *LaggingGroup) String() string {
 func (*LaggingGroup) ProtoMessage() {}
 
 func (x *LaggingGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -342,7 +561,7 @@ func (x *LaggingGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaggingGroup.ProtoReflect.Descriptor instead.
 func (*LaggingGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LaggingGroup) GetTopic() string {
@@ -392,7 +611,7 @@ type MinuteCounts struct {
 
 func (x *MinuteCounts) Reset() {
 	*x = MinuteCounts{}
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -404,7 +623,7 @@ func (x *MinuteCounts) String() string {
 func (*MinuteCounts) ProtoMessage() {}
 
 func (x *MinuteCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_diagnosis_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -417,7 +636,7 @@ func (x *MinuteCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MinuteCounts.ProtoReflect.Descriptor instead.
 func (*MinuteCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{4}
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *MinuteCounts) GetBatches() uint64 {
@@ -474,7 +693,7 @@ var File_malachi_internal_v1_diagnosis_proto protoreflect.FileDescriptor
 const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"\x10\n" +
-	"\x0eExamineRequest\"\xfa\x06\n" +
+	"\x0eExamineRequest\"\xee\b\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -495,12 +714,29 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x0ffailing_backups\x18( \x01(\x04R\x0efailingBackups\x12%\n" +
 	"\x0efailing_backup\x18) \x01(\tR\rfailingBackup\x121\n" +
 	"\x14expiring_certificate\x18* \x01(\tR\x13expiringCertificate\x12%\n" +
-	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x1a?\n" +
+	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x12E\n" +
+	"\rpanicked_jobs\x18\x1e \x03(\v2 .malachi.internal.v1.PanickedJobR\fpanickedJobs\x12Q\n" +
+	"\x11exhausted_budgets\x18\x1f \x03(\v2$.malachi.internal.v1.ExhaustedBudgetR\x10exhaustedBudgets\x12X\n" +
+	"\x13refused_connections\x18  \x01(\v2'.malachi.internal.v1.RefusedConnectionsR\x12refusedConnections\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
 	"\x12_disk_left_secondsB\x1b\n" +
-	"\x19_certificate_left_seconds\"\xce\x01\n" +
+	"\x19_certificate_left_seconds\"p\n" +
+	"\vPanickedJob\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x16\n" +
+	"\x06panics\x18\x03 \x01(\x04R\x06panics\x12\x1f\n" +
+	"\vage_seconds\x18\x04 \x01(\x03R\n" +
+	"ageSeconds\"S\n" +
+	"\x0fExhaustedBudget\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\tR\x06holder\x12\x14\n" +
+	"\x05topic\x18\x03 \x01(\tR\x05topic\"i\n" +
+	"\x12RefusedConnections\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12\x12\n" +
+	"\x04host\x18\x02 \x01(\tR\x04host\x12)\n" +
+	"\x10host_connections\x18\x03 \x01(\x03R\x0fhostConnections\"\xce\x01\n" +
 	"\x11CompactionBacklog\x12%\n" +
 	"\x0efailing_topics\x18\x01 \x01(\x03R\rfailingTopics\x12#\n" +
 	"\rfailing_topic\x18\x02 \x01(\tR\ffailingTopic\x12\x1f\n" +
@@ -537,27 +773,33 @@ func file_malachi_internal_v1_diagnosis_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_diagnosis_proto_rawDescData
 }
 
-var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
-	(*ExamineRequest)(nil),    // 0: malachi.internal.v1.ExamineRequest
-	(*ExamineResponse)(nil),   // 1: malachi.internal.v1.ExamineResponse
-	(*CompactionBacklog)(nil), // 2: malachi.internal.v1.CompactionBacklog
-	(*LaggingGroup)(nil),      // 3: malachi.internal.v1.LaggingGroup
-	(*MinuteCounts)(nil),      // 4: malachi.internal.v1.MinuteCounts
-	nil,                       // 5: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	(*ExamineRequest)(nil),     // 0: malachi.internal.v1.ExamineRequest
+	(*ExamineResponse)(nil),    // 1: malachi.internal.v1.ExamineResponse
+	(*PanickedJob)(nil),        // 2: malachi.internal.v1.PanickedJob
+	(*ExhaustedBudget)(nil),    // 3: malachi.internal.v1.ExhaustedBudget
+	(*RefusedConnections)(nil), // 4: malachi.internal.v1.RefusedConnections
+	(*CompactionBacklog)(nil),  // 5: malachi.internal.v1.CompactionBacklog
+	(*LaggingGroup)(nil),       // 6: malachi.internal.v1.LaggingGroup
+	(*MinuteCounts)(nil),       // 7: malachi.internal.v1.MinuteCounts
+	nil,                        // 8: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
 }
 var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
-	5, // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
-	3, // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
-	4, // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
-	2, // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
-	0, // 4: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
-	1, // 5: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
-	5, // [5:6] is the sub-list for method output_type
-	4, // [4:5] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	8, // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	6, // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
+	7, // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
+	5, // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
+	2, // 4: malachi.internal.v1.ExamineResponse.panicked_jobs:type_name -> malachi.internal.v1.PanickedJob
+	3, // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
+	4, // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
+	0, // 7: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
+	1, // 8: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
+	8, // [8:9] is the sub-list for method output_type
+	7, // [7:8] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_diagnosis_proto_init() }
@@ -572,7 +814,7 @@ func file_malachi_internal_v1_diagnosis_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_diagnosis_proto_rawDesc), len(file_malachi_internal_v1_diagnosis_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

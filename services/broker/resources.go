@@ -1,0 +1,53 @@
+package broker
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/telemetry"
+)
+
+// shortageReportedFor is how long the status shows a shortage of memory or of connections.
+const shortageReportedFor = time.Minute
+
+// examineResources adds the recent panics and shortages to a health report.
+func (b *Broker) examineResources(out *intrav1.ExamineResponse) {
+	for _, job := range b.supervisor.ListJobs() {
+		if job.LastPanic.IsZero() {
+			continue
+		}
+		topic, _ := b.topicName(job.Topic)
+		out.PanickedJobs = append(out.PanickedJobs, &intrav1.PanickedJob{
+			Name: job.Job, Topic: topic, Panics: job.Panics, AgeSeconds: int64(time.Since(job.LastPanic).Seconds()),
+		})
+	}
+	shortages := b.admission.ListShortages()
+	for _, budget := range slices.Sorted(maps.Keys(shortages)) {
+		if s := shortages[budget]; time.Since(s.Latest) < shortageReportedFor {
+			topic, _ := b.topicName(s.Topic)
+			out.ExhaustedBudgets = append(out.ExhaustedBudgets,
+				&intrav1.ExhaustedBudget{Name: budget, Holder: s.Holder, Topic: topic})
+		}
+	}
+	if s := b.net.clients.Stats(); time.Since(s.LastRefusal) < shortageReportedFor {
+		host, held := b.net.clients.FindLargestHost()
+		out.RefusedConnections = &intrav1.RefusedConnections{Limit: s.Limit, Host: host, HostConnections: int64(held)}
+	}
+}
+
+func (b *Broker) measureResources() telemetry.Resources {
+	s := b.net.clients.Stats()
+	out := telemetry.Resources{
+		Panics: map[string]uint64{}, Shortages: map[string]uint64{},
+		Connections: s.Open, MaxConnections: s.Limit, Evicted: s.Evicted, Refused: s.Refused,
+	}
+	for _, job := range b.supervisor.ListJobs() {
+		out.Panics[job.Job] = job.Panics
+	}
+	for budget, shortages := range b.admission.ListShortages() {
+		out.Shortages[budget] = shortages.Calls
+	}
+	return out
+}
