@@ -241,13 +241,13 @@ func (s *Service) Behind(offline ...storage.BrokerID) map[storage.SegmentID]bool
 		if slices.Contains(offline, to) {
 			continue
 		}
-		sh.mu.Lock()
-		for f, since := range sh.behind {
-			if time.Since(since) >= behindAfter {
-				out[f.p.id] = true
+		withLock(&sh.mu, func() {
+			for f, since := range sh.behind {
+				if time.Since(since) >= behindAfter {
+					out[f.p.id] = true
+				}
 			}
-		}
-		sh.mu.Unlock()
+		})
 	}
 	return out
 }

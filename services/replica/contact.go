@@ -39,15 +39,16 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	if len(p.feeds) == 0 {
 		return s.deps.Store.Failed()
 	}
-	p.mu.Lock()
-	if p.contact.next == nil {
-		p.contact.next = &round{over: make(chan struct{})}
-	}
-	r := p.contact.next
-	if !p.contact.running {
-		p.contact.running = s.work.Start(p.runContactRounds)
-	}
-	p.mu.Unlock()
+	var r *round
+	withLock(&p.mu, func() {
+		if p.contact.next == nil {
+			p.contact.next = &round{over: make(chan struct{})}
+		}
+		r = p.contact.next
+		if !p.contact.running {
+			p.contact.running = s.work.Start(p.runContactRounds)
+		}
+	})
 	select {
 	case <-r.over:
 		return r.err

@@ -521,9 +521,8 @@ func (p *primary) stopAppends() (waiting bool, table *history.Table) {
 // resolveWaiters completes all waiting appends. Those within the sealed end get the outcome held,
 // and the others storage.ErrFenced.
 func (p *primary) resolveWaiters(end storage.End, held error) {
-	p.mu.Lock()
-	all := p.takeWaiters(len(p.waiters))
-	p.mu.Unlock()
+	var all []waiter
+	withLock(&p.mu, func() { all = p.takeWaiters(len(p.waiters)) })
 	for _, w := range all {
 		if w.a.End <= end {
 			w.done(w.a, held)
@@ -536,9 +535,8 @@ func (p *primary) resolveWaiters(end storage.End, held error) {
 
 // failWaiters fails all waiting appends with err.
 func (p *primary) failWaiters(err error) {
-	p.mu.Lock()
-	all := p.takeWaiters(len(p.waiters))
-	p.mu.Unlock()
+	var all []waiter
+	withLock(&p.mu, func() { all = p.takeWaiters(len(p.waiters)) })
 	for _, w := range all {
 		w.done(wire.Appended{}, err)
 	}

@@ -410,9 +410,9 @@ func (s *Service) Serving() []Load {
 	defer s.mu.RUnlock()
 	out := make([]Load, 0, len(s.primaries))
 	for _, p := range s.primaries {
-		p.mu.Lock()
-		out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base, p.dedup.explainHold()})
-		p.mu.Unlock()
+		withLock(&p.mu, func() {
+			out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base, p.dedup.explainHold()})
+		})
 	}
 	return out
 }
@@ -424,11 +424,11 @@ func (s *Service) Lags() map[storage.BrokerID]int64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for _, p := range s.primaries {
-		p.mu.Lock()
-		for _, f := range p.feeds {
-			out[f.to.link.To] += f.Lag()
-		}
-		p.mu.Unlock()
+		withLock(&p.mu, func() {
+			for _, f := range p.feeds {
+				out[f.to.link.To] += f.Lag()
+			}
+		})
 	}
 	return out
 }
@@ -450,4 +450,11 @@ func (s *Service) ClearFailed(context.Context) error {
 	}
 	s.deps.Restart()
 	return nil
+}
+
+// withLock releases mu even after a panic, from which a calling job or request recovers.
+func withLock(mu sync.Locker, do func()) {
+	mu.Lock()
+	defer mu.Unlock()
+	do()
 }

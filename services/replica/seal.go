@@ -26,9 +26,8 @@ func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, 
 	if p == nil || s.deps.Store.Failed() != nil {
 		return false, nil
 	}
-	p.mu.Lock()
-	why := p.findFailoverReason(s.deps.Now())
-	p.mu.Unlock()
+	var why replication.Reason
+	withLock(&p.mu, func() { why = p.findFailoverReason(s.deps.Now()) })
 	if why != "" {
 		return false, nil
 	}
@@ -47,16 +46,16 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	if p == nil {
 		return nil
 	}
-	p.mu.Lock()
-	p.drainUntil = s.deps.Now().Add(drainExpiry)
 	var idle chan struct{}
-	if p.inflight > 0 {
-		if p.idle == nil {
-			p.idle = make(chan struct{})
+	withLock(&p.mu, func() {
+		p.drainUntil = s.deps.Now().Add(drainExpiry)
+		if p.inflight > 0 {
+			if p.idle == nil {
+				p.idle = make(chan struct{})
+			}
+			idle = p.idle
 		}
-		idle = p.idle
-	}
-	p.mu.Unlock()
+	})
 	if idle == nil {
 		return nil
 	}
@@ -121,10 +120,7 @@ func (s *Service) ResolveAsUnknown(id storage.SegmentID, end storage.End) {
 // held, where nil means success.
 func (s *Service) resolveWaiters(id storage.SegmentID, end storage.End, held error) {
 	s.stopServing(id)
-	s.mu.Lock()
-	p := s.fenced[id]
-	delete(s.fenced, id)
-	s.mu.Unlock()
+	p := s.takeFenced(id)
 	if p != nil {
 		p.resolveWaiters(end, held)
 	}
@@ -148,10 +144,7 @@ func (s *Service) SealedAt(_ context.Context, id storage.SegmentID) (storage.End
 // Drop deletes a replica. The caller must have proof from the metadata that it is obsolete.
 func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	s.stopServing(id)
-	s.mu.Lock()
-	p := s.fenced[id]
-	delete(s.fenced, id)
-	s.mu.Unlock()
+	p := s.takeFenced(id)
 	if p != nil {
 		p.failWaiters(fmt.Errorf("the segment was dropped: %w", storage.ErrOutcomeUnknown))
 	}
@@ -303,4 +296,13 @@ func (s *Service) Prefix(_ context.Context, id storage.SegmentID, limit storage.
 		out.Fault = fault.Error()
 	}
 	return out, nil
+}
+
+// takeFenced removes and returns the fenced primary of a segment, or nil.
+func (s *Service) takeFenced(id storage.SegmentID) *primary {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	p := s.fenced[id]
+	delete(s.fenced, id)
+	return p
 }

@@ -85,9 +85,8 @@ func (s *Service) ReadCommitted(
 		return nil, committed, nil
 	}
 	if p := s.findPrimary(id); p != nil {
-		p.mu.Lock()
-		got := p.tailCache.read(from, limit, maxBytes)
-		p.mu.Unlock()
+		var got []reader.Batch
+		withLock(&p.mu, func() { got = p.tailCache.read(from, limit, maxBytes) })
 		if len(got) > 0 {
 			return got, committed, nil
 		}

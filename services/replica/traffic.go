@@ -8,10 +8,11 @@ import (
 // Traffic returns the traffic since the last call for each range served here, omitting idle ranges.
 // The ranges in busy are sampled in the next period. It takes ownership of busy.
 func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume {
-	s.mu.Lock()
-	out := s.pastTraffic
-	s.pastTraffic, s.busy = map[storage.RangeID]traffic.Volume{}, busy
-	s.mu.Unlock()
+	var out map[storage.RangeID]traffic.Volume
+	withLock(&s.mu, func() {
+		out = s.pastTraffic
+		s.pastTraffic, s.busy = map[storage.RangeID]traffic.Volume{}, busy
+	})
 	for _, p := range s.metered.takeAll() {
 		t := p.takeTraffic(busy[p.id.Range])
 		if t != (traffic.Volume{}) {
@@ -26,9 +27,8 @@ func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]tra
 }
 
 func (p *primary) takeTraffic(wanted bool) traffic.Volume {
-	p.mu.Lock()
-	m := p.meter.TakeCounts(wanted)
-	p.mu.Unlock()
+	var m traffic.Meter
+	withLock(&p.mu, func() { m = p.meter.TakeCounts(wanted) })
 	return m.Estimate()
 }
 

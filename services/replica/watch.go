@@ -23,17 +23,15 @@ func (s *Service) Watch(id storage.SegmentID, c tasks.Waker) (cancel func()) {
 			}
 		}
 	}
-	p.mu.Lock()
-	if p.watchers == nil {
-		p.watchers = map[tasks.Waker]struct{}{}
-	}
-	p.watchers[c] = struct{}{}
-	p.mu.Unlock()
+	withLock(&p.mu, func() {
+		if p.watchers == nil {
+			p.watchers = map[tasks.Waker]struct{}{}
+		}
+		p.watchers[c] = struct{}{}
+	})
 	return func() {
 		stop()
-		p.mu.Lock()
-		delete(p.watchers, c)
-		p.mu.Unlock()
+		withLock(&p.mu, func() { delete(p.watchers, c) })
 	}
 }
 
