@@ -119,6 +119,7 @@ func (s *Service) Run(ctx context.Context) {
 		report := s.measure()
 		s.publish(report)
 		s.deps.Store.LimitPreallocation(report.Room() / preallocationShare)
+		s.deps.Store.LimitJournal(uint64(report.Promised + min(report.Promised, report.Reserve/2)))
 		wait = interval
 		if report.IsNearlyShort() {
 			wait = shortInterval

@@ -21,6 +21,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/storage"
@@ -146,6 +147,8 @@ type Journal struct {
 	fs  vfs.FS
 	dir string
 	id  ID
+
+	keepFree atomic.Uint64 // see KeepFree
 
 	wake  chan struct{} // the writer has something to do
 	prep  chan struct{} // a file should be prepared

@@ -432,6 +432,9 @@ func (j *Journal) Prepare() bool {
 	return err == nil
 }
 
+// KeepFree sets the bytes that further files must leave free, in addition to Config.Reserve.
+func (j *Journal) KeepFree(bytes uint64) { j.keepFree.Store(bytes) }
+
 // leavesReserve reports whether one more file leaves the reserve free. It returns true if free
 // space is unknown.
 func (j *Journal) leavesReserve() bool {
@@ -439,7 +442,7 @@ func (j *Journal) leavesReserve() bool {
 		return true
 	}
 	free, _, err := j.fs.Space(".")
-	return err != nil || free >= j.cfg.Reserve+uint64(j.cfg.FileBytes)
+	return err != nil || free >= j.cfg.Reserve+j.keepFree.Load()+uint64(j.cfg.FileBytes)
 }
 
 // addFile writes a new file in full, makes it and its name durable, and adds it to the free ones. A

@@ -13,6 +13,9 @@ func (s *Store) LimitPreallocation(bytes int64) {
 	s.maxStep.Store(min(max(bytes/firstReserve, 1)*firstReserve, maxReserve))
 }
 
+// LimitJournal keeps the journal from growing into some free bytes above the reserve.
+func (s *Store) LimitJournal(keepFree uint64) { s.j.KeepFree(keepFree) }
+
 // CountLiveBytes returns a close upper bound of the bytes from an offset on, including queued ones.
 // It returns 0 if the segment has no live replica here. It does no I/O.
 func (s *Store) CountLiveBytes(id storage.SegmentID, from storage.Offset) int64 {

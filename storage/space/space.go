@@ -74,7 +74,7 @@ func (r *Report) Lacks(kind Kind) bool {
 	case kind == Staged:
 		return r.Room() < r.Reserve
 	}
-	return r.Promised > 0 && r.Room() < r.Reserve/2 // the margin is for preallocation and the journal
+	return r.Promised > 0 && r.Room() < r.Reserve/2 // the margin is for preallocation and other files
 }
 
 // Kind is the claim that a write has on disk space.
