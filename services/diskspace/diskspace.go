@@ -48,6 +48,8 @@ type Deps struct {
 // Service admits writes by the disk space of their replicas. It is safe for concurrent use.
 type Service struct {
 	deps Deps
+	// allowedStaging is when the disk last had room for staging. Only Run uses it.
+	allowedStaging time.Time
 
 	mu      sync.Mutex
 	ledger  space.Ledger
@@ -118,8 +120,7 @@ func (s *Service) Run(ctx context.Context) {
 	for wait := time.Duration(0); pause.For(ctx, wait) == nil; {
 		report := s.measure()
 		s.publish(report)
-		s.deps.Store.LimitPreallocation(report.Room() / preallocationShare)
-		s.deps.Store.LimitJournal(uint64(report.Promised + min(report.Promised, report.Reserve/2)))
+		s.limitStore(&report)
 		wait = interval
 		if report.IsNearlyShort() {
 			wait = shortInterval
@@ -142,6 +143,19 @@ func (s *Service) publish(r space.Report) {
 	r.Filling = s.ledger.ListFilling()
 	s.own = &r
 	s.ledger.Observe(s.deps.Self, r)
+}
+
+// limitStore keeps the store's own allocations out of the room that writes must leave.
+func (s *Service) limitStore(r *space.Report) {
+	s.deps.Store.LimitPreallocation(r.Room() / preallocationShare)
+	keepFree := r.Promised
+	switch {
+	case len(s.stalled) > 0: // only Run replaces it
+		keepFree += r.ShortRoom()
+	case r.Promised > 0:
+		keepFree += r.Reserve / 2
+	}
+	s.deps.Store.LimitJournal(uint64(keepFree))
 }
 
 func (s *Service) isAnyNearlyShort() bool {

@@ -11,18 +11,26 @@ import (
 )
 
 const (
-	// stalledAfter is how overdue an upload must be for its bucket to count as stalled.
-	stalledAfter = 15 * time.Second
+	// promiseDelay is how long other brokers can take to stop staging, and to commit what they have.
+	promiseDelay = 3 * time.Second
 	// minSealedBytes is the size from which a staging segment is sealed early to free its space.
 	minSealedBytes = 1 << 20
 )
 
 func (s *Service) measure() space.Report {
 	free, reserve, err := s.deps.Store.MeasureSpace()
-	return space.Report{
+	r := space.Report{
 		Free: int64(free), Reserve: int64(reserve), Promised: s.countPromised(),
 		Unwritable: err != nil || s.deps.Store.DiskFull(),
 	}
+	usesTransactions := s.deps.ControlPlane.CachedTransactions() != nil
+	if usesTransactions && !r.Unwritable && !r.Lacks(space.Staged) {
+		s.allowedStaging = time.Now()
+	}
+	if time.Since(s.allowedStaging) < promiseDelay {
+		r.Promised = max(r.Promised, space.MinPromise)
+	}
+	return r
 }
 
 // findHeld returns, for each staging range, one span that covers those of its transactions.
@@ -84,8 +92,8 @@ func (s *Service) sealFinishedStaging() {
 	}
 }
 
-// findStalled returns the topics whose bucket fails, or has an overdue upload. Every broker sees the
-// second, even if it uploads nothing itself.
+// findStalled returns the topics whose bucket fails, or has an upload that is due. It does not wait
+// for proof of an outage, because a disk can fill before a hung request times out.
 func (s *Service) findStalled() map[storage.TopicUID]bool {
 	buckets := s.deps.FailingBuckets()
 	byBucket := map[string][]storage.TopicUID{}
@@ -95,8 +103,8 @@ func (s *Service) findStalled() map[storage.TopicUID]bool {
 			continue
 		}
 		byBucket[policy.Bucket] = append(byBucket[policy.Bucket], t.UID)
-		overdue := storage.Time(time.Now().Add(-policy.Delay - stalledAfter).UnixNano())
-		if !slices.Contains(buckets, policy.Bucket) && awaitsUploadSince(t, overdue) {
+		due := storage.Time(time.Now().Add(-policy.Delay).UnixNano())
+		if !slices.Contains(buckets, policy.Bucket) && awaitsUploadSince(t, due) {
 			buckets = append(buckets, policy.Bucket)
 		}
 	}

@@ -4,7 +4,7 @@
 // staged transactions, because their publication writes them a second time. As the room shrinks,
 // writes are refused in this order:
 //
-//  1. Below two reserves, those to topics that fill the disk while their uploads are stalled.
+//  1. Below one and a half reserves, those to topics that fill the disk while their uploads wait.
 //  2. Below one reserve, the staging of transactions.
 //  3. Below half a reserve, all plain writes, if any bytes are promised.
 //
@@ -12,7 +12,7 @@
 //
 // The broker that receives a write decides for all its replicas, from their last reports. A
 // follower could not refuse it, because by then it is in the primary's log. Between two reports, a
-// broker assumes that every other broker sends a disk as much as it does itself, so that together
+// broker assumes that the other brokers send a disk as much as it does itself, so that together
 // they stay within the room.
 //
 // The package does no I/O, and stores nothing.
@@ -28,14 +28,21 @@ import (
 )
 
 const (
-	// shareFactor is how many times more room must stay than a stalled topic has taken. So this many
-	// busy topics leave the room that the transactions of quiet topics need.
-	shareFactor = 4
+	// shareFactor is how many times more room must stay than a stalled topic has taken. So half as
+	// many busy topics leave the room that the transactions of quiet topics need.
+	shareFactor = 8
+	// maxWriters limits the brokers that are assumed to write alike. In a large cluster, a disk gets
+	// much more from its own broker than from any other.
+	maxWriters = 4
 	// maxFilling limits Report.Filling. A broker still refuses the other topics itself.
 	maxFilling = 256
 	// lookAhead is about the most that a disk takes between two reports.
 	lookAhead = 1 << 30
 )
+
+// MinPromise is the promise of a disk on which a transaction may be staging without being counted
+// yet. It keeps a burst of plain writes from taking the margin.
+const MinPromise = 1
 
 // The refusals of a Ledger. Each ends by itself when its cause does.
 var (
@@ -60,11 +67,15 @@ type Report struct {
 // Room returns the space that new writes can take. It can be negative.
 func (r *Report) Room() int64 { return r.Free - r.Reserve - r.Promised }
 
+// ShortRoom returns the room below which a disk is short. Eviction keeps two reserves of room while
+// uploads keep up.
+func (r *Report) ShortRoom() int64 { return r.Reserve * 3 / 2 }
+
 // IsShort reports whether the room is small enough for the first refusals.
-func (r *Report) IsShort() bool { return !r.Unwritable && r.Room() < 2*r.Reserve }
+func (r *Report) IsShort() bool { return !r.Unwritable && r.Room() < r.ShortRoom() }
 
 // IsNearlyShort reports whether the disk can be short before its next report.
-func (r *Report) IsNearlyShort() bool { return !r.Unwritable && r.Room() < 2*r.Reserve+lookAhead }
+func (r *Report) IsNearlyShort() bool { return !r.Unwritable && r.Room() < r.ShortRoom()+lookAhead }
 
 // Lacks reports whether the disk has no room for a kind of write.
 func (r *Report) Lacks(kind Kind) bool {
@@ -96,7 +107,7 @@ type Write struct {
 	Topic    storage.TopicUID
 	Replicas []storage.BrokerID
 	Quorum   int
-	// Stalled means that uploads to the topic's bucket do not keep up.
+	// Stalled means that the topic's bucket fails, or that segments are waiting for their upload to it.
 	Stalled bool
 }
 
@@ -161,7 +172,7 @@ func (l *Ledger) Admit(w Write) error {
 	if err := l.check(w, func(d *disk) *Report { return &d.estimated }); err != nil {
 		return err
 	}
-	size := w.Bytes * int64(len(l.disks))
+	size := w.Bytes * int64(min(len(l.disks), maxWriters))
 	for _, id := range w.Replicas {
 		d := l.disks[id]
 		if d == nil {
@@ -252,7 +263,7 @@ func (l *Ledger) Describe(nameOf func(storage.TopicUID) string) Shortage {
 	}
 	slices.Sort(s.Filling)
 	for id, d := range l.disks {
-		if d.reported.Promised > 0 && d.reported.Lacks(Staged) {
+		if d.reported.Promised > MinPromise && d.reported.Lacks(Staged) {
 			s.Promised[id] = d.reported.Promised
 		}
 	}

@@ -85,9 +85,9 @@ func TestOnlyTheTopicThatFillsADiskIsRefused(t *testing.T) {
 	for seed := range uint64(20) {
 		c := newCluster(seed)
 		fill := Write{Kind: Plain, Bytes: maxBatch, Topic: busy, Stalled: true}
-		for range 10_000 {
+		for i := range 10_000 {
 			_ = c.write(fill)
-			if err := c.write(Write{Kind: Plain, Bytes: 1, Topic: quiet, Stalled: true}); err != nil {
+			if err := c.write(Write{Kind: Plain, Bytes: int64(i % 2), Topic: quiet, Stalled: true}); err != nil {
 				t.Fatalf("seed %d: the quiet topic got %v", seed, err)
 			}
 		}

@@ -106,7 +106,6 @@ func TestBucketOutageRefusesOnlyTheTopicThatFillsADisk(t *testing.T) {
 		f.must(sendKafka(topic))
 		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore})
 		f.roll()
-		f.Sleep(20 * time.Second) // for the upload to be overdue
 		f.must(sendKafka(topic))
 		primary := f.findPrimary(topic)
 		f.addBallast(without(f.Brokers(), primary)[0], 4*smallReserve)
