@@ -71,7 +71,7 @@ func TestQuorumKeepsRoomForAllStagedBytes(t *testing.T) {
 		}
 		able := 0
 		for _, d := range c.disks {
-			if d.Room() >= 0 {
+			if d.Free-d.Promised >= reserve {
 				able++
 			}
 		}

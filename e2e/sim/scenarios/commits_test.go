@@ -69,8 +69,14 @@ func TestDelayedCommitWithoutRecordsFinishes(t *testing.T) {
 			})
 			go func() {
 				_, _ = transact(f.within(callTimeout), &v1.TransactRequest{
-					Producer: "p", Sequence: 1,
-					Position: &v1.TransactPosition{Topic: input, Group: req.Group, Member: req.Member, Cursor: req.Cursor},
+					Producer: "p",
+					Sequence: 1,
+					Position: &v1.TransactPosition{
+						Topic:  input,
+						Group:  req.Group,
+						Member: req.Member,
+						Cursor: req.Cursor,
+					},
 				})
 			}()
 			f.Sleep(delay)
@@ -106,7 +112,11 @@ func TestBlockedTopicRefusesTransactionsWhileOthersCommit(t *testing.T) {
 		k := f.connectKafkaProducer(kgo.TransactionalID("waiting"), kgo.TransactionTimeout(time.Hour))
 		f.must(k.BeginTransaction())
 		staged := make(chan error, 1)
-		k.Produce(f.ctx, &kgo.Record{Topic: other, Value: []byte("k")}, func(_ *kgo.Record, err error) { staged <- err })
+		k.Produce(
+			f.ctx,
+			&kgo.Record{Topic: other, Value: []byte("k")},
+			func(_ *kgo.Record, err error) { staged <- err },
+		)
 		f.Sleep(10 * time.Second)
 		if len(staged) > 0 {
 			f.t.Fatalf("the Kafka producer did not keep retrying: %v", <-staged)

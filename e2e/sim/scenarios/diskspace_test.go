@@ -128,6 +128,9 @@ func TestBucketOutageRefusesOnlyTheTopicThatFillsADisk(t *testing.T) {
 
 		f.Cluster.Bucket.Heal()
 		f.await("the topic accepts writes", func() error { return sendKafka(topic) })
-		f.until("the status shows no refusal", func() bool { return !strings.Contains(f.describeHealth(), "busy topic") })
+		f.until(
+			"the status shows no refusal",
+			func() bool { return !strings.Contains(f.describeHealth(), "busy topic") },
+		)
 	})
 }
