@@ -76,7 +76,8 @@ func TestBurstsOfDefaultClientsDisturbNobody(t *testing.T) {
 				check(t, c.sendBurst(name, keyOf[name], count))
 				return
 			}
-			launch(t, command, c.seeds[0], name, keyOf[name], strconv.Itoa(count), strconv.Itoa(burstRecordBytes)).finish(t)
+			size := strconv.Itoa(burstRecordBytes)
+			launch(t, command, c.seeds[0], name, keyOf[name], strconv.Itoa(count), size).finish(t)
 		})
 	}
 	stop()

@@ -69,7 +69,8 @@ func TestLargeRecordsAdvanceBesideBusyPartitions(t *testing.T) {
 	c.send(spread("t", 1, partitions, partitions)...)
 	asked := kmsg.FetchRequestTopic{Topic: "t"}
 	for p := range int32(partitions) {
-		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p, PartitionMaxBytes: 1000})
+		asked.Partitions = append(asked.Partitions,
+			kmsg.FetchRequestTopicPartition{Partition: p, PartitionMaxBytes: 1000})
 	}
 	w, wasEmpty := c.dial(0), false
 	for range fetches {

@@ -29,7 +29,8 @@ func TestRequestOfSeveralPortionsIsStored(t *testing.T) {
 		var sent kgo.FirstErrPromise
 		for _, size := range []int{1, 990_000} { // the client sends them together once it knows the topic
 			for p := range int32(partitions) {
-				k.Produce(t.Context(), &kgo.Record{Topic: topic, Partition: p, Value: make([]byte, size)}, sent.Promise())
+				record := &kgo.Record{Topic: topic, Partition: p, Value: make([]byte, size)}
+				k.Produce(t.Context(), record, sent.Promise())
 			}
 			check(t, k.Flush(t.Context()))
 		}
@@ -45,8 +46,9 @@ func TestLargeRequestWithoutAWriteGrantGetsAnError(t *testing.T) {
 	t.Parallel()
 	c := startEnforcing(t, "t")
 	w, _ := c.signIn(c.addUser(&v1.User{Name: "reader", Grants: &v1.Grants{Read: []string{"t"}}}))
+	large := request("t", 0, 0, kmsg.Record{Value: make([]byte, 1e6)})
 	for range 2 {
-		wantError(t, w.produce(request("t", 0, 0, kmsg.Record{Value: make([]byte, 1e6)})), kerr.TopicAuthorizationFailed)
+		wantError(t, w.produce(large), kerr.TopicAuthorizationFailed)
 	}
 	c.wantCount("t", 0)
 }

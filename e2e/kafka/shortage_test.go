@@ -26,7 +26,8 @@ func TestStalledConsumersOnlyShrinkTheResponsesOfOthers(t *testing.T) {
 			req.Topics[0].Partitions[0].Partition = p
 			check(t, w.produce(req))
 		}
-		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p, PartitionMaxBytes: 1 << 20})
+		asked.Partitions = append(asked.Partitions,
+			kmsg.FetchRequestTopicPartition{Partition: p, PartitionMaxBytes: 1 << 20})
 	}
 	all := &kmsg.FetchRequest{Version: 11, MaxBytes: 50 << 20, Topics: []kmsg.FetchRequestTopic{asked}}
 	for range stalled {

@@ -62,7 +62,8 @@ func openPortions(ctx context.Context, c *Call, req *kmsg.ProduceRequest) (*port
 		r.scanner.maxBatchBytes = storage.MaxBatchBytes
 	} else if errors.Is(r.refusal, storage.ErrTooLarge) {
 		// After MESSAGE_TOO_LARGE, Java would split its batches and send as much again.
-		r.refusal = Fail(kerr.RecordListTooLarge, "%s: lower the client's maximum request size", storage.Text(r.refusal))
+		r.refusal = Fail(kerr.RecordListTooLarge,
+			"%s: lower the client's maximum request size", storage.Text(r.refusal))
 	}
 	headroom := 0
 	if size > smallRequestBytes {

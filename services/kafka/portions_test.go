@@ -30,7 +30,7 @@ type entryLog []string
 
 func (l *entryLog) addTopic(name []byte) { *l = append(*l, string(name)) }
 func (l *entryLog) addBatch(partition int32, data []byte, size int) {
-	*l = append(*l, fmt.Sprint(partition, data, size))
+	*l = append(*l, fmt.Sprintf("%d %x %d", partition, data, size))
 }
 
 func TestScannerFindsTheSameEntriesWhereverAPortionEnds(t *testing.T) {
@@ -56,7 +56,8 @@ func TestScannerFindsTheSameEntriesWhereverAPortionEnds(t *testing.T) {
 		body, header := format(req, version)[prefixBytes:], kmsg.ProduceRequest{Version: version}
 		start := produceScanner{maxBatchBytes: maxBatchBytes}
 		_, size, err := start.scanHeader(body, &header)
-		if err != nil || header.Acks != -1 || header.TimeoutMillis != 7 || (header.TransactionID != nil) != (version >= 3) {
+		if err != nil || header.Acks != -1 || header.TimeoutMillis != 7 ||
+			(header.TransactionID != nil) != (version >= 3) {
 			t.Fatalf("version %d: got %+v, %v", version, header, err)
 		}
 		body = body[size:]
