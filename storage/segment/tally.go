@@ -202,7 +202,7 @@ func (t *Tally) Seek(o storage.Offset) IndexEntry {
 }
 
 // SeekTime returns where to begin reading for the first batch appended at or after at: append times
-// never fall within a range.
+// never fall within a segment.
 func (t *Tally) SeekTime(at storage.Time) IndexEntry {
 	lo, hi := 0, len(t.Index)
 	for lo < hi {
