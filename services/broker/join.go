@@ -9,6 +9,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -111,7 +112,10 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
 	}
-	b.startEarlyJob("gossip", b.members.Run)
+	b.background.Go(func() error {
+		err := jobs.RunUntilError(b.backgroundCtx, "gossip", b.members.Run)
+		return errors.Join(err, b.members.Close()) // after a panic, Run has not closed it
+	})
 	if n.keys != nil {
 		b.startEarlyJob("gossip-key-reload", func(ctx context.Context) error {
 			return n.keys.Run(ctx, b.members.SetKeys)

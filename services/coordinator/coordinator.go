@@ -17,6 +17,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"iter"
@@ -261,6 +262,17 @@ func (c *Coordinator) spawn(f func(ctx context.Context)) bool {
 	ctx := c.ctx
 	c.group.Go(ctx, func() { f(ctx) })
 	return true
+}
+
+// errPanicked makes the requests that wait for a task try again.
+var errPanicked = fmt.Errorf("%w: %w", jobs.ErrPanicked, storage.ErrUnavailable)
+
+// guard supervises work like a spawned task, even if a request has started it.
+func (c *Coordinator) guard(work func()) {
+	c.mu.Lock()
+	job := c.ctx
+	c.mu.Unlock()
+	jobs.Guard(cmp.Or(job, context.Background()), work)
 }
 
 // spawnOne is like spawn, but does nothing if a task with that name is running.

@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/locks"
-	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -36,14 +35,16 @@ const (
 // ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none,
 // and replaces one that can no longer be served.
 func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
-	ch := c.once.DoChan("head "+id.String(), panics.AsError(func() (any, error) {
+	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
 		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
 		defer cancel()
-		return c.openOrReplaceSegment(work, id)
-	}))
+		var seg *metadata.Segment
+		err := errPanicked
+		c.guard(func() { seg, err = c.openOrReplaceSegment(work, id) })
+		return seg, err
+	})
 	select {
 	case r := <-ch:
-		panics.Raise(r.Err)
 		if r.Err != nil {
 			return nil, r.Err
 		}
@@ -198,7 +199,7 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	answers := make(chan openResult, len(seg.Replicas))
 	for _, b := range seg.Replicas[1:] {
 		if !c.spawn(func(ctx context.Context) {
-			err := jobs.ErrPanicked
+			err := errPanicked
 			defer func() { answers <- openResult{b, err} }()
 			err = c.openReplica(ctx, b, o)
 		}) {

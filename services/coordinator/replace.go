@@ -7,7 +7,6 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -240,7 +239,7 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 			}
 		}
 		if !c.spawn(func(ctx context.Context) {
-			err := jobs.ErrPanicked
+			err := errPanicked
 			defer func() { over <- err }()
 			err = c.runSealProtocol(ctx, id, why, sealOptions{hook: hold})
 		}) {
@@ -270,7 +269,7 @@ func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.Range
 	over := make(chan error, len(ids))
 	for _, id := range ids {
 		if !c.spawn(func(ctx context.Context) {
-			err := jobs.ErrPanicked
+			err := errPanicked
 			defer func() { over <- err }()
 			_, err = c.ensureOpenLocally(ctx, id)
 		}) {

@@ -12,10 +12,10 @@ import (
 // addAdmission registers the instruments of memory budgets and of users.
 func (s *instrumentSet) addAdmission(reserved func() map[string]int64, users func() []gate.UserUsage) {
 	memory := s.newGauge("malachi.admission.reserved", "By", "Memory that API calls have reserved, by budget.")
-	written := s.newLabeledCounter("malachi.user.written", "By",
+	written := s.newCounter("malachi.user.written", "By",
 		"Bytes charged to a user's write rate, in the enforce mode. Users beyond 1,000 share one series.")
-	read := s.newLabeledCounter("malachi.user.read", "By", "Bytes charged to a user's read rate, in the enforce mode.")
-	throttled := s.newLabeledCounter("malachi.user.throttled", "{call}", "Calls that were refused for a limit of their user.")
+	read := s.newCounter("malachi.user.read", "By", "Bytes charged to a user's read rate, in the enforce mode.")
+	throttled := s.newCounter("malachi.user.throttled", "{call}", "Calls that were refused for a limit of their user.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		for budget, bytes := range reserved() {
 			o.ObserveInt64(memory, bytes, metric.WithAttributes(attribute.String("budget", budget)))

@@ -13,28 +13,22 @@ type Resources struct {
 	Connections, MaxConnections, Evicted, Refused int64
 }
 
-func (s *instrumentSet) newLabeledCounter(name, unit, about string) metric.Int64ObservableCounter {
-	c, err := s.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(about))
-	s.add(c, err)
-	return c
-}
-
 // addResources registers the instruments of background jobs, memory shortages and connections.
 func (s *instrumentSet) addResources(read func() Resources) {
 	if read == nil {
 		return
 	}
 	// Prometheus reserves the label "job".
-	panics := s.newLabeledCounter("malachi.job.panics", "{panic}", "Recovered panics, by background job.")
-	shortages := s.newLabeledCounter("malachi.admission.shortages", "{call}",
+	panics := s.newCounter("malachi.job.panics", "{panic}", "Recovered panics, by background job.")
+	shortages := s.newCounter("malachi.admission.shortages", "{call}",
 		"Calls that a memory budget has refused, or delayed for a second or more.")
 	open := s.newGauge("malachi.client.connections", "{connection}",
 		"Open connections of the API and the Kafka listener.")
 	limit := s.newGauge("malachi.client.connections.limit", "{connection}",
 		"Limit of client connections: half of the limit of open files.")
-	evicted := s.newLabeledCounter("malachi.client.connections.evicted", "{connection}",
+	evicted := s.newCounter("malachi.client.connections.evicted", "{connection}",
 		"Idle client connections that were closed to admit new ones.")
-	refused := s.newLabeledCounter("malachi.client.connections.refused", "{connection}",
+	refused := s.newCounter("malachi.client.connections.refused", "{connection}",
 		"New client connections that were closed at the limit, because none was idle.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		r := read()

@@ -26,20 +26,21 @@ func TestPanicsForOneTopicDoNotStopJobsForOthers(t *testing.T) {
 		}
 		next(ctx)
 	}
-	simulate(t, setup{bucket: true, interceptJob: intercept}, func(f *fixture) {
+	cluster := tiered
+	cluster.interceptJob = intercept
+	simulate(t, cluster, func(f *fixture) {
 		f.expectedErrors = []string{jobs.LogMessage}
 		f.setDefaults(&v1.PolicySettings{LocalRetentionMaxAge: maxAge(0)})
 		bad, good := f.newLedger(other, 2, ""), f.newLedger(topic, 2, "")
 		bad.writeRounds(1)
-		poisoned.Store(call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: other}).GetTopic().GetUid())
 		call(f, f.admin().RollTopic, &v1.RollTopicRequest{Topic: other})
+		poisoned.Store(call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: other}).GetTopic().GetUid())
 
 		good.writeRounds(2)
 		primary := f.findPrimary(topic)
 		f.Kill(primary)
 		good.writeRounds(2)
 		f.start(primary)
-		f.flush()
 		f.awaitEviction()
 		good.verifyAt(f)
 		if health := f.describeHealth(); !strings.Contains(health, "job upload has panicked for topic "+other) {
@@ -113,7 +114,9 @@ func TestJobsRecoverFromPanicsAtAnyPoint(t *testing.T) {
 		}
 	}
 	intercept := func(ctx context.Context, _ jobs.Task, next func(context.Context)) { next(faultyContext{ctx, strike}) }
-	simulate(t, setup{bucket: true, interceptJob: intercept}, func(f *fixture) {
+	cluster := tiered
+	cluster.interceptJob = intercept
+	simulate(t, cluster, func(f *fixture) {
 		f.expectedErrors = []string{jobs.LogMessage, "panic in a"} // a request can share a job's work
 		f.setDefaults(&v1.PolicySettings{LocalRetentionMaxAge: maxAge(0), KeyIndex: new(true)})
 		records := f.newLedger(topic, 2, "")
@@ -123,7 +126,7 @@ func TestJobsRecoverFromPanicsAtAnyPoint(t *testing.T) {
 		defer visits.Store(nil)
 		for round := range int32(3) {
 			records.writeRounds(2)
-			f.setRanges(topic, 3+round)
+			f.setRanges(topic, 4<<round)
 			victim := f.pickPrimary()
 			f.Kill(victim)
 			records.writeRounds(2)
@@ -137,9 +140,7 @@ func TestJobsRecoverFromPanicsAtAnyPoint(t *testing.T) {
 		}
 		f.Sleep(time.Minute) // the longest backoff
 		records.writeRounds(1)
-		f.flush()
 		f.awaitEviction()
-		f.auditBucket()
 		records.verifyAt(f)
 	})
 }
