@@ -58,14 +58,20 @@ func (b *Bucket) Renew(ctx context.Context) {
 	if !b.startRenewalIfDue() {
 		return
 	}
+	err, timedOut := jobs.ErrPanicked, false
+	defer func() { b.finishRenewal(err, timedOut) }()
 	ctx, cancel := context.WithTimeout(ctx, 4*b.every)
 	defer cancel()
-	err := jobs.ErrPanicked
-	jobs.Guard(ctx, func() { err = b.holder.Renew(ctx) })
+	err = b.holder.Renew(ctx)
+	timedOut = err != nil && ctx.Err() != nil
+}
+
+// finishRenewal records the result of a renewal, and allows the next one.
+func (b *Bucket) finishRenewal(err error, timedOut bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.renewing, b.err = false, err
-	b.throttled = errors.Is(err, objectstore.ErrThrottled) || b.throttled && err != nil && ctx.Err() != nil
+	b.throttled = errors.Is(err, objectstore.ErrThrottled) || (b.throttled && timedOut)
 	close(b.changed)
 	b.changed = make(chan struct{})
 }

@@ -165,14 +165,15 @@ func (b *Bucket) attemptOnce(ctx context.Context, c call, attempt func(ctx conte
 	if err := b.limit.acquire(ctx, c.op); err != nil {
 		return objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, err)
 	}
+	var err error
+	defer func() { b.limit.release(c.op, err) }()
 	w := newWatchdog(ctx, c.idleTimeout, c.idleTimeout+b.transferTimeout(c.size))
 	began := time.Now()
-	err := attempt(w.ctx, w.noteProgress)
+	err = attempt(w.ctx, w.noteProgress)
 	w.stop()
 	if b.observe != nil {
 		b.observe(c.op, err, time.Since(began))
 	}
-	b.limit.release(c.op, err)
 	return err
 }
 
