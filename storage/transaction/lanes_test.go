@@ -27,6 +27,7 @@ func TestBlockedTopicLeavesLanesForOthers(t *testing.T) {
 		}
 	}
 	expect(t, "another topic's share", s.table.CheckLaneShare(newCommit("", "other")), nil)
+	expect(t, "one more commit", s.store(*newCommit("last", "blocked")), nil)
 	expect(t, "before a delay", s.table.CheckBlocked(newCommit("", "blocked")), nil)
 
 	for r := range s.table.Unfinished("") {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -42,18 +43,23 @@ func (f *fixture) listVoters(name string) (voters []*world.Broker) {
 func TestDelayedCommitWithoutRecordsFinishes(t *testing.T) {
 	inv.Covers(t, "INV-X8")
 	skipIfShort(t)
-	simulate(t, setup{brokers: 5, configure: func(c *broker.Config) { c.Vnodes = 6 }}, func(f *fixture) {
+	simulate(t, setup{brokers: 6, configure: func(c *broker.Config) { c.Vnodes = 7 }}, func(f *fixture) {
 		const step = 500 * time.Microsecond
 		f.must(f.AwaitSettled())
+		// The shards can all have the same voters, until each chooses a replacement for one.
+		replaced := f.listVoters(staging)[0]
+		f.setState(idOf(replaced), "decommissioning")
+		f.until("the voter has left", replaced.IsRemoved)
 		var input string
 		var victims []*world.Broker
 		f.until("a shard can lose its quorum while commits are decided", func() bool {
 			input = fmt.Sprint("in", f.rng.Uint64())
-			victims = without(f.listVoters(input), f.listVoters(staging)[:2]...)
-			return len(victims) == 2
+			voters := f.listVoters(input)
+			victims = without(voters, voters[f.rng.IntN(len(voters))])
+			return len(victims) == 2 && len(without(f.listVoters(staging), victims...)) >= 2
 		})
 		f.createTopic(input, 1, "")
-		survivor := f.connectTo(without(f.Brokers(), victims...)[0])
+		survivor := f.connectTo(without(f.Running(), append(victims, replaced)...)[0])
 		transact := malachiv1connect.NewTransactionServiceClient(survivor).Transact
 		poll := malachiv1connect.NewGroupServiceClient(survivor).Poll
 		f.writeValue(input, "x", 1)
@@ -141,45 +147,49 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 		"with a named partition": {{Value: text("-"), ToPartition: new(int32(0))}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			simulate(t, setup{brokers: 1}, func(f *fixture) {
+			simulate(t, setup{}, func(f *fixture) {
 				call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1})
 				records := slices.Clone(extra)
 				for _, key := range spreadKeys(16) {
 					records = append(records, &v1.Record{Key: text(key), Value: text("x")})
 				}
 				req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic, Records: records}}}
-				f.setDefaults(&v1.PolicySettings{KeyIndex: new(true)})
 				call(f, f.Client.Transactions().Transact, req)
 				var writers sync.WaitGroup
-				for i := range 40 {
+				var added atomic.Bool
+				for i := range 8 {
 					writers.Go(func() {
 						f.Sleep(time.Duration(i) * 500 * time.Microsecond)
-						_, err := f.Client.Transactions().Transact(f.ctx, req)
-						f.checkTemporary(f.ctx, err)
+						for !added.Load() && f.ctx.Err() == nil {
+							_, err := f.Client.Transactions().Transact(f.ctx, req)
+							f.checkTemporary(f.ctx, err)
+						}
 					})
 				}
 				f.Sleep(3 * time.Millisecond)
 				f.setPartitions(2)
+				added.Store(true)
 				writers.Wait()
 				call(f, f.Client.Transactions().Transact, req)
-				for _, key := range spreadKeys(16) {
-					f.requireOnePlace(key)
-				}
+				f.requireMovedKeysLeft()
 			})
 		})
 	}
 }
 
-// requireOnePlace makes a conditional append, which is refused unless the key's records have one order.
-func (f *fixture) requireOnePlace(key string) {
+// requireMovedKeysLeft checks a topic whose only partition has been split.
+func (f *fixture) requireMovedKeysLeft() {
 	f.t.Helper()
-	b := f.connectTo(f.pickAny())
-	last := call(f, malachiv1connect.NewFetchServiceClient(b).ReadLast,
-		&v1.ReadLastRequest{Topic: topic, Count: 1, Filter: &v1.Filter{Key: text(key)}})
-	call(f, malachiv1connect.NewConditionalServiceClient(b).ProduceIf, &v1.ProduceIfRequest{
-		Topic: topic, Records: []*v1.Record{{Key: text(key), Value: text("y")}},
-		Condition: &v1.ProduceIfRequest_IfLastId{IfLastId: last.GetRecords()[0].GetId()},
-	})
+	split := int64(f.listSegments(topic, v1.Segment_SEALED)[0].GetEnd())
+	moved := map[string]bool{}
+	for _, r := range f.fetchFrom(1, 0) {
+		moved[string(r.Key)] = true
+	}
+	for _, r := range f.fetchFrom(0, split) {
+		if moved[string(r.Key)] {
+			f.t.Fatalf("key %s is at offset %d of the partition that it left at offset %d", r.Key, r.Offset, split)
+		}
+	}
 }
 
 func TestErasureWaitsOnlyForSegmentsWithItsTopic(t *testing.T) {
