@@ -158,6 +158,18 @@ func TestOversizedJoinOrAssignmentGetsAFinalError(t *testing.T) {
 	check(t, err)
 }
 
+func TestOversizedCommitGetsAFinalError(t *testing.T) {
+	t.Parallel()
+	c, _, key := startLimited(t)
+	w, _ := c.signIn(key)
+	res := w.call(&kmsg.OffsetCommitRequest{Version: 7, Group: "g", Topics: []kmsg.OffsetCommitRequestTopic{
+		{Topic: "t", Partitions: make([]kmsg.OffsetCommitRequestTopicPartition, 20_000)},
+	}})
+	code := res.(*kmsg.OffsetCommitResponse).Topics[0].Partitions[0].ErrorCode
+	wantError(t, kerr.ErrorForCode(code), kerr.InvalidCommitOffsetSize)
+	check(t, w.commit("g", "t", place{}, ""))
+}
+
 func TestBadInputSparesOtherRequests(t *testing.T) {
 	inv.Covers(t, "INV-O10")
 	t.Parallel()

@@ -30,8 +30,8 @@ type API struct {
 	Min, Max int16
 	// MaxBytes limits a request. Default 256 KiB. A higher limit needs CountOpaqueBytes.
 	MaxBytes int
-	// TooLarge is the ErrorCode of the response to a larger request. Without it, the connection is
-	// closed.
+	// TooLarge is the ErrorCode of the response to a larger request, or of each partition of a
+	// commit. Without it, the connection is closed.
 	TooLarge *kerr.Error
 	// CountOpaqueBytes validates a body, and returns how much of it costs no more than its size to
 	// decode. Such a body is pooled, so the handler must not keep parts of it.

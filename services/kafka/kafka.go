@@ -10,7 +10,7 @@
 //     order after a failure.
 //   - transactions.go coordinates transactions, staging.go takes their batches, and
 //     transactionlist.go describes them.
-//   - unsupported.go refuses the calls without a handler.
+//   - unsupported.go refuses the calls without a handler, and oversized.go those above their limit.
 //   - partitions.go resolves partitions, fetch.go reads them, offsets.go finds their offsets, and
 //     search.go searches them by time.
 //   - subscription.go finds the partitions that a fetch must read, and sessions.go keeps them

@@ -37,22 +37,6 @@ func (s *Server) findAPI(key kmsg.Key, version int16) *API {
 	return refusal
 }
 
-// refuseOversized returns a variant of the API that skips the request, and responds with TooLarge.
-func (a *API) refuseOversized() *API {
-	refusal := *a
-	refusal.inPortions = true
-	refusal.serve = func(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
-		c.Warn(ctx, "refused an oversized Kafka request",
-			"error", limitRequest(kmsg.NameForKey(req.Key()), a.MaxBytes).Exceeded(c.size))
-		c.failure = a.TooLarge
-		reflect.ValueOf(res).Elem().FieldByName("ErrorCode").SetInt(int64(a.TooLarge.Code))
-		c.conn.setReadTimeout(bodyTimeout)
-		_, err := c.conn.in.Discard(c.size)
-		return err
-	}
-	return &refusal
-}
-
 // refuseCall responds with UNSUPPORTED_VERSION wherever the response has an error code.
 func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
 	key := kmsg.Key(req.Key())
