@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
@@ -89,6 +90,34 @@ func TestBatchesFromOtherBrokersCountAgainstTheBudget(t *testing.T) {
 	b.memory = ticket.BeginPage(topic.UID)
 	b.reset(t.Context())
 	if _, err := s.readRanges(t.Context(), topic, &at, b); !errors.Is(err, storage.ErrOverloaded) {
+		t.Errorf("a read without memory returned %v", err)
+	}
+}
+
+// starvedSink lacks the memory to take any batch.
+type starvedSink struct {
+	wholeBatches
+	ticket *admission.Ticket
+}
+
+func (s *starvedSink) Add(*reader.Batch, uint32) (Taken, error) {
+	s.ticket.ReserveResponse(1 << 30)
+	return Taken{}, storage.ErrOverloaded
+}
+
+func TestDiscardedPageIsNotTraced(t *testing.T) {
+	f := newFakes(t)
+	f.add(t, 2)
+	f.committed, f.written = 2, 2
+	s, ticket := f.service(), (&fakecluster.Caller{Grants: mayRead}).Ticket(t)
+	s.deps.Trace = func(storage.TopicUID, []byte, time.Time) { t.Error("a released buffer was traced") }
+	topic, at, err := s.ResolveStart(t.Context(), "t", "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sink := &starvedSink{ticket: ticket}
+	_, _, err = s.ReadRange(t.Context(), ticket, topic, at.Positions[0], Options{MaxBytes: 1 << 20}, sink)
+	if !errors.Is(err, storage.ErrOverloaded) {
 		t.Errorf("a read without memory returned %v", err)
 	}
 }

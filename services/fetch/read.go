@@ -610,10 +610,10 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storag
 	if b.scanner != nil {
 		return b.scanBatch(e, skip, p)
 	}
-	if b.first == nil {
+	taken, err := b.sink.Add(e, skip)
+	if b.first == nil && taken.Records > 0 { // awaitMemory frees the batches of an empty page
 		b.first = e.Data
 	}
-	taken, err := b.sink.Add(e, skip)
 	b.records, b.bytes, b.scanned = b.records+int(taken.Records), b.bytes+taken.Bytes, b.scanned+taken.Scanned
 	if taken.Offsets > 0 {
 		p.Offset, b.moved = h.Base+storage.Offset(skip+taken.Offsets), true
