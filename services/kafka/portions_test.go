@@ -221,3 +221,16 @@ func TestDrainFinishesAPartlyStoredRequest(t *testing.T) {
 		p.wantCodes(t, request[9e6:], make([]int16, 18))
 	})
 }
+
+func TestSlowRequestWithoutAcksIsStoredWhole(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, primary := newSlowServer(t, maxProduceTimeout/2)
+		batches := slices.Repeat([]kmsg.ProduceRequestTopicPartition{{Records: largeBatch(1, false)}}, 17)
+		play(t, s, format(&kmsg.ProduceRequest{
+			TimeoutMillis: 30_000, Topics: []kmsg.ProduceRequestTopic{{Topic: "t", Partitions: batches}},
+		}, 8))
+		if n := int(primary.stored.Load()); n != len(batches) {
+			t.Errorf("%d of %d batches are stored", n, len(batches))
+		}
+	})
+}

@@ -160,7 +160,8 @@ func (p *produceCall) runStep(ctx context.Context, step func(context.Context)) {
 	if p.conn.library == franzGo {
 		patience = franzGoPatience
 	}
-	if p.busy >= patience || p.decoded > maxDecodedBytes {
+	isLate := p.busy >= patience && !p.silent // without acks, a refused batch is never sent again
+	if isLate || p.decoded > maxDecodedBytes {
 		p.refusal = cmp.Or(p.refusal, errLongRequest)
 	}
 }
