@@ -51,7 +51,12 @@ func TestExpiryIsWhenVerificationFirstFails(t *testing.T) {
 		"renewed client CA": {nil, ca.pem(), slices.Concat(otherShort, other.pem()), farOff, "broker"},
 	} {
 		s := mustOpen(t, Files{
-			Cert: write(slices.Concat(leaf, c.issuers)), Key: write(key), CA: write(c.roots), ClientCA: write(c.clients),
+			Cert: write(
+				slices.Concat(leaf, c.issuers),
+			),
+			Key:      write(key),
+			CA:       write(c.roots),
+			ClientCA: write(c.clients),
 		}, Deps{})
 		if !s.NotAfter().Equal(c.end) || !strings.Contains(s.FirstToExpire(), c.kind) {
 			t.Errorf("%s: %s expires on %v", name, s.FirstToExpire(), s.NotAfter())

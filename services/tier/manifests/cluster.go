@@ -90,7 +90,11 @@ func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
 	st := s.topics.CachedState()
 	for _, url := range s.otherBuckets(st) {
 		at := st.Place(url)
-		last, want := s.syncer.others[at], clusterState{st.PolicyVersion, st.Access.Mode() == access.Enforce, time.Now()}
+		last, want := s.syncer.others[at], clusterState{
+			st.PolicyVersion,
+			st.Access.Mode() == access.Enforce,
+			time.Now(),
+		}
 		isCurrent := last.version == want.version && last.enforced == want.enforced && s.isRecent(last.at)
 		if isCurrent || !s.topics.LeadsCluster() || s.checkAvailable(ctx, at) != nil {
 			continue
