@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
@@ -119,5 +120,35 @@ func TestDiscardedPageIsNotTraced(t *testing.T) {
 	_, _, err = s.ReadRange(t.Context(), ticket, topic, at.Positions[0], Options{MaxBytes: 1 << 20}, sink)
 	if !errors.Is(err, storage.ErrOverloaded) {
 		t.Errorf("a read without memory returned %v", err)
+	}
+}
+
+func TestPageWithRecordsKeepsItsBuffersInAShortage(t *testing.T) {
+	controller := admission.New(admission.Config{}, admission.Deps{})
+	_, ticket, err := controller.Admit(t.Context(), admission.Call{Limit: storage.LimitRequest, ResponseCost: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	b := &pageBuilder{memory: ticket.BeginPage(storage.TopicUID{1}), records: 1}
+	ticket.Scratch(100)
+	ticket.ReserveResponse(1 << 30)
+	if b.awaitMemory(t.Context(), storage.ErrOverloaded) || controller.Reserved()["responses"] != 100 {
+		t.Error("the page was discarded")
+	}
+}
+
+func TestShrunkenPageDoesNotReferToItsBatch(t *testing.T) {
+	f := newFakes(t)
+	f.add(t, 1)
+	req := &request{Options: Options{MaxBytes: 1 << 20}, encoding: v1.Encoding_DATA, records: 10}
+	page := &protoPage{req: req, ticket: admission.Internal()}
+	page.Reset(time.Time{})
+	page.shrink(1 << 10)
+	if _, err := page.Add(&f.batches[0], 0); err != nil {
+		t.Fatal(err)
+	}
+	clear(f.batches[0].Data)
+	if value := page.out.GetRecords()[0].GetValue().GetData(); string(value) != "0" {
+		t.Errorf("after its buffer was reused, the record has the value %q", value)
 	}
 }

@@ -6,10 +6,13 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -244,4 +247,21 @@ func TestOverlappingRequestsKeepTheirOrder(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { run(&manualPrimary{t: t}) })
 		})
 	}
+}
+
+func TestConnectionIsNotIdleDuringAnOverlappedRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newSlowServer(t, time.Second)
+		var isIdle atomic.Bool
+		s.deps.SetIdle = func(_ net.Conn, now bool) { isIdle.Store(now) }
+		p := dialPipe(t, s)
+		p.Write(format(produceRequests(1, 1)[0], 8))
+		synctest.Wait()
+		during := isIdle.Load()
+		p.readResponse()
+		synctest.Wait()
+		if during || !isIdle.Load() {
+			t.Errorf("idle during the request: %t, and after it: %t", during, isIdle.Load())
+		}
+	})
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // Connections above the limit are closed immediately, until another client disconnects.
@@ -89,6 +90,25 @@ func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
 	}
 	if open := listener.Stats().Open; open != 2 {
 		t.Errorf("%d connections are open, want 2", open)
+	}
+}
+
+func TestIdleTLSConnectionsGiveWay(t *testing.T) {
+	for _, useHTTP2 := range []bool{false, true} {
+		server := httptest.NewUnstartedServer(http.NotFoundHandler())
+		server.Listener = &Listener{Listener: server.Listener, Limit: 1, Log: slog.New(slog.DiscardHandler)}
+		server.Config.ConnState = TrackHTTP
+		server.EnableHTTP2 = useHTTP2
+		server.StartTLS()
+		defer server.Close()
+		for range 3 {
+			caller := &http.Client{Transport: server.Client().Transport.(*http.Transport).Clone()}
+			defer caller.CloseIdleConnections()
+			testwait.NoError(t, "a new client is served", func() error {
+				_, err := caller.Head(server.URL)
+				return err
+			})
+		}
 	}
 }
 
