@@ -87,7 +87,8 @@ func (s *Service) dueChanges(
 	silent, who := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
 		for _, g := range seen.groups.listLed() {
 			jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
-				if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
+				if seen.arranged[g.Group] != g.Topic &&
+					group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
 					add(g, group.Change{Kind: group.Arrange})
 				} else {
 					arranged[g.Group] = g.Topic
