@@ -86,8 +86,8 @@ func (g *Guard) Fault() string {
 	return tiering.ClockFault(v)
 }
 
-// AgreedTime returns the time on which the clocks of most brokers agree, even if this broker's clock
-// is wrong. It reports false if there is no such majority.
+// AgreedTime returns the time on which the clocks of most brokers agree, even if this broker's
+// clock is wrong. It reports false if there is no such majority.
 func (g *Guard) AgreedTime() (time.Time, bool) {
 	brokers := g.deps.Brokers()
 	if brokers <= 1 {

@@ -113,7 +113,8 @@ func (s *Service) measureAllLags(
 			undated = append(undated, g)
 		}
 	}
-	// The counts must not wait for a slow replica. The first round has no recent ages to go with them.
+	// The counts must not wait for a slow replica. The first round has no recent ages to go with
+	// them.
 	if len(undated) > 0 && s.lags.latest.Load() != nil {
 		s.publishLags(ctx, all)
 	}

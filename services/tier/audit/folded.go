@@ -178,9 +178,9 @@ func (s *Service) FindMissingPage(ctx context.Context, t *metadata.Topic) error 
 	return first
 }
 
-// FindMissingFolded returns folded segments of a topic whose objects are missing. Checking all would
-// take as long as the history is, so it checks those that an audit has reported, and the oldest one,
-// which a lifecycle rule removes first. Errors: those of buckets.Buckets.Page.
+// FindMissingFolded returns folded segments of a topic whose objects are missing. Checking all
+// would take as long as the history is, so it checks those that an audit has reported, and the
+// oldest one, which a lifecycle rule removes first. Errors: those of buckets.Buckets.Page.
 func (s *Service) FindMissingFolded(ctx context.Context, t *metadata.Topic) (missing []*metadata.Segment, _ error) {
 	oldest, err := s.findOldestFolded(ctx, t)
 	if err != nil || oldest == nil {

@@ -79,8 +79,8 @@ func (bs *Buckets) statusLocked() (out []Status) {
 	return out
 }
 
-// ClusterError marks an error of the metadata or of a local disk. An upload that fails with it backs
-// off, but the bucket is not reported as failing.
+// ClusterError marks an error of the metadata or of a local disk. An upload that fails with it
+// backs off, but the bucket is not reported as failing.
 type ClusterError struct{ Err error }
 
 func (e ClusterError) Error() string { return e.Err.Error() }
