@@ -45,6 +45,9 @@ func (s *Service) fetchPage(
 	return page.out, err
 }
 
+// maxPagesPerBatch limits how far pages shrink, because each of them decodes its whole batch.
+const maxPagesPerBatch = 32
+
 // protoPage is the Sink that builds a FetchResponse.
 type protoPage struct {
 	req      *request
@@ -142,6 +145,7 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 	if p.takesWhole(h) {
 		return p.addWhole(h, e.Data, skip, min(h.Stored(), h.Records-skip))
 	}
+	p.maxBytes = min(max(p.maxBytes, int(h.PlainBytes)/maxPagesPerBatch), p.req.MaxBytes)
 	if plain := int(h.PlainBytes); h.Codec != batch.CodecNone {
 		if ok, err := p.reserve(plain + p.ticket.CostOf(min(plain, p.maxBytes-p.bytes))); !ok {
 			return taken, err
@@ -154,13 +158,13 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 	// A client does not pay for the repeated decoding that a shrunken page causes.
 	taken.Scanned = int(h.PlainBytes) * p.maxBytes / p.req.MaxBytes
 	from := h.Base + storage.Offset(skip)
-	var m filter.Match
+	var m, kept filter.Match
 	for d.Next(&m.Record) {
 		if m.Offset = d.Offset(); m.Offset < from {
 			continue
 		}
 		m.ID, m.AppendTime = d.ID(&m.Record), d.AppendTime()
-		kept := m
+		kept = m
 		if p.copiesRecords() {
 			kept.Record = *m.Clone()
 		}
