@@ -1,5 +1,5 @@
-// Package diskspace runs the rules of package storage/space in a broker. It measures the local disk,
-// and gets the reports of other brokers with their health probes.
+// Package diskspace runs the rules of package storage/space in a broker. It measures the local
+// disk, and gets the reports of other brokers with their health probes.
 //
 // Run is its only goroutine, and no other method does I/O. Nothing is stored.
 package diskspace
@@ -24,8 +24,8 @@ import (
 const (
 	// The disk is measured every interval, or every shortInterval while it is nearly short.
 	interval, shortInterval = time.Second, 100 * time.Millisecond
-	// preallocationShare is the part of the room by which a segment's file may grow at once, so that
-	// the unused ends of many files do not take what is promised.
+	// preallocationShare is the part of the room by which a segment's file may grow at once, so
+	// that the unused ends of many files do not take what is promised.
 	preallocationShare = 256
 )
 

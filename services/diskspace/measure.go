@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	// promiseDelay is how long other brokers can take to stop staging, and to commit what they have.
+	// promiseDelay is how long other brokers can take to stop staging, and to commit what they
+	// have.
 	promiseDelay = 3 * time.Second
 	// minSealedBytes is the size from which a staging segment is sealed early to free its space.
 	minSealedBytes = 1 << 20

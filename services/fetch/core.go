@@ -16,8 +16,8 @@ import (
 
 // Options says how to read one page.
 type Options struct {
-	// MaxBytes is about how much to read. A page has at least one batch. While memory is short, it can
-	// be much smaller than MaxBytes.
+	// MaxBytes is about how much to read. A page has at least one batch. While memory is short, it
+	// can be much smaller than MaxBytes.
 	MaxBytes int
 	// Wait is how long to wait for a first record.
 	Wait time.Duration

@@ -83,7 +83,8 @@ type Deps struct {
 	// Observe is called for each request, with the name of its first error code.
 	Observe func(api, code string, took time.Duration)
 	Logger  *slog.Logger
-	// SetIdle, if not nil, learns whether a connection has no request in progress. It must not block.
+	// SetIdle, if not nil, learns whether a connection has no request in progress. It must not
+	// block.
 	SetIdle func(c net.Conn, isIdle bool)
 }
 

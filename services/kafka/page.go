@@ -21,8 +21,8 @@ type page struct {
 	maxBytes int
 	// room is what the response can still take.
 	room int
-	// leads means that the response has no records yet. As in Kafka, the page's first batch may then
-	// exceed maxBytes, and its first record may exceed room, or it would block its partition.
+	// leads means that the response has no records yet. As in Kafka, the page's first batch may
+	// then exceed maxBytes, and its first record may exceed room, or it would block its partition.
 	leads bool
 	// format says how the batches will be converted. Add sets its MaxBytes if it must cut one.
 	format records.Format

@@ -26,8 +26,8 @@ const (
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
 	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
-	// franzGoPatience is half the time in which franz-go must have sent a request. It would otherwise
-	// send all of it again, and might never get further on a slow cluster.
+	// franzGoPatience is half the time in which franz-go must have sent a request. It would
+	// otherwise send all of it again, and might never get further on a slow cluster.
 	franzGoPatience = 5 * time.Second
 	// A write waits up to failoverWait for a blocked partition. If that fails, no write waits for
 	// it during blockedMemory, because each wait delays the other partitions of its connection.

@@ -25,8 +25,8 @@ type OwnBatch struct {
 }
 
 // AppendOwn stores batches in any order, and returns the result of each. It waits for failovers
-// until ctx ends. It checks only the disk space for staged batches, and never follows a topic's name
-// to another topic.
+// until ctx ends. It checks only the disk space for staged batches, and never follows a topic's
+// name to another topic.
 //
 // order may be nil. Otherwise all batches are for one range, and it treats them as one.
 func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order) []Result {
@@ -107,7 +107,8 @@ func (s *Service) Divide(
 		return nil, "", err
 	}
 	// Records that are routed at the publication follow their keys into partitions that are added
-	// meanwhile. A tombstone cannot, because it must reach the partitions that have the key's values.
+	// meanwhile. A tombstone cannot, because it must reach the partitions that have the key's
+	// values.
 	deletes := slices.ContainsFunc(parsed, func(r batch.Record) bool { return isKeyedTombstone(&r) })
 	pins := req.pinsRecords(t) || (deletes && t.Partitions.Count > 0)
 	builders, keyless, one := map[int32]*batch.Builder{}, s.chooseKeyless(t, ticket.Zone()), []int32{transaction.ByKey}

@@ -53,8 +53,8 @@ func (d *drain) await(ctx context.Context) error {
 	}
 }
 
-// sealRemains reports whether the earlier segments can still have batches for the topic, and asks to
-// seal those that are open.
+// sealRemains reports whether the earlier segments can still have batches for the topic, and asks
+// to seal those that are open.
 func (d *drain) sealRemains(ctx context.Context, t *metadata.Topic) (remains bool) {
 	table := d.s.cp.CachedTransactions()
 	for _, was := range d.before.Ranges() {

@@ -24,8 +24,8 @@ func (s *Service) GuardLayout(ctx context.Context, t *metadata.Topic, add func(c
 		int32(t.Partitions.Count), func() error { return add(ctx) })
 }
 
-// checkLayout returns nil if a topic keeps the partitions of placedBy until a stored transaction has
-// ended. Errors: transaction.ErrLayoutChanging, and those of reading the metadata.
+// checkLayout returns nil if a topic keeps the partitions of placedBy until a stored transaction
+// has ended. Errors: transaction.ErrLayoutChanging, and those of reading the metadata.
 func (s *Service) checkLayout(ctx context.Context, placedBy *metadata.Topic) error {
 	table, err := s.cp.ReadTransactions(ctx)
 	if err != nil {

@@ -71,7 +71,8 @@ func (s *Service) CheckRoom(r *transaction.Record) error {
 	return nil
 }
 
-// findHeldRange returns the range that has the batches of a transaction, or nil. staging may be nil.
+// findHeldRange returns the range that has the batches of a transaction, or nil. staging may be
+// nil.
 func findHeldRange(staging *metadata.Topic, r *transaction.Record) *metadata.Range {
 	if staging == nil || !r.HoldsSpan() {
 		return nil

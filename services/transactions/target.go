@@ -36,7 +36,8 @@ func (s *Service) checkSpace(target transaction.Target) error {
 	return nil // the publication skips a deleted topic
 }
 
-// listRanges returns the ranges of some partitions, or else all: keys are routed at the publication.
+// listRanges returns the ranges of some partitions, or else all: keys are routed at the
+// publication.
 func listRanges(t *metadata.Topic, partitions []int32) (ranges []*metadata.Range) {
 	if len(partitions) == 0 {
 		return t.Owners()

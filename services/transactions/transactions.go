@@ -42,8 +42,8 @@ const (
 	DefaultMaxBytes   = 2 << 30
 )
 
-// maxDeciding limits the commits that a broker proposes at a time. The table does not show them yet,
-// so a topic can exceed its share of the lanes by that many.
+// maxDeciding limits the commits that a broker proposes at a time. The table does not show them
+// yet, so a topic can exceed its share of the lanes by that many.
 const maxDeciding = 32
 
 // Config holds the settings of a Service. Zero values stand for the defaults.
@@ -179,8 +179,8 @@ func (e env) decide(ctx context.Context, expect uint64, next transaction.Record)
 		return transaction.ErrNoLane
 	}
 	table := e.CachedTable()
-	// A Kafka transaction is refused earlier, at its batches. Once those are acknowledged, a timeout
-	// would lose the records of a sink.
+	// A Kafka transaction is refused earlier, at its batches. Once those are acknowledged, a
+	// timeout would lose the records of a sink.
 	if next.Native {
 		if err := table.CheckBlocked(&next); err != nil {
 			return err

@@ -31,8 +31,8 @@ const (
 	// shareFactor is how many times more room must stay than a stalled topic has taken. So half as
 	// many busy topics leave the room that the transactions of quiet topics need.
 	shareFactor = 8
-	// maxWriters limits the brokers that are assumed to write alike. In a large cluster, a disk gets
-	// much more from its own broker than from any other.
+	// maxWriters limits the brokers that are assumed to write alike. In a large cluster, a disk
+	// gets much more from its own broker than from any other.
 	maxWriters = 4
 	// maxFilling limits Report.Filling. A broker still refuses the other topics itself.
 	maxFilling = 256
@@ -107,7 +107,8 @@ type Write struct {
 	Topic    storage.TopicUID
 	Replicas []storage.BrokerID
 	Quorum   int
-	// Stalled means that the topic's bucket fails, or that segments are waiting for their upload to it.
+	// Stalled means that the topic's bucket fails, or that segments are waiting for their upload to
+	// it.
 	Stalled bool
 }
 
@@ -232,8 +233,8 @@ func (l *Ledger) IsAnyNearlyShort() bool {
 	return false
 }
 
-// ListFilling returns the topics that have taken their share of a disk through this broker. It omits
-// those that other brokers report, so that a refusal cannot circulate.
+// ListFilling returns the topics that have taken their share of a disk through this broker. It
+// omits those that other brokers report, so that a refusal cannot circulate.
 func (l *Ledger) ListFilling() (topics []storage.TopicUID) {
 	for _, d := range l.disks {
 		for topic := range d.taken {

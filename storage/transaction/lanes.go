@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// A commit keeps its lane while one of its topics is blocked. The rules in this file leave lanes for
-// the other topics (INV-L2). Brokers apply them before they propose a commit, so they need no
+// A commit keeps its lane while one of its topics is blocked. The rules in this file leave lanes
+// for the other topics (INV-L2). Brokers apply them before they propose a commit, so they need no
 // feature level, and a stale table only delays a transaction.
 
 const (

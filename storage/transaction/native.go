@@ -24,8 +24,8 @@ type Plan struct {
 	// Targets and the topics of Positions must have their roles already.
 	Targets   []Target
 	Positions []Position
-	// Check is the linearizable check that the member may commit the positions, and that the records
-	// are placed correctly. It may be nil if there are no positions.
+	// Check is the linearizable check that the member may commit the positions, and that the
+	// records are placed correctly. It may be nil if there are no positions.
 	Check func(context.Context) error
 	// Stage stores the batches with NativeOptions, and returns their span. It may be called again
 	// with another attempt.

@@ -137,7 +137,8 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 				} else if started -= j.seg.Object.Bytes; !errors.Is(err, storage.ErrConflict) {
 					why = err
 					// One bad object does not affect the others.
-					failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, jobs.ErrPanicked)
+					failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) &&
+						!errors.Is(err, jobs.ErrPanicked)
 				}
 				return nil
 			}
