@@ -78,7 +78,7 @@ func RunUntilError(ctx context.Context, name string, loop func(context.Context) 
 
 // Try does the current job's work on a subject, and reports whether work has returned. After a
 // panic, it skips that subject until its backoff ends. In both cases the caller must try again
-// later, and must not use partial results to justify a deletion.
+// later, and must not use partial results to justify a deletion or to report success.
 func Try(ctx context.Context, subject Subject, work func()) bool {
 	current := findScope(ctx)
 	s := current.supervisor

@@ -165,7 +165,7 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool, resume 
 		return Report{}, err
 	}
 	o.Resume = resume
-	return sweepBucket(ctx, b, o)
+	return sweepBucket(ctx, b, confinePanics(ctx, o))
 }
 
 func (s *Service) prepareSweep(
@@ -191,7 +191,7 @@ func (s *Service) prepareSweep(
 	}
 	folded := &foldedObjects{read: s.buckets.Page}
 	judge := func(n tiering.Name) verdict {
-		v := tryClassify(ctx, n.Segment.Range.Topic, func() verdict { return s.classifyObject(ctx, n, folded) })
+		v := s.classifyObject(ctx, n, folded)
 		if lent.hasObject(n) {
 			return verdict{Live: true, Lent: !v.Live}
 		}
@@ -201,22 +201,35 @@ func (s *Service) prepareSweep(
 		if lent.hasPage(r, ref) {
 			return verdict{Live: true}
 		}
-		return tryClassify(ctx, r.Topic, func() verdict { return s.classifyPage(r, ref) })
-	}
-	judgeRun := func(n tiering.RunName) verdict {
-		return tryClassify(ctx, n.Range.Topic, func() verdict { return s.classifyRun(n) })
+		return s.classifyPage(r, ref)
 	}
 	return b, options{
 		Cluster:       s.buckets.Cluster,
 		Classify:      judge,
 		ClassifyPage:  judgePage,
-		ClassifyRun:   judgeRun,
+		ClassifyRun:   s.classifyRun,
 		ClassifyTopic: s.classifyTopic,
 		Grace:         s.cfg.Grace,
 		Now:           time.Now(),
 		DryRun:        dryRun,
 		WriteManifest: func(t *metadata.Topic) error { return s.deps.WriteManifest(ctx, url, t) },
 	}, nil
+}
+
+// confinePanics lets a sweep continue with the other topics after a panic. A purge must not use it,
+// because its success means that no obsolete object remains (INV-K4).
+func confinePanics(ctx context.Context, o options) options {
+	confined := o
+	confined.Classify = func(n tiering.Name) verdict {
+		return tryClassify(ctx, n.Segment.Range.Topic, func() verdict { return o.Classify(n) })
+	}
+	confined.ClassifyPage = func(r storage.RangeID, ref page.Ref) verdict {
+		return tryClassify(ctx, r.Topic, func() verdict { return o.ClassifyPage(r, ref) })
+	}
+	confined.ClassifyRun = func(n tiering.RunName) verdict {
+		return tryClassify(ctx, n.Range.Topic, func() verdict { return o.ClassifyRun(n) })
+	}
+	return confined
 }
 
 // tryClassify keeps the objects of a topic that causes a panic.
