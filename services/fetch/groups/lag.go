@@ -69,6 +69,7 @@ func (s *Service) Lags() []Lag {
 
 // RunLagLoop measures lags periodically while Lags is being called, until ctx is done.
 func (s *Service) RunLagLoop(ctx context.Context) {
+	defer s.lags.latest.Store(nil) // or a recurring panic would freeze the metrics
 	seen := map[metadata.GroupID]*lagReport{}
 	due := time.NewTimer(lagInterval)
 	defer due.Stop()

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -201,4 +202,19 @@ func TestAgeOfEvictedRecordsComesFromTheMetadata(t *testing.T) {
 	if lag.needsRead() || lag.chooseOldest().UnixNano() != 77 {
 		t.Errorf("%+v", lag)
 	}
+}
+
+func TestLagsDoNotFreezeAfterAPanic(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, s := newCluster(t, 1)
+		s.lags.latest.Store(&[]Lag{{"orders", "bills", 0, 0, 0}})
+		s.Lags()
+		s.deps.Records = nil // causes the panic
+		if panics.Catch(func() { s.RunLagLoop(t.Context()) }) == nil {
+			t.Fatal("the loop has not panicked")
+		}
+		if got := s.Lags(); got != nil {
+			t.Errorf("outdated lags are still reported: %+v", got)
+		}
+	})
 }

@@ -267,8 +267,8 @@ func (s *Service) uploadOne(
 		return false
 	}
 	if err == nil {
+		defer done()
 		err = s.uploadAndRecord(ctx, b, t, seg, p, source{file: file, size: size})
-		done()
 	} else {
 		err = buckets.ClusterError{Err: err}
 	}
