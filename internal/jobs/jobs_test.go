@@ -110,3 +110,16 @@ func TestSomePanicsAreNotRecovered(t *testing.T) {
 		}
 	}
 }
+
+func TestGuardedWorkIsNotSkippedDuringABackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newSupervisor(jobs.Config{})
+		ctx := s.Attach(t.Context())
+		if jobs.Guard(ctx, hitBug) {
+			t.Error("work that panicked is reported as done")
+		}
+		if !jobs.Guard(ctx, func() {}) {
+			t.Error("the next work was skipped")
+		}
+	})
+}

@@ -46,6 +46,7 @@ func TestOnlyAMajorityAgreesOnTheTime(t *testing.T) {
 		"a peer is offline":     {3, []time.Duration{0}, 0, true},
 		"no peer is known":      {3, nil, 0, false},
 		"two disagree":          {3, []time.Duration{day}, 0, false},
+		"only half agree":       {4, []time.Duration{0, day, day}, 0, false},
 		"a minority agrees":     {5, []time.Duration{0}, 0, false},
 	} {
 		if got, agreed := findAgreedOffset(c.brokers, c.skews); agreed != c.agreed || (agreed && got != c.want) {
