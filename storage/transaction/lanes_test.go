@@ -69,3 +69,24 @@ func TestNativeBatchOfAnEndedTransactionCanBeForAnyTopic(t *testing.T) {
 		t.Error("a batch is attributed to the wrong topics")
 	}
 }
+
+func TestLayoutLockOutlastsAnAdditionInDoubt(t *testing.T) {
+	inv.Covers(t, "INV-X3")
+	for failure, want := range map[error]error{
+		storage.ErrOutcomeUnknown: ErrLayoutChanging,
+		storage.ErrUnavailable:    ErrLayoutChanging,
+		storage.ErrTooLarge:       nil,
+	} {
+		s, c := newShard()
+		topic := Target{Topic: storage.TopicUID{1}}
+		expect(t, "the addition", c.WithLayoutLock(t.Context(), topic, 1, func() error { return failure }), failure)
+		expect(t, "after "+failure.Error(), s.table.CheckLayoutUnlocked(topic.Topic), want)
+	}
+}
+
+func TestChangelogBarrierSelectsRecordsRoutedByKey(t *testing.T) {
+	inv.Covers(t, "INV-X6")
+	if !OnChangelog(storage.TopicUID{}, 3)(newCommit("native", "changelog")) {
+		t.Error("the barrier does not wait for a commit that can reach any partition")
+	}
+}

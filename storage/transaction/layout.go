@@ -2,6 +2,7 @@ package transaction
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -27,7 +28,12 @@ var ErrLayoutChanging = fmt.Errorf("the topic is getting more partitions: retry:
 // number is count. ctx must end within NativeTimeoutMS. Errors: ErrBusy, and those of add.
 func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int32, add func() error) error {
 	id, who := fmt.Sprintf("%s%x", lockPrefix, c.Random()), newIdentity(c.Random())
-	defer c.Detach(func(ctx context.Context) { c.abandon(ctx, id, who, 0) })
+	inDoubt := false // the partition can still be added, so the lock stays until its timeout
+	defer func() {
+		if !inDoubt {
+			c.Detach(func(ctx context.Context) { c.abandon(ctx, id, who, 0) })
+		}
+	}()
 	take := func(r Record) (Record, error) {
 		r.Native, r.Identity, r.State, r.TimeoutMS = true, who, Open, NativeTimeoutMS
 		r.Unfinished = Unfinished{Began: c.Now(), Targets: []Target{{Topic: topic.Topic, Name: topic.Name}}}
@@ -45,7 +51,10 @@ func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int
 	if err != nil {
 		return err
 	}
-	return add()
+	err = add()
+	isInterrupted := err != nil && ctx.Err() != nil
+	inDoubt = isInterrupted || errors.Is(err, storage.ErrOutcomeUnknown) || errors.Is(err, storage.ErrUnavailable)
+	return err
 }
 
 // CheckLayoutUnlocked returns ErrLayoutChanging if a topic has a lock. The table must reflect the

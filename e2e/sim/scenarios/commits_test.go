@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kversion"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -163,6 +164,9 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 						for !added.Load() && f.ctx.Err() == nil {
 							_, err := f.Client.Transactions().Transact(f.ctx, req)
 							f.checkTemporary(f.ctx, err)
+							if err != nil && client.AsError("", err).OutcomeUnknown {
+								f.t.Errorf("a refused transaction has an unknown outcome: %v", err)
+							}
 						}
 					})
 				}
