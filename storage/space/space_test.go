@@ -128,3 +128,41 @@ func TestStagingNeedsRoomOnAQuorum(t *testing.T) {
 		}
 	}
 }
+
+func TestRefusalOfAnotherBrokerLastsAsLongAsItsReport(t *testing.T) {
+	var l Ledger
+	w := Write{Kind: Plain, Topic: busy}
+	l.Observe(1, Report{Filling: []storage.TopicUID{busy}})
+	if err := l.Admit(w); !errors.Is(err, ErrFilling) {
+		t.Errorf("the reported topic got %v", err)
+	}
+	l.Observe(1, Report{})
+	if err := l.Admit(w); err != nil {
+		t.Errorf("after the next report, it got %v", err)
+	}
+}
+
+func TestTopicGetsANewShareInEachShortage(t *testing.T) {
+	var l Ledger
+	for shortage := range 2 {
+		l.Observe(0, Report{Free: 2 * reserve, Reserve: reserve})
+		if err := l.Admit(Write{Kind: Plain, Bytes: reserve / 2, Replicas: brokers, Stalled: true}); err != nil {
+			t.Errorf("the first write of shortage %d got %v", shortage, err)
+		}
+		l.Observe(0, Report{Free: 9 * reserve, Reserve: reserve})
+	}
+}
+
+// A refusal of Check ends a Kafka transaction, so an estimate must not cause it.
+func TestCheckIgnoresEstimates(t *testing.T) {
+	var l Ledger
+	l.Observe(0, Report{Free: 3 * reserve, Reserve: reserve})
+	w := Write{Kind: Staged, Bytes: reserve, Replicas: brokers[:1], Quorum: 1}
+	first, second := l.Admit(w), l.Admit(w)
+	if first != nil || !errors.Is(second, ErrPromised) {
+		t.Fatalf("the writes got %v and %v", first, second)
+	}
+	if err := l.Check(w); err != nil {
+		t.Errorf("the check got %v", err)
+	}
+}
