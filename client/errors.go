@@ -41,7 +41,8 @@ var (
 	ErrUnavailable = storage.ErrUnavailable
 	// ErrOverloaded: the cluster is at its limit of concurrent work, or the user at a rate limit.
 	ErrOverloaded = storage.ErrOverloaded
-	// ErrDiskFull: no eligible broker has free disk space.
+	// ErrDiskFull: no eligible broker has free disk space, or the rest is reserved for staged
+	// transactions or for other topics.
 	ErrDiskFull = storage.ErrDiskFull
 	// ErrCorrupt: stored data fails verification.
 	ErrCorrupt = storage.ErrCorrupt

@@ -146,7 +146,9 @@ const (
 	Reason_STALE_ROUTE Reason = 42
 	// The broker is at capacity. Back off and retry.
 	Reason_OVERLOADED Reason = 43
-	// No eligible broker has free disk space. Add space or shorten retention. Reads continue.
+	// No eligible broker has free disk space, the rest is reserved for staged transactions, or the
+	// topic is filling the disks while its uploads are stalled. The message names the cause. Add
+	// space, shorten retention, end open transactions, or repair the bucket. Reads continue.
 	Reason_DISK_FULL Reason = 44
 	// The broker's disk has failed, and its ranges are failing over. See its log.
 	Reason_STORAGE_FAILED Reason = 45

@@ -592,7 +592,9 @@ class Reason(Enum):
             OVERLOADED = 43
             ```
         DISK_FULL:
-            No eligible broker has free disk space. Add space or shorten retention. Reads continue.
+            No eligible broker has free disk space, the rest is reserved for staged transactions, or the
+            topic is filling the disks while its uploads are stalled. The message names the cause. Add
+            space, shorten retention, end open transactions, or repair the bucket. Reads continue.
 
             ```proto
             DISK_FULL = 44

@@ -551,7 +551,9 @@ export enum Reason {
   OVERLOADED = 43,
 
   /**
-   * No eligible broker has free disk space. Add space or shorten retention. Reads continue.
+   * No eligible broker has free disk space, the rest is reserved for staged transactions, or the
+   * topic is filling the disks while its uploads are stalled. The message names the cause. Add
+   * space, shorten retention, end open transactions, or repair the bucket. Reads continue.
    *
    * @generated from enum value: DISK_FULL = 44;
    */
