@@ -13,7 +13,7 @@ func CauseLine(c *v1.HealthCause) string {
 		notes = append(notes, "ID "+c.GetBroker())
 	}
 	if c.GetDetail() != "" {
-		notes = append(notes, c.GetDetail())
+		notes = append(notes, strings.TrimSuffix(c.GetDetail(), "."))
 	}
 	if c.GetAlert() != "" {
 		notes = append(notes, "runbook "+c.GetAlert())
