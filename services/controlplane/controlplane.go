@@ -220,8 +220,6 @@ func (c *Core) Run(ctx context.Context) error {
 	}
 }
 
-var errClosed = errors.New("closed")
-
 // Close stops the replicas and the Raft host. Acknowledged commands are already durable. In-flight
 // calls fail with storage.ErrClosed.
 func (c *Core) Close() error {

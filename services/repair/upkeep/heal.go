@@ -123,7 +123,15 @@ type HealResult struct {
 // Heal scans the local replicas of some ranges, and of those with a damaged replica. It rebuilds
 // missing or damaged ones and deletes those that were reassigned.
 func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
-	damaged := u.suspects.takeAll()
+	damaged, isPlanned := u.suspects.takeAll(), false
+	defer func() {
+		if isPlanned {
+			return
+		}
+		for id := range damaged { // after an error or a panic; they will not be reported again
+			u.suspects.retryLater(id)
+		}
+	}()
 	topics = due.Join(topics, describeAsChanges(maps.Keys(damaged)))
 	if !topics.All && len(topics.Topics) == 0 {
 		return HealResult{}
@@ -131,9 +139,6 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	here, err := due.ListReplicas(topics, u.deps.Store)
 	if err != nil {
 		u.deps.Logger.WarnContext(ctx, "failed to list local replicas", "error", err)
-		for id := range damaged { // they will not be reported again
-			u.suspects.retryLater(id)
-		}
 		return HealResult{Left: topics}
 	}
 	held := make(map[storage.SegmentID]bool, len(here))
@@ -166,6 +171,7 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 		}
 	}
 	found = append(found, u.dropFolded(ctx, held)...)
+	isPlanned = true
 	return HealResult{len(here), describeAsChanges(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
 }
 

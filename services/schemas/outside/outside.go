@@ -19,6 +19,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/storage"
@@ -99,6 +100,7 @@ func (r *Registry) Find(ctx context.Context, name schema.Name, since time.Time) 
 		}
 		select {
 		case result := <-r.startLookup(ctx, name):
+			panics.Raise(result.Err)
 			if result.Err != nil {
 				return nil, result.Err
 			}
@@ -111,7 +113,7 @@ func (r *Registry) Find(ctx context.Context, name schema.Name, since time.Time) 
 }
 
 func (r *Registry) startLookup(ctx context.Context, name schema.Name) <-chan singleflight.Result {
-	return r.lookups.DoChan(name.String(), func() (any, error) {
+	return r.lookups.DoChan(name.String(), panics.AsError(func() (any, error) {
 		e := &entry{began: time.Now(), bytes: minEntryBytes}
 		var found *fetched
 		err := r.ask(context.WithoutCancel(ctx), func(ctx context.Context) (err error) {
@@ -130,7 +132,7 @@ func (r *Registry) startLookup(ctx context.Context, name schema.Name) <-chan sin
 		}
 		r.store(name, e)
 		return e, nil
-	})
+	}))
 }
 
 // FindVersion implements schemas.Registry.
