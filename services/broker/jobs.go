@@ -54,6 +54,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("schema-refresh", b.schemas.Run)
 	start("group-expiry", b.expireGroups)
 	start("group-lag", b.groups.RunLagLoop)
+	start("shortage-log", b.logShortages)
 	start("heap-trim", func(ctx context.Context) {
 		b.deps.TrimHeap(ctx, func() uint64 { return b.store.Stats().Appended })
 	})

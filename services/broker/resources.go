@@ -1,11 +1,13 @@
 package broker
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/telemetry"
 )
 
@@ -32,8 +34,25 @@ func (b *Broker) examineResources(out *intrav1.ExamineResponse) {
 		}
 	}
 	if s := b.net.clients.Stats(); time.Since(s.LastRefusal) < shortageReportedFor {
-		host, held := b.net.clients.FindLargestHost()
-		out.RefusedConnections = &intrav1.RefusedConnections{Limit: s.Limit, Host: host, HostConnections: int64(held)}
+		out.RefusedConnections = &intrav1.RefusedConnections{
+			Limit: s.Limit, Host: s.LargestHost, HostConnections: int64(s.LargestOpen),
+		}
+	}
+}
+
+// logShortages records the exhausted budgets in the log, because the status soon forgets them.
+func (b *Broker) logShortages(ctx context.Context) {
+	logged := map[string]uint64{}
+	for pause.For(ctx, shortageReportedFor) == nil {
+		for budget, s := range b.admission.ListShortages() {
+			if s.Calls == logged[budget] {
+				continue
+			}
+			topic, _ := b.topicName(s.Topic)
+			b.log.WarnContext(ctx, "a memory budget has refused or delayed calls", "budget", budget,
+				"calls", s.Calls-logged[budget], "largest_client", s.Holder, "largest_topic", topic)
+			logged[budget] = s.Calls
+		}
 	}
 }
 

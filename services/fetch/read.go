@@ -131,8 +131,8 @@ func askRanges(n int, ask func(i int) error) error {
 	return cmp.Or(errs...)
 }
 
-// seekTime moves each position to the first record appended at or after a time. Records from a clock
-// that was ahead count as appended no later than their segment's seal.
+// seekTime moves each position to the first record appended at or after a time. Records from a
+// clock that was ahead count as appended no later than their segment's seal.
 func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
 	return askRanges(len(f.Positions), func(i int) error {
 		r := t.Range(f.Positions[i].Range)

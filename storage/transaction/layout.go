@@ -11,12 +11,13 @@ import (
 )
 
 // A native transaction that has placed its keys in partitions must be published before a partition
-// is added. Otherwise a key that has moved lands behind the split in its old partition, where it has
-// no order with its later records (INV-X3).
+// is added. Otherwise a key that has moved lands behind the split in its old partition, where it
+// has no order with its later records (INV-X3).
 //
-// Whoever adds a partition stores a lock, and then waits for such transactions. A transaction stores
-// its targets, and then checks for a lock and reads the topic again. So one of them sees the other.
-// A lock is an open transaction without records, which brokers of all versions abort at its timeout.
+// Whoever adds a partition stores a lock, and then waits for such transactions. A transaction
+// stores its targets, and then checks for a lock and reads the topic again. So one of them sees the
+// other. A lock is an open transaction without records, which brokers of all versions abort at its
+// timeout.
 
 // lockPrefix begins the IDs of locks. No client can use such an ID.
 const lockPrefix = PrivatePrefix + "/add-partitions/"
@@ -24,8 +25,8 @@ const lockPrefix = PrivatePrefix + "/add-partitions/"
 // ErrLayoutChanging means that a transaction must place its records again.
 var ErrLayoutChanging = fmt.Errorf("the topic is getting more partitions: retry: %w", storage.ErrUnavailable)
 
-// WithLayoutLock calls add while no native transaction has records for the current partitions, whose
-// number is count. ctx must end within NativeTimeoutMS. Errors: ErrBusy, and those of add.
+// WithLayoutLock calls add while no native transaction has records for the current partitions,
+// whose number is count. ctx must end within NativeTimeoutMS. Errors: ErrBusy, and those of add.
 func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int32, add func() error) error {
 	id, who := fmt.Sprintf("%s%x", lockPrefix, c.Random()), newIdentity(c.Random())
 	inDoubt := false // the partition can still be added, so the lock stays until its timeout

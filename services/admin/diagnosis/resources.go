@@ -39,10 +39,8 @@ func (a *assessment) checkShortages() {
 			a.addBroker(b, "MalachiMemoryBudgetExhausted", text, describeHolder(budget))
 		}
 		if refused := r.GetRefusedConnections(); refused != nil {
-			detail := fmt.Sprintf("Its limit is %d.", refused.GetLimit())
-			if refused.GetHost() != "" {
-				detail += fmt.Sprintf(" The client %s now holds %d.", refused.GetHost(), refused.GetHostConnections())
-			}
+			detail := fmt.Sprintf("Its limit is %d, of which the client %s held %d.",
+				refused.GetLimit(), refused.GetHost(), refused.GetHostConnections())
 			a.addBroker(b, "MalachiConnectionsRefused", "has refused new connections in the last minute", detail)
 		}
 	}

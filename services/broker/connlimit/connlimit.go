@@ -49,6 +49,9 @@ type Stats struct {
 	// Evicted counts the idle connections that were closed at the limit, and Refused the new ones.
 	Evicted, Refused int64
 	LastRefusal      time.Time
+	// LargestHost had the most connections, LargestOpen, when the limit was last reached.
+	LargestHost string
+	LargestOpen int
 }
 
 // Stats returns the current counts.
@@ -100,6 +103,7 @@ func (l *Listener) admit(socket net.Conn) (admitted, evicted *conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.stats.Open >= l.Limit {
+		l.stats.LargestHost, l.stats.LargestOpen = l.findLargestHost()
 		evicted = l.chooseIdle()
 		if evicted == nil {
 			l.stats.Refused++
@@ -139,15 +143,14 @@ func (l *Listener) warn(message string) {
 	if !l.warnings.Allow(message) {
 		return
 	}
-	address, open := l.FindLargestHost()
+	s := l.Stats()
 	l.Log.Warn(message+": fix the client that holds the most, or raise the limit of open files; "+
-		"see `malachi doctor limits`", "connections", l.Limit, "client", address, "client_connections", open)
+		"see `malachi doctor limits`",
+		"connections", l.Limit, "client", s.LargestHost, "client_connections", s.LargestOpen)
 }
 
-// FindLargestHost returns the IP address with the most connections, and their number.
-func (l *Listener) FindLargestHost() (address string, open int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
+// findLargestHost returns the IP address with the most connections. The caller holds mu.
+func (l *Listener) findLargestHost() (address string, open int) {
 	for _, h := range l.hosts {
 		if h.open > open {
 			address, open = h.address, h.open

@@ -135,8 +135,8 @@ func TestTheHostThatLeaksLosesItsConnectionsFirst(t *testing.T) {
 		if admitted, evicted := l.admit(fakeSocket{ip: "192.0.2.3"}); admitted != nil || evicted != nil {
 			t.Fatal("a connection that has just been used gave way")
 		}
-		if address, open := l.FindLargestHost(); address != "192.0.2.2" || open != 4 {
-			t.Errorf("the largest host is %s, with %d connections", address, open)
+		if s := l.Stats(); s.LargestHost != "192.0.2.2" || s.LargestOpen != 4 {
+			t.Errorf("the largest host is %s, with %d connections", s.LargestHost, s.LargestOpen)
 		}
 		<-time.After(l.MinIdle)
 		for i, want := range leaked[:2] {
