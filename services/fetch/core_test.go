@@ -137,6 +137,22 @@ func TestPageWithRecordsKeepsItsBuffersInAShortage(t *testing.T) {
 	}
 }
 
+func TestSmallPageOfALargeBatchIsCopiedWhileMemoryIsShort(t *testing.T) {
+	f := newFakes(t)
+	f.add(t, 1000)
+	maxBytes := int(f.batches[0].Header.PlainBytes) / maxPagesPerBatch
+	req := &request{Options: Options{MaxBytes: maxBytes}, encoding: v1.Encoding_DATA, records: 10}
+	page := &protoPage{req: req, ticket: admission.Internal()}
+	page.Reset(time.Time{})
+	page.shrink(maxBytes / 2)
+	if _, err := page.Add(&f.batches[0], 0); err != nil {
+		t.Fatal(err)
+	}
+	if _, isCopy := page.countCopied(); !isCopy {
+		t.Error("the page holds its whole batch")
+	}
+}
+
 func TestShrunkenPageDoesNotReferToItsBatch(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 1)

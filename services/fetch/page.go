@@ -62,6 +62,7 @@ type protoPage struct {
 	encoded         int  // bytes of the records with json payloads
 	values          int  // of json payloads, at most
 	ended           bool // there is no room or time for more
+	isMemoryShort   bool // also if a large batch has raised maxBytes again
 	lastSlice       storage.Slice
 	place           kafkaPlace // of the current range
 }
@@ -100,12 +101,12 @@ func (p *protoPage) Reset(deadline time.Time) {
 	p.decoding.renew()
 }
 
-func (p *protoPage) shrink(maxBytes int) { p.maxBytes = maxBytes }
+func (p *protoPage) shrink(maxBytes int) { p.maxBytes, p.isMemoryShort = maxBytes, true }
 
 // copiesRecords reports whether the page must not refer to its batches. A slow client then holds
 // only the records that it was sent, which can be a small part of one batch.
 func (p *protoPage) copiesRecords() bool {
-	return p.maxBytes < p.req.MaxBytes && p.req.encoding != v1.Encoding_RAW
+	return p.isMemoryShort && p.req.encoding != v1.Encoding_RAW
 }
 
 func (p *protoPage) countCopied() (bytes int, ok bool) {
