@@ -51,7 +51,6 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 		return nil, err
 	}
 	duplicate, err := s.Coordinator.Transact(ctx, request, n.prepare)
-	isRefused := errors.Is(err, transaction.ErrBlocked) || errors.Is(err, transaction.ErrLayoutChanging)
 	switch {
 	case err == nil:
 		if anonymous {
@@ -60,7 +59,11 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 		return &v1.TransactResponse{Duplicate: duplicate, Warning: n.warning}, nil
 	case anonymous && errors.Is(err, storage.ErrStaleSequence) && !errors.Is(err, storage.ErrOutcomeUnknown):
 		return nil, fmt.Errorf("a cluster recovery has reset the transactional IDs: %w", storage.ErrUnavailable)
-	case anonymous && isRefused: // it has no earlier attempt
+	case anonymous && errors.Is(err, transaction.ErrLayoutChanging):
+		request.Sequence-- // the refusal precedes the commit, so the sequence is still unused
+		s.spares.put(request)
+		return nil, err
+	case anonymous && errors.Is(err, transaction.ErrBlocked): // it has no earlier attempt
 		return nil, err
 	case rpc.Retryable(err): // this attempt, or an earlier one, can still be published
 		failure := rpc.Annotate(err, "", "producer", req.GetProducer())

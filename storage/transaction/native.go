@@ -129,6 +129,9 @@ func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error 
 			return r, nil
 		})
 	}
+	if errors.Is(err, ErrLayoutChanging) {
+		c.abandon(ctx, req.ID, who, Aborted) // a later abort could conflict with the retry
+	}
 	if err != nil {
 		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, who, Aborted) })
 	}

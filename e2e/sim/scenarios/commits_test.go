@@ -158,7 +158,8 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 				call(f, f.Client.Transactions().Transact, req)
 				var writers sync.WaitGroup
 				var added atomic.Bool
-				for i := range 8 {
+				const writerCount = 8
+				for i := range writerCount {
 					writers.Go(func() {
 						f.Sleep(time.Duration(i) * 500 * time.Microsecond)
 						for !added.Load() && f.ctx.Err() == nil {
@@ -176,6 +177,11 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 				writers.Wait()
 				call(f, f.Client.Transactions().Transact, req)
 				f.requireMovedKeysLeft()
+				ids := call(f, f.Client.Transactions().ListTransactions, &v1.ListTransactionsRequest{All: true})
+				// Each broker has its own spare IDs, and the lock has one.
+				if n := len(ids.GetTransactions()); n > writerCount*len(f.Brokers())+1 {
+					f.t.Errorf("%d writers have left %d transactional IDs", writerCount, n)
+				}
 			})
 		})
 	}
