@@ -254,7 +254,7 @@ const (
 	LevelKafkaProducers Level = 13
 	// CurrentLevel is the highest level this build supports, and the level of clusters it
 	// bootstraps. In an older cluster, the build writes at that cluster's level.
-	CurrentLevel Level = 20
+	CurrentLevel Level = 21
 )
 
 // ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means

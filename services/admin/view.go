@@ -86,8 +86,10 @@ func (cv *ClusterView) Version(id storage.BrokerID) string { return cv.deps.Vers
 func (cv *ClusterView) Waits(b root.Broker) []string { return cv.deps.Waits(b) }
 
 // Repartition implements Peers.
-func (cv *ClusterView) Repartition(ctx context.Context, partitions uint32, ids ...storage.RangeID) error {
-	return cv.deps.Coordinator.Repartition(ctx, partitions, ids...)
+func (cv *ClusterView) Repartition(
+	ctx context.Context, partitions uint32, unlessTransactional bool, ids ...storage.RangeID,
+) error {
+	return cv.deps.Coordinator.Repartition(ctx, partitions, unlessTransactional, ids...)
 }
 
 // Replace implements Peers.

@@ -39,15 +39,18 @@ func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]st
 
 // Repartition is like Replace, for a step that leaves the topic with a number of partitions. See
 // metadata.ReplaceRanges.
-func (c *Coordinator) Repartition(ctx context.Context, partitions uint32, ids ...storage.RangeID) error {
-	_, err := c.replace(ctx, terms{partitions: &partitions}, ids)
+func (c *Coordinator) Repartition(
+	ctx context.Context, partitions uint32, unlessTransactional bool, ids ...storage.RangeID,
+) error {
+	_, err := c.replace(ctx, terms{partitions: &partitions, unlessTransactional: unlessTransactional}, ids)
 	return err
 }
 
 // terms holds the optional fields of metadata.ReplaceRanges.
 type terms struct {
-	atMost     uint32
-	partitions *uint32
+	atMost              uint32
+	partitions          *uint32
+	unlessTransactional bool
 }
 
 func (c *Coordinator) replace(ctx context.Context, on terms, ids []storage.RangeID) ([]storage.RangeID, error) {
@@ -82,7 +85,9 @@ func (c *Coordinator) replaceAtCoordinator(
 	if err != nil {
 		return nil, err
 	}
-	req := &intrav1.ReplaceRangesRequest{AtMost: on.atMost, Partitions: on.partitions}
+	req := &intrav1.ReplaceRangesRequest{
+		AtMost: on.atMost, Partitions: on.partitions, UnlessTransactional: on.unlessTransactional,
+	}
 	for _, id := range ids {
 		req.Ranges = append(req.Ranges, rpc.RangeKey(id))
 	}
@@ -141,7 +146,9 @@ func (c *Coordinator) replaceOnce(
 ) (next *metadata.Topic, final bool, err error) {
 	cmd := metadata.ReplaceRanges{
 		TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: on.atMost, Partitions: on.partitions,
+		UnlessTransactional: on.unlessTransactional,
 	}
+	final = cmd.IsOvertaken(t)
 	var open []storage.SegmentID
 	for _, id := range ids {
 		r := t.Range(id)
@@ -294,7 +301,7 @@ func (s *Server) ReplaceRanges(
 	if len(ids) == 0 || !s.c.isCoordinatorOf(ids[0].Topic) {
 		return nil, fmt.Errorf("the topic is coordinated elsewhere: %w", storage.ErrStaleRoute)
 	}
-	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions}, ids)
+	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions, req.GetUnlessTransactional()}, ids)
 	if err != nil {
 		return nil, err
 	}

@@ -11,9 +11,14 @@ import (
 // GuardLayout runs a step that adds a partition to a topic, after the native transactions that have
 // placed records in its current partitions. t must be current. Errors: those of add, and retryable
 // ones.
-func (s *Service) GuardLayout(ctx context.Context, t *metadata.Topic, add func(context.Context) error) error {
+func (s *Service) GuardLayout(
+	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessTransactional bool) error,
+) error {
 	if !t.Transactions.Has(topicconfig.Output) {
-		return add(ctx)
+		// A transaction sets the role before it checks the layout. The topic's shard orders the
+		// role and the addition, so either the addition fails, or the transaction sees the new
+		// partition.
+		return add(ctx, s.cp.CachedState().Level >= metadata.LevelUnlessTransactional)
 	}
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
@@ -21,7 +26,7 @@ func (s *Service) GuardLayout(ctx context.Context, t *metadata.Topic, add func(c
 		return err
 	}
 	return s.Coordinator.WithLayoutLock(ctx, transaction.Target{Topic: t.UID, Name: t.Name},
-		int32(t.Partitions.Count), func() error { return add(ctx) })
+		int32(t.Partitions.Count), func() error { return add(ctx, false) })
 }
 
 // checkLayout returns nil if a topic keeps the partitions of placedBy until a stored transaction

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -190,9 +191,16 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 // requireMovedKeysLeft checks a topic whose only partition has been split.
 func (f *fixture) requireMovedKeysLeft() {
 	f.t.Helper()
-	split := int64(f.listSegments(topic, v1.Segment_SEALED)[0].GetEnd())
+	const earliest = -2
+	start := f.findOffset(0, earliest) // not 0 if the topic reuses a name
+	split := start
+	for _, s := range f.listSegments(topic, v1.Segment_SEALED) {
+		if isFirstRange := strings.Contains(s.GetId(), "-0/"); isFirstRange {
+			split = max(split, start+int64(s.GetEnd()))
+		}
+	}
 	moved := map[string]bool{}
-	for _, r := range f.fetchFrom(1, 0) {
+	for _, r := range f.fetchFrom(1, f.findOffset(1, earliest)) {
 		moved[string(r.Key)] = true
 	}
 	for _, r := range f.fetchFrom(0, split) {
@@ -240,5 +248,37 @@ func TestTransactionalProducerContinuesInARecreatedTopic(t *testing.T) {
 		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: "again", KafkaPartitions: 1})
 		f.must(f.commitKafka(k, 0, "b"))
 		f.requireValues(topic, "b")
+	})
+}
+
+// The addition starts a little later in each attempt, so that some attempts find the topic without
+// transactions, and split it while the first one is being published.
+func TestAddedPartitionsKeepTheKeyOrderOfAFirstTransaction(t *testing.T) {
+	inv.Covers(t, "INV-X3")
+	simulate(t, setup{}, func(f *fixture) {
+		records := []*v1.Record{{Value: text("-"), ToPartition: new(int32(0))}}
+		for _, key := range spreadKeys(16) {
+			records = append(records, &v1.Record{Key: text(key), Value: text("x")})
+		}
+		req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic, Records: records}}}
+		for delay := time.Duration(0); delay < 2*time.Millisecond; delay += 100 * time.Microsecond {
+			call(
+				f,
+				f.admin().CreateTopic,
+				&v1.CreateTopicRequest{Name: topic, Nonce: fmt.Sprint(int(delay)), KafkaPartitions: 1},
+			)
+			f.Sleep(time.Second) // the split then has an open segment to seal
+			var writer sync.WaitGroup
+			writer.Go(func() {
+				_, err := f.Client.Transactions().Transact(f.ctx, req)
+				f.checkTemporary(f.ctx, err)
+			})
+			f.Sleep(delay)
+			f.setPartitions(2)
+			writer.Wait()
+			call(f, f.Client.Transactions().Transact, req)
+			f.requireMovedKeysLeft()
+			f.deleteTopic()
+		}
 	})
 }

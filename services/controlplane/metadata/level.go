@@ -27,7 +27,14 @@ const LevelAdopt storage.Level = 2
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
 func LevelOf(cmd Command) storage.Level {
-	return max(settingsLevel(cmd), groupsLevel(cmd), commandLevel(cmd))
+	return max(settingsLevel(cmd), groupsLevel(cmd), conditionLevel(cmd), commandLevel(cmd))
+}
+
+func conditionLevel(cmd Command) storage.Level {
+	if c, ok := cmd.(*ReplaceRanges); ok && c.UnlessTransactional {
+		return LevelUnlessTransactional
+	}
+	return storage.FirstLevel
 }
 
 // settingsLevel returns the feature level that the topic settings in a command require.

@@ -5,6 +5,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry
@@ -18,6 +19,18 @@ type ReplaceRanges struct {
 	// Partitions, if set, is the number of partitions afterwards. 1 pins the only range of an
 	// elastic topic, a higher number adds one partition, and 0 merges or unpins pinned ranges.
 	Partitions *uint32
+	// UnlessTransactional means that the caller has not waited for the topic's transactions,
+	// because there were none. The command conflicts if the first one has begun since.
+	UnlessTransactional bool
+}
+
+// LevelUnlessTransactional is the level that introduced ReplaceRanges.UnlessTransactional.
+const LevelUnlessTransactional storage.Level = 21
+
+// IsOvertaken reports whether t violates UnlessTransactional. That is final, because a topic keeps
+// its roles.
+func (c *ReplaceRanges) IsOvertaken(t *Topic) bool {
+	return c.UnlessTransactional && t.Transactions.Has(topicconfig.Output)
 }
 
 // LevelReplace is the level that introduced ReplaceRanges.
@@ -56,6 +69,8 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 		return no(OutcomeConflict, "the range is being sealed after a cluster recovery: retry with its successor")
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
+	case c.IsOvertaken(t):
+		return no(OutcomeConflict, "transactions have begun to write to the topic: retry")
 	case t.checkPartitioning(c) != "":
 		return no(OutcomeInvalid, t.checkPartitioning(c))
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
@@ -187,10 +202,11 @@ func withChildren(ranges []*Range) {
 
 func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 	p := &intrav1.ReplaceRanges{
-		TopicName:  c.TopicName,
-		TopicUid:   c.Topic[:],
-		AtMost:     c.AtMost,
-		Partitions: c.Partitions,
+		TopicName:           c.TopicName,
+		TopicUid:            c.Topic[:],
+		AtMost:              c.AtMost,
+		Partitions:          c.Partitions,
+		UnlessTransactional: c.UnlessTransactional,
 	}
 	for _, id := range c.Ranges {
 		p.Ranges = append(p.Ranges, rangeKey(id))
@@ -204,6 +220,7 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{
 		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
+		UnlessTransactional: p.UnlessTransactional,
 	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))
