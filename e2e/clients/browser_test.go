@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -67,6 +68,11 @@ func TestBrowserTailsCrossOrigin(t *testing.T) {
 	}
 	browsing, stop := context.WithCancel(ctx)
 	browser := exec.CommandContext(browsing, chromium, args...)
+	// Chromium's child processes also write to the profile, so they must end before it is removed.
+	// They inherit the pipe of Stderr, and Wait returns only when all of them have closed it.
+	browser.SysProcAttr, browser.Stderr = &syscall.SysProcAttr{Setpgid: true}, io.Discard
+	browser.Cancel = func() error { return syscall.Kill(-browser.Process.Pid, syscall.SIGKILL) }
+	browser.WaitDelay = time.Minute
 	if err := browser.Start(); err != nil {
 		t.Fatal(err)
 	}
