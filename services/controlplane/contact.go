@@ -66,13 +66,19 @@ func (c *Core) CheckContact(topic string) error {
 	return nil
 }
 
-// CountContacts returns for how many metadata shards CheckContact succeeds, and fails.
+// CountContacts returns for how many metadata shards CheckContact succeeds, and fails. It
+// omits a shard that a split is preparing, which owns no topic and can have a single voter.
 func (c *Core) CountContacts() (kept, lost int) {
-	vnodes := c.routes.Load().vnodes
-	for _, r := range vnodes {
+	routes := c.routes.Load()
+	for _, r := range routes.vnodes {
+		if v := routes.ring.Vnode(r.vnode); v != nil && v.IsPreparing() {
+			continue
+		}
 		if r.stale.Load() {
 			lost++
+		} else {
+			kept++
 		}
 	}
-	return len(vnodes) - lost, lost
+	return kept, lost
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"strconv"
+	"testing"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -169,4 +170,21 @@ func (f *fixture) fetchAll(partitions int32) (records []*kgo.Record) {
 		records = append(records, f.fetchFrom(i, f.findOffset(i, earliest))...)
 	}
 	return records
+}
+
+// The split waits for the killed broker, which is the only member of the new shard.
+func TestMetadataOmitsAnOfflineBrokerDuringAShardSplit(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		founder := f.Brokers()[0] // it leads the shards of a new cluster
+		call(f, f.adminOf(founder).AddVnode, &v1.AddVnodeRequest{Nonce: "first"})
+		f.Kill(founder)
+		f.Sleep(time.Minute)
+		_, err := f.adminOf(f.Running()[0]).AddVnode(f.within(time.Minute), &v1.AddVnodeRequest{Nonce: "second"})
+		f.requireReason(err, v1.Reason_SPLIT_IN_PROGRESS)
+		for _, b := range f.Running() {
+			if listed := ask[*kmsg.MetadataResponse](f, b, kmsg.NewPtrMetadataRequest()).Brokers; len(listed) != 2 {
+				f.t.Errorf("%s lists the brokers %v", b.Name, listed)
+			}
+		}
+	})
 }
