@@ -193,7 +193,8 @@ func (s *Service) startUploads(ctx context.Context, running *jobs.Group) {
 			uploaded := false
 			upload := func() { uploaded = s.uploadOne(ctx, b, j.topic, j.seg, p) }
 			if !jobs.Try(ctx, jobs.Topic(j.topic.UID), upload) {
-				u.postponeTopic(j.topic.UID)
+				// Its segments soon are the oldest, and would otherwise take all slots.
+				u.deferTopic(j.topic.UID, time.Now().Add(topics.RoundInterval))
 			}
 			u.releaseSlot(j.seg.ID, uploaded)
 		})
@@ -342,14 +343,6 @@ func (u *queue) countRunning(now time.Time, own *buckets.Bucket) (n int) {
 		}
 	}
 	return n
-}
-
-// postponeTopic keeps the segments of a failing topic, which soon are the oldest, from taking all
-// slots.
-func (u *queue) postponeTopic(uid storage.TopicUID) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.refused[uid] = time.Now().Add(topics.RoundInterval)
 }
 
 // releaseSlot marks an upload as finished. It wakes the loop on success; failures wait for the next
