@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -88,6 +89,11 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 			if left.Missing, err = s.verifyFlushed(ctx, t, until); left.Missing == 0 &&
 				!errors.Is(err, storage.ErrUnavailable) {
 				return err
+			}
+			// The check needs several Raft groups, and a degraded broker can be cut off from one.
+			isUnfit := s.Topics.Unfit != nil && s.Topics.Unfit(s.Topics.Self)
+			if isUnfit && errors.As(err, new(buckets.ClusterError)) {
+				return fmt.Errorf("flush topic %s: retry at another broker: %w", name, err)
 			}
 			next = flushVerifyInterval
 			if err != nil {

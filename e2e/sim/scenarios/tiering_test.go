@@ -214,3 +214,29 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 		}
 	})
 }
+
+// A broker can reach the shard of a topic, but not that of the schemas, which a flush also needs.
+func TestDegradedBrokerDoesNotKeepAFlushWaiting(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, tiered, func(f *fixture) {
+		all, names := f.Brokers(), []string{"a", "b", "c", "d"}
+		for _, name := range names {
+			f.createTopic(name, 1, "")
+		}
+		for i, cut := range all {
+			f.Sleep(time.Minute) // the leaders spread over the brokers
+			f.Net.Cut(cut.Host, all[(i+1)%len(all)].Host)
+			f.Sleep(15 * time.Second)
+			for _, b := range all {
+				for _, name := range names {
+					began := time.Now() // simulated
+					_, err := f.adminOf(b).FlushTopic(f.within(time.Minute), &v1.FlushTopicRequest{Topic: name})
+					if time.Since(began) > 30*time.Second {
+						f.t.Fatalf("%s neither flushed topic %s nor sent its client elsewhere: %v", b.Name, name, err)
+					}
+				}
+			}
+			f.Net.Heal()
+		}
+	})
+}

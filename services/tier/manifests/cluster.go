@@ -197,7 +197,7 @@ func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluste
 func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
-		return err
+		return buckets.ClusterError{Err: err}
 	}
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -207,8 +207,11 @@ func (s *Service) WriteCluster(ctx context.Context, url string) error {
 		return err
 	}
 	t, err := s.deps.ControlPlane.ReadSchemas(ctx)
-	if err != nil || t.Version() == 0 {
-		return err
+	if err != nil {
+		return buckets.ClusterError{Err: err}
+	}
+	if t.Version() == 0 {
+		return nil
 	}
 	return s.schemasIn(b).Write(ctx, t)
 }

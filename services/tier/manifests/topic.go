@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -256,7 +257,7 @@ func (s *Service) openAndWrite(ctx context.Context, at root.Place, t *metadata.T
 func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.TopicUID) (uint64, error) {
 	t, err := s.readTopic(ctx, name, uid)
 	if err != nil {
-		return 0, err
+		return 0, buckets.ClusterError{Err: err}
 	}
 	to := s.topics.Place(s.topics.Policy(t).Bucket)
 	if err := s.openAndWrite(ctx, to, t); err != nil {
