@@ -187,31 +187,7 @@ STEPS ?= 500
 sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
-# The simulated cluster repeats exactly with this copy of the toolchain. STOCK=1 does without it.
-.tools/exactgo: .tools/versions/exactgo/$(GOTOOLCHAIN) $(wildcard e2e/sim/exactgo/main.go e2e/sim/exactgo/testdata/*)
-	rm -rf $@ && go run ./e2e/sim/exactgo $@ || { rm -rf $@; exit 1; }
-
-SIM_TOOLS := $(if $(STOCK),,.tools/exactgo)
-SIM_TEST := $(if $(STOCK),go,GOROOT= GOTOOLCHAIN=local .tools/exactgo/bin/go) test -count=1 -vet=off -timeout 0 -v
-sim-cluster sim-mutations: STEPS = 60
-
-.PHONY: sim-cluster
-sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true STOCK=1
-	$(SIM_TEST) -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|SeedRepeatsExactly),Seeds))$$' ./e2e/sim -args \
-	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),1) -sim.steps=$(STEPS) -sim.scripts=$(abspath $(SCRIPT)) \
-	  -sim.shrink=5m -sim.logs=$(or $(LOGS),false)
-
-SWITCHES ?= e2e/sim/testdata/switches.txt
-.PHONY: sim-mutations
-sim-mutations: $(SIM_TOOLS) ## check that random seeds detect mutation switches (an hour): SEED=n SEEDS=500 SWITCHES=file
-	rm -rf .cache/switches && go run ./e2e/inv/invcheck -overlay $(CURDIR)/.cache/switches
-	$(SIM_TEST) -overlay .cache/switches/overlay.json -run '^TestSeedsDetectMutations$$' ./e2e/sim -args \
-	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),500) -sim.steps=$(STEPS) -sim.switches=$(abspath $(SWITCHES))
-
-.PHONY: sim-scenarios
-sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEED=n SEEDS=20 LOGS=true
-	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scenarios -args -sim.seed=$(SEED) \
-	  -sim.seeds=$(or $(SEEDS),1) -sim.logs=$(or $(LOGS),false)
+include e2e/sim/sim.mk
 
 .PHONY: zone-traffic
 zone-traffic: build ## count the bytes on the links between three zones (root, tc)
