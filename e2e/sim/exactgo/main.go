@@ -9,6 +9,7 @@
 //     timers and the order of a map. Nothing is preempted.
 //   - Garbage is collected only while the bubble is idle, and pools survive that.
 //   - The clock advances while a goroutine waits for a mutex.
+//   - A test can hold a goroutine wherever it waits for a context.
 //   - The process ID, the host name and the number of CPUs are constant.
 //
 // The edits add lines to named functions. If a new Go release has moved one, the command fails and
@@ -66,6 +67,8 @@ var edits = []edit{
 	{"internal/runtime/maps/table.go", "", "hash :=", hideAddress},
 	{"internal/runtime/maps/table.go", "", "maxTableCapacity =", " * 8"},
 
+	{"context/context.go", "Done", "d := c.done.Load()", "; if exactWait != nil { exactWait() }"},
+
 	// The Raft library seeds its generators from the first two.
 	{"os/exec.go", "Getpid", "", "return 1;"},
 	{"os/sys.go", "Hostname", "", `return "simulation", nil;`},
@@ -77,7 +80,9 @@ var edits = []edit{
 var additions embed.FS
 
 // addedFiles maps the names in testdata to their packages.
-var addedFiles = map[string]string{"runtime.go": "runtime", "maps.go": "internal/runtime/maps"}
+var addedFiles = map[string]string{
+	"runtime.go": "runtime", "maps.go": "internal/runtime/maps", "context.go": "context",
+}
 
 func main() {
 	if len(os.Args) != 2 {
