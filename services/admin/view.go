@@ -87,9 +87,9 @@ func (cv *ClusterView) Waits(b root.Broker) []string { return cv.deps.Waits(b) }
 
 // Repartition implements Peers.
 func (cv *ClusterView) Repartition(
-	ctx context.Context, partitions uint32, unlessTransactional bool, ids ...storage.RangeID,
+	ctx context.Context, partitions uint32, unlessUpdatedAfter uint64, ids ...storage.RangeID,
 ) error {
-	return cv.deps.Coordinator.Repartition(ctx, partitions, unlessTransactional, ids...)
+	return cv.deps.Coordinator.Repartition(ctx, partitions, unlessUpdatedAfter, ids...)
 }
 
 // Replace implements Peers.

@@ -37,7 +37,7 @@ func newOutage(t *testing.T, partitions int) *outage {
 		if placement.ChooseFirst(placement.KeyOfPartition(uid, 0), fourBrokers) != brokerD {
 			continue
 		}
-		if err := o.c.Repartition(t.Context(), 1, false, w.Topic(uid).Owners()[0].ID); err != nil {
+		if err := o.c.Repartition(t.Context(), 1, 0, w.Topic(uid).Owners()[0].ID); err != nil {
 			t.Fatal(err)
 		}
 		o.ranges = append(o.ranges, w.Topic(uid).Owners()[0].ID)

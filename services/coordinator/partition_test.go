@@ -20,7 +20,7 @@ func TestOnlyElasticTopicsSplitAutomatically(t *testing.T) {
 			partitions uint32
 			ranges     int
 		}{{1, 1}, {0, 2}} {
-			if err := c.Repartition(t.Context(), step.partitions, false, w.Topic(uid).Owners()[0].ID); err != nil {
+			if err := c.Repartition(t.Context(), step.partitions, 0, w.Topic(uid).Owners()[0].ID); err != nil {
 				t.Fatal(err)
 			}
 			watched := c.splitThresholds(uid) != autosplit.Rates{}
@@ -40,7 +40,7 @@ func TestPrimaryOfAPartitionIsItsKafkaLeader(t *testing.T) {
 		uid, c, used := w.AddTopic("orders").UID, w.coordinator(), map[storage.BrokerID]bool{}
 		for count, next := 1, int32(0); count <= 24; count, next = count+1, partition.NextToSplit(count) {
 			split := w.Topic(uid).RangeAt(partition.PositionOf(next))
-			if err := c.Repartition(t.Context(), uint32(count), false, split.ID); err != nil {
+			if err := c.Repartition(t.Context(), uint32(count), 0, split.ID); err != nil {
 				t.Fatal(err)
 			}
 			for _, r := range w.Topic(uid).Owners() {

@@ -185,7 +185,7 @@ func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		uid, c := w.AddTopic("t").UID, w.coordinator()
 		for count := range uint32(2) {
-			if err := c.Repartition(t.Context(), count+1, false, w.Topic(uid).Owners()[0].ID); err != nil {
+			if err := c.Repartition(t.Context(), count+1, 0, w.Topic(uid).Owners()[0].ID); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -222,7 +222,7 @@ func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 		uid, c := w.AddTopic("t").UID, w.coordinator()
 		for count := range uint32(partitions) {
 			if !slices.ContainsFunc(w.Topic(uid).Owners(), func(r *metadata.Range) bool {
-				return c.Repartition(t.Context(), count+1, false, r.ID) == nil
+				return c.Repartition(t.Context(), count+1, 0, r.ID) == nil
 			}) {
 				t.Fatalf("no split leads to %d partitions", count+1)
 			}

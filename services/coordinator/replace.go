@@ -40,17 +40,17 @@ func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]st
 // Repartition is like Replace, for a step that leaves the topic with a number of partitions. See
 // metadata.ReplaceRanges.
 func (c *Coordinator) Repartition(
-	ctx context.Context, partitions uint32, unlessTransactional bool, ids ...storage.RangeID,
+	ctx context.Context, partitions uint32, unlessUpdatedAfter uint64, ids ...storage.RangeID,
 ) error {
-	_, err := c.replace(ctx, terms{partitions: &partitions, unlessTransactional: unlessTransactional}, ids)
+	_, err := c.replace(ctx, terms{partitions: &partitions, unlessUpdatedAfter: unlessUpdatedAfter}, ids)
 	return err
 }
 
 // terms holds the optional fields of metadata.ReplaceRanges.
 type terms struct {
-	atMost              uint32
-	partitions          *uint32
-	unlessTransactional bool
+	atMost             uint32
+	partitions         *uint32
+	unlessUpdatedAfter uint64
 }
 
 func (c *Coordinator) replace(ctx context.Context, on terms, ids []storage.RangeID) ([]storage.RangeID, error) {
@@ -86,7 +86,7 @@ func (c *Coordinator) replaceAtCoordinator(
 		return nil, err
 	}
 	req := &intrav1.ReplaceRangesRequest{
-		AtMost: on.atMost, Partitions: on.partitions, UnlessTransactional: on.unlessTransactional,
+		AtMost: on.atMost, Partitions: on.partitions, UnlessUpdatedAfter: on.unlessUpdatedAfter,
 	}
 	for _, id := range ids {
 		req.Ranges = append(req.Ranges, rpc.RangeKey(id))
@@ -146,7 +146,7 @@ func (c *Coordinator) replaceOnce(
 ) (next *metadata.Topic, final bool, err error) {
 	cmd := metadata.ReplaceRanges{
 		TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: on.atMost, Partitions: on.partitions,
-		UnlessTransactional: on.unlessTransactional,
+		UnlessUpdatedAfter: on.unlessUpdatedAfter,
 	}
 	final = cmd.IsOvertaken(t)
 	var open []storage.SegmentID
@@ -301,7 +301,7 @@ func (s *Server) ReplaceRanges(
 	if len(ids) == 0 || !s.c.isCoordinatorOf(ids[0].Topic) {
 		return nil, fmt.Errorf("the topic is coordinated elsewhere: %w", storage.ErrStaleRoute)
 	}
-	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions, req.GetUnlessTransactional()}, ids)
+	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions, req.GetUnlessUpdatedAfter()}, ids)
 	if err != nil {
 		return nil, err
 	}

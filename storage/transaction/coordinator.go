@@ -22,6 +22,9 @@ type Env interface {
 	// Publish calls Coordinator.Publish, unless this broker is doing so already, and waits for it.
 	// The publication continues if ctx ends. completed is false if the transaction ended otherwise.
 	Publish(context.Context, Record) (completed bool, err error)
+	// FenceLayout returns nil once no addition of a partition that began before the call can still
+	// be applied.
+	FenceLayout(context.Context, Target) error
 	// Detach runs a short step that must not end with its request. It need not wait for it.
 	Detach(func(context.Context))
 	// Pause waits before the n-th repetition of a step, from 0 on.
@@ -301,7 +304,7 @@ func (c Coordinator) endByForce(
 			return r, ErrState
 		}
 		before = r
-		return r.finish(outcome, true), nil
+		return r.finish(outcome, true), c.fenceLockHolder(ctx, &r)
 	})
 	return before, err
 }

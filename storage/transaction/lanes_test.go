@@ -75,6 +75,7 @@ func TestLayoutLockOutlastsAnAdditionInDoubt(t *testing.T) {
 	for failure, want := range map[error]error{
 		storage.ErrOutcomeUnknown: ErrLayoutChanging,
 		storage.ErrUnavailable:    ErrLayoutChanging,
+		storage.ErrClosed:         ErrLayoutChanging,
 		storage.ErrTooLarge:       nil,
 	} {
 		s, c := newShard()
@@ -82,6 +83,23 @@ func TestLayoutLockOutlastsAnAdditionInDoubt(t *testing.T) {
 		expect(t, "the addition", c.WithLayoutLock(t.Context(), topic, 1, func() error { return failure }), failure)
 		expect(t, "after "+failure.Error(), s.table.CheckLayoutUnlocked(topic.Topic), want)
 	}
+}
+
+func TestLayoutLockExpiresOnlyAfterItsSplitIsFenced(t *testing.T) {
+	s, c := newShard()
+	topic := Target{Topic: storage.TopicUID{1}}
+	expire := func() (err error) {
+		for lock := range s.table.Unfinished("") {
+			_, err = c.Abort(t.Context(), lock.ID, lock.Serial, TimedOut)
+		}
+		return err
+	}
+	s.fenceErr = storage.ErrUnavailable
+	expect(t, "a timeout during the split", c.WithLayoutLock(t.Context(), topic, 1, expire), s.fenceErr)
+	expect(t, "before the fence", s.table.CheckLayoutUnlocked(topic.Topic), ErrLayoutChanging)
+	s.fenceErr = nil
+	expect(t, "the next timeout", expire(), nil)
+	expect(t, "after the fence", s.table.CheckLayoutUnlocked(topic.Topic), nil)
 }
 
 func TestChangelogBarrierSelectsRecordsRoutedByKey(t *testing.T) {

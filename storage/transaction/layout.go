@@ -18,6 +18,9 @@ import (
 // stores its targets, and then checks for a lock and reads the topic again. So one of them sees the
 // other. A lock is an open transaction without records, which brokers of all versions abort at its
 // timeout.
+//
+// The split is a command of another metadata shard, and can be delayed for any time. So a lock ends
+// only when its split is applied, is refused permanently, or has been fenced in that shard.
 
 // lockPrefix begins the IDs of locks. No client can use such an ID.
 const lockPrefix = PrivatePrefix + "/add-partitions/"
@@ -26,7 +29,8 @@ const lockPrefix = PrivatePrefix + "/add-partitions/"
 var ErrLayoutChanging = fmt.Errorf("the topic is getting more partitions: retry: %w", storage.ErrUnavailable)
 
 // WithLayoutLock calls add while no native transaction has records for the current partitions,
-// whose number is count. ctx must end within NativeTimeoutMS. Errors: ErrBusy, and those of add.
+// whose number is count. Env.FenceLayout must fence add from the start of this call. Errors:
+// ErrBusy, and those of add.
 func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int32, add func() error) error {
 	id, who := fmt.Sprintf("%s%x", lockPrefix, c.Random()), newIdentity(c.Random())
 	inDoubt := false // the partition can still be added, so the lock stays until its timeout
@@ -52,10 +56,27 @@ func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int
 	if err != nil {
 		return err
 	}
+	inDoubt = true // also after a panic
 	err = add()
-	isInterrupted := err != nil && ctx.Err() != nil
-	inDoubt = isInterrupted || errors.Is(err, storage.ErrOutcomeUnknown) || errors.Is(err, storage.ErrUnavailable)
+	inDoubt = err != nil && !isPermanentRefusal(err)
 	return err
+}
+
+// isPermanentRefusal reports whether a delayed copy of a split would be refused too.
+func isPermanentRefusal(err error) bool {
+	if errors.Is(err, storage.ErrOutcomeUnknown) || errors.Is(err, storage.ErrUnavailable) {
+		return false
+	}
+	return errors.Is(err, storage.ErrConflict) || errors.Is(err, storage.ErrInvalid) ||
+		errors.Is(err, storage.ErrTooLarge) || errors.Is(err, storage.ErrTopicNotFound)
+}
+
+// fenceLockHolder must succeed before an unfinished record is ended by force.
+func (c Coordinator) fenceLockHolder(ctx context.Context, r *Record) error {
+	if !strings.HasPrefix(r.ID, lockPrefix) || len(r.Targets) == 0 {
+		return nil
+	}
+	return c.FenceLayout(ctx, r.Targets[0])
 }
 
 // CheckLayoutUnlocked returns ErrLayoutChanging if a topic has a lock. The table must reflect the

@@ -20,6 +20,8 @@ type shard struct {
 	rng   *rand.Rand
 	now   storage.Time
 	lost  bool
+	// fenceErr is the result of FenceLayout.
+	fenceErr error
 }
 
 func newShard() (*shard, Coordinator) {
@@ -36,6 +38,8 @@ func (s *shard) IsIntact(Span) bool                        { return !s.lost }
 func (*shard) Pause(context.Context, int) error                 { return context.DeadlineExceeded }
 func (*shard) FindStart(storage.RangeID) (storage.Offset, bool) { return 0, true }
 func (*shard) ReadEnd(context.Context, int32) (Span, error)     { return Span{Range: stagingRange}, nil }
+
+func (s *shard) FenceLayout(context.Context, Target) error { return s.fenceErr }
 
 func (*shard) Detach(step func(context.Context)) { step(context.Background()) }
 

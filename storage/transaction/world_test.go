@@ -297,6 +297,8 @@ func (b *broker) Detach(step func(context.Context)) {
 	b.spawn(true, func() { step(context.Background()) })
 }
 
+func (*broker) FenceLayout(context.Context, Target) error { return nil }
+
 func (b *broker) Pause(context.Context, int) error {
 	b.yield()
 	return nil

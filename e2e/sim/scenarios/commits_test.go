@@ -282,3 +282,53 @@ func TestAddedPartitionsKeepTheKeyOrderOfAFirstTransaction(t *testing.T) {
 		}
 	})
 }
+
+// An operator's abort ends a lock as its timeout does. A transaction then races with the split.
+func TestSplitThatOutlivesItsLockKeepsTheKeyOrder(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		records := []*v1.Record{{Value: text("-"), ToPartition: new(int32(0))}}
+		for _, key := range spreadKeys(16) {
+			records = append(records, &v1.Record{Key: text(key), Value: text("x")})
+		}
+		req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic, Records: records}}}
+		api, aborted := f.Client.Transactions(), 0
+		for attempt := range 20 {
+			create := &v1.CreateTopicRequest{Name: topic, Nonce: strconv.Itoa(attempt), KafkaPartitions: 1}
+			call(f, f.admin().CreateTopic, create)
+			call(f, api.Transact, req)
+			var added atomic.Bool
+			var operator sync.WaitGroup
+			operator.Go(func() {
+				for !added.Load() {
+					if f.abortLayoutLock() {
+						aborted++
+						_, err := api.Transact(f.ctx, req)
+						f.checkTemporary(f.ctx, err)
+						return
+					}
+				}
+			})
+			f.setPartitions(2)
+			added.Store(true)
+			operator.Wait()
+			call(f, api.Transact, req)
+			f.requireMovedKeysLeft()
+			f.deleteTopic()
+		}
+		if aborted == 0 {
+			f.t.Error("no lock was aborted")
+		}
+	})
+}
+
+// abortLayoutLock reports whether it has found and aborted the lock of an added partition.
+func (f *fixture) abortLayoutLock() bool {
+	api := f.Client.Transactions()
+	locks, _ := api.ListTransactions(f.ctx, &v1.ListTransactionsRequest{Prefix: "~/add-partitions/"})
+	if len(locks.GetTransactions()) == 0 {
+		return false
+	}
+	lock := locks.GetTransactions()[0]
+	_, err := api.AbortTransaction(f.ctx, &v1.AbortTransactionRequest{Id: lock.GetId(), Serial: lock.GetSerial()})
+	return err == nil
+}

@@ -18,13 +18,13 @@ const concurrency = 4
 // Coordinator splits and merges ranges. See coordinator.Coordinator.
 type Coordinator interface {
 	Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error)
-	Repartition(ctx context.Context, partitions uint32, unlessTransactional bool, ids ...storage.RangeID) error
+	Repartition(ctx context.Context, partitions uint32, unlessUpdatedAfter uint64, ids ...storage.RangeID) error
 }
 
 // Guard runs a round that adds a partition to a partitioned topic. It chooses
-// metadata.ReplaceRanges.UnlessTransactional.
+// metadata.ReplaceRanges.UnlessUpdatedAfter.
 type Guard func(
-	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessTransactional bool) error,
+	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessUpdatedAfter uint64) error,
 ) error
 
 // Job resizes one topic. It is not safe for concurrent use.
@@ -66,21 +66,21 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 
 func (j *Job) guardRound(ctx context.Context, round Round) error {
 	if round.Partitions == nil || *round.Partitions <= 1 {
-		return j.applyRound(ctx, round, false)
+		return j.applyRound(ctx, round, 0)
 	}
-	return j.Guard(ctx, j.Topic, func(ctx context.Context, unlessTransactional bool) error {
-		return j.applyRound(ctx, round, unlessTransactional)
+	return j.Guard(ctx, j.Topic, func(ctx context.Context, unlessUpdatedAfter uint64) error {
+		return j.applyRound(ctx, round, unlessUpdatedAfter)
 	})
 }
 
-func (j *Job) applyRound(ctx context.Context, round Round, unlessTransactional bool) error {
+func (j *Job) applyRound(ctx context.Context, round Round, unlessUpdatedAfter uint64) error {
 	failed := make([]error, len(round.Steps))
 	var group each.ErrGroup
 	group.SetLimit(concurrency)
 	for i, ids := range round.Steps {
 		group.Go(func() error {
 			if round.Partitions != nil {
-				failed[i] = j.Coordinator.Repartition(ctx, *round.Partitions, unlessTransactional, ids...)
+				failed[i] = j.Coordinator.Repartition(ctx, *round.Partitions, unlessUpdatedAfter, ids...)
 			} else {
 				_, failed[i] = j.Coordinator.Replace(ctx, ids...)
 			}

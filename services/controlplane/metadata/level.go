@@ -31,8 +31,8 @@ func LevelOf(cmd Command) storage.Level {
 }
 
 func conditionLevel(cmd Command) storage.Level {
-	if c, ok := cmd.(*ReplaceRanges); ok && c.UnlessTransactional {
-		return LevelUnlessTransactional
+	if c, ok := cmd.(*ReplaceRanges); ok && c.UnlessUpdatedAfter != 0 {
+		return LevelLayoutFence
 	}
 	return storage.FirstLevel
 }

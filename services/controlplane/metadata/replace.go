@@ -5,7 +5,6 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry
@@ -19,18 +18,19 @@ type ReplaceRanges struct {
 	// Partitions, if set, is the number of partitions afterwards. 1 pins the only range of an
 	// elastic topic, a higher number adds one partition, and 0 merges or unpins pinned ranges.
 	Partitions *uint32
-	// UnlessTransactional means that the caller has not waited for the topic's transactions,
-	// because there were none. The command conflicts if the first one has begun since.
-	UnlessTransactional bool
+	// UnlessUpdatedAfter, if not 0, is a version of the topic. The command conflicts if an
+	// UpdateTopic has been applied since, which lets transactions fence a delayed split. Other
+	// changes, such as seals, do not count, so a busy topic can still be split.
+	UnlessUpdatedAfter uint64
 }
 
-// LevelUnlessTransactional is the level that introduced ReplaceRanges.UnlessTransactional.
-const LevelUnlessTransactional storage.Level = 21
+// LevelLayoutFence is the level that introduced ReplaceRanges.UnlessUpdatedAfter.
+const LevelLayoutFence storage.Level = 21
 
-// IsOvertaken reports whether t violates UnlessTransactional. That is final, because a topic keeps
-// its roles.
+// IsOvertaken reports whether t violates UnlessUpdatedAfter. That is final, because a topic always
+// remembers its last update.
 func (c *ReplaceRanges) IsOvertaken(t *Topic) bool {
-	return c.UnlessTransactional && t.Transactions.Has(topicconfig.Output)
+	return c.UnlessUpdatedAfter != 0 && len(t.updates) > 0 && t.updates[len(t.updates)-1].version > c.UnlessUpdatedAfter
 }
 
 // LevelReplace is the level that introduced ReplaceRanges.
@@ -70,7 +70,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
 	case c.IsOvertaken(t):
-		return no(OutcomeConflict, "transactions have begun to write to the topic: retry")
+		return no(OutcomeConflict, "the topic was updated meanwhile: retry")
 	case t.checkPartitioning(c) != "":
 		return no(OutcomeInvalid, t.checkPartitioning(c))
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
@@ -202,11 +202,11 @@ func withChildren(ranges []*Range) {
 
 func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 	p := &intrav1.ReplaceRanges{
-		TopicName:           c.TopicName,
-		TopicUid:            c.Topic[:],
-		AtMost:              c.AtMost,
-		Partitions:          c.Partitions,
-		UnlessTransactional: c.UnlessTransactional,
+		TopicName:          c.TopicName,
+		TopicUid:           c.Topic[:],
+		AtMost:             c.AtMost,
+		Partitions:         c.Partitions,
+		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
 	}
 	for _, id := range c.Ranges {
 		p.Ranges = append(p.Ranges, rangeKey(id))
@@ -220,7 +220,7 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{
 		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
-		UnlessTransactional: p.UnlessTransactional,
+		UnlessUpdatedAfter: p.UnlessUpdatedAfter,
 	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))

@@ -86,3 +86,17 @@ func TestSealedRangesDoNotCountAsActive(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestOnlyAnUpdateFencesASplit(t *testing.T) {
+	m := newMachine(t)
+	must(t, m, create("orders", 1))
+	split := replace(nil, rangeID(1, 0))
+	split.UnlessUpdatedAfter = 1
+	updated := must(t, m, &UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(20), ExpectVersion: 1})
+	refused(t, m, split, OutcomeConflict)
+
+	split.UnlessUpdatedAfter = updated.MetaVersion
+	must(t, m, open("orders", 1, 0, 0, 10))
+	must(t, m, seal("orders", 1, 0, 42, 11))
+	must(t, m, split)
+}

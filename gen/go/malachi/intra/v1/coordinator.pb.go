@@ -542,10 +542,10 @@ type ReplaceRangesRequest struct {
 	AtMost uint32 `protobuf:"varint,2,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
 	// Number of partitions afterwards, if the replacement changes it; from level 14.
 	Partitions *uint32 `protobuf:"varint,3,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	// Refuse the replacement if transactions write to the topic; from level 21.
-	UnlessTransactional bool `protobuf:"varint,4,opt,name=unless_transactional,json=unlessTransactional,proto3" json:"unless_transactional,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// If not 0, refuse the replacement if the topic was updated after this version; from level 21.
+	UnlessUpdatedAfter uint64 `protobuf:"varint,4,opt,name=unless_updated_after,json=unlessUpdatedAfter,proto3" json:"unless_updated_after,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ReplaceRangesRequest) Reset() {
@@ -599,11 +599,11 @@ func (x *ReplaceRangesRequest) GetPartitions() uint32 {
 	return 0
 }
 
-func (x *ReplaceRangesRequest) GetUnlessTransactional() bool {
+func (x *ReplaceRangesRequest) GetUnlessUpdatedAfter() uint64 {
 	if x != nil {
-		return x.UnlessTransactional
+		return x.UnlessUpdatedAfter
 	}
-	return false
+	return 0
 }
 
 type ReplaceRangesResponse struct {
@@ -688,14 +688,14 @@ const file_malachi_internal_v1_coordinator_proto_rawDesc = "" +
 	"\fverified_end\x18\x03 \x01(\x04H\x00R\vverifiedEnd\x88\x01\x01\x12\x16\n" +
 	"\x06intact\x18\x04 \x01(\bR\x06intact\x12\x14\n" +
 	"\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n" +
-	"\r_verified_end\"\xcd\x01\n" +
+	"\r_verified_end\"\xcc\x01\n" +
 	"\x14ReplaceRangesRequest\x125\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1d.malachi.internal.v1.RangeKeyR\x06ranges\x12\x17\n" +
 	"\aat_most\x18\x02 \x01(\rR\x06atMost\x12#\n" +
 	"\n" +
 	"partitions\x18\x03 \x01(\rH\x00R\n" +
-	"partitions\x88\x01\x01\x121\n" +
-	"\x14unless_transactional\x18\x04 \x01(\bR\x13unlessTransactionalB\r\n" +
+	"partitions\x88\x01\x01\x120\n" +
+	"\x14unless_updated_after\x18\x04 \x01(\x04R\x12unlessUpdatedAfterB\r\n" +
 	"\v_partitions\"N\n" +
 	"\x15ReplaceRangesResponse\x125\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1d.malachi.internal.v1.RangeKeyR\x06ranges2\xe9\x03\n" +

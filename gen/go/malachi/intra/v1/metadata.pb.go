@@ -3021,10 +3021,10 @@ type ReplaceRanges struct {
 	AtMost uint32 `protobuf:"varint,5,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
 	// Number of partitions afterwards, if the replacement changes it; from level 14.
 	Partitions *uint32 `protobuf:"varint,6,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	// Refuse the replacement if transactions write to the topic; from level 21.
-	UnlessTransactional bool `protobuf:"varint,7,opt,name=unless_transactional,json=unlessTransactional,proto3" json:"unless_transactional,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// If not 0, refuse the replacement if the topic was updated after this version; from level 21.
+	UnlessUpdatedAfter uint64 `protobuf:"varint,7,opt,name=unless_updated_after,json=unlessUpdatedAfter,proto3" json:"unless_updated_after,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ReplaceRanges) Reset() {
@@ -3099,11 +3099,11 @@ func (x *ReplaceRanges) GetPartitions() uint32 {
 	return 0
 }
 
-func (x *ReplaceRanges) GetUnlessTransactional() bool {
+func (x *ReplaceRanges) GetUnlessUpdatedAfter() uint64 {
 	if x != nil {
-		return x.UnlessTransactional
+		return x.UnlessUpdatedAfter
 	}
-	return false
+	return 0
 }
 
 // Changes the replica set of a sealed segment.
@@ -7217,7 +7217,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06reason\x18\f \x01(\x0e2\x1f.malachi.internal.v1.SealReasonR\x06reason\x124\n" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
 	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
-	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xba\x02\n" +
+	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xb9\x02\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7227,8 +7227,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\aat_most\x18\x05 \x01(\rR\x06atMost\x12#\n" +
 	"\n" +
 	"partitions\x18\x06 \x01(\rH\x00R\n" +
-	"partitions\x88\x01\x01\x121\n" +
-	"\x14unless_transactional\x18\a \x01(\bR\x13unlessTransactionalB\r\n" +
+	"partitions\x88\x01\x01\x120\n" +
+	"\x14unless_updated_after\x18\a \x01(\x04R\x12unlessUpdatedAfterB\r\n" +
 	"\v_partitions\"\xc2\x02\n" +
 	"\x0eUpdateReplicas\x12\x1d\n" +
 	"\n" +
