@@ -35,7 +35,7 @@ type FlushProgress struct {
 // call are in the bucket, with a manifest. Missing objects are re-uploaded. progress, if not nil,
 // is called periodically. Errors: storage.ErrTopicNotFound, ErrInvalid (the topic is not tiered),
 // ErrConflict (tiering is paused, or a clone owns the bucket), ErrCorrupt (a missing object has no
-// replica; the rest is flushed), ErrUnavailable (ctx ended).
+// replica; the rest is flushed), ErrUnavailable (ctx ended, or this broker is cut off).
 func (s *Service) Flush(ctx context.Context, name string, progress func(FlushProgress)) error {
 	return s.FlushTo(ctx, name, "", progress)
 }
@@ -81,6 +81,15 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 	if err != nil {
 		return fmt.Errorf("flush topic %s: cursor: %w: %w", name, storage.ErrInvalid, err)
 	}
+	return s.awaitFlushed(ctx, t, cursor, until, progress)
+}
+
+// awaitFlushed is the wait of FlushTo. until is the meaning of cursor.
+func (s *Service) awaitFlushed(
+	ctx context.Context, t *metadata.Topic, cursor string, until map[storage.RangeID]storage.End,
+	progress func(FlushProgress),
+) (err error) {
+	name := t.Name
 	for {
 		left := s.sealAndCountPending(t, until)
 		next := flushPollInterval
@@ -93,7 +102,7 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 			// The check needs several Raft groups, and a degraded broker can be cut off from one.
 			isUnfit := s.Topics.Unfit != nil && s.Topics.Unfit(s.Topics.Self)
 			if isUnfit && errors.As(err, new(buckets.ClusterError)) {
-				return fmt.Errorf("flush topic %s: retry at another broker: %w", name, err)
+				return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: retry at another broker: %w", name, err)}
 			}
 			next = flushVerifyInterval
 			if err != nil {
@@ -113,6 +122,9 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 					name, s.describePending(t, left), why, storage.ErrUnavailable, ctx.Err()),
 			}
 		case <-time.After(next):
+		}
+		if err := s.deps.ControlPlane.CheckContact(name); err != nil { // the cache would show no progress
+			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %w", name, err)}
 		}
 		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
 			return fmt.Errorf("flush topic %s: %w", name, err)
@@ -153,7 +165,7 @@ func (s *Service) verifyFlushed(
 	}
 	if len(lost) > 0 {
 		if err := s.Audit.ConfirmMissingOnPeers(ctx, lost[0]); err != nil {
-			return 0, fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
+			return 0, buckets.ClusterError{Err: fmt.Errorf("%w: %w", storage.ErrUnavailable, err)}
 		}
 	}
 	_, err = s.Manifests.WriteTopic(ctx, t.Name, t.UID)

@@ -96,6 +96,8 @@ type ControlPlane interface {
 	retention.ControlPlane
 	restore.ControlPlane
 	manifests.ControlPlane
+	// CheckContact fails if the cache of a topic is no longer updated.
+	CheckContact(topic string) error
 	// MoveBucket records a bucket's new location.
 	MoveBucket(context.Context, root.MoveBucket) error
 }

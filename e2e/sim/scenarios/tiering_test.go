@@ -5,6 +5,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -238,5 +239,30 @@ func TestDegradedBrokerDoesNotKeepAFlushWaiting(t *testing.T) {
 			}
 			f.Net.Heal()
 		}
+	})
+}
+
+func TestFlushLeavesABrokerThatIsCutOffWhileItWaits(t *testing.T) {
+	simulate(t, tiered, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.writeValue(topic, "a", 1)
+		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore})
+		cut, result := f.Brokers()[0], make(chan error, 1)
+		admin, ctx := f.adminOf(cut), f.within(time.Minute)
+		go func() {
+			_, err := admin.FlushTopic(ctx, &v1.FlushTopicRequest{Topic: topic})
+			result <- err
+		}()
+		f.Sleep(time.Second)
+		for _, b := range without(f.Brokers(), cut) {
+			f.Net.Cut(cut.Host, b.Host)
+		}
+		err := <-result
+		f.requireReason(err, v1.Reason_UNAVAILABLE)
+		if !strings.Contains(err.Error(), "another broker") || client.AsError("", err).Metadata["cursor"] == "" {
+			f.t.Errorf("the client cannot resume the flush elsewhere: %v", err)
+		}
+		f.Net.Heal()
+		f.Cluster.Bucket.Heal()
 	})
 }

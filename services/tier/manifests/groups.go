@@ -207,7 +207,7 @@ func (s *Service) readGroupPositions(
 ) (groups []controlplane.NamedGroup, out []manifest.GroupPosition, err error) {
 	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, buckets.ClusterError{Err: err}
 	}
 	for _, g := range groups {
 		if g.Topic.UID != t.UID {

@@ -292,3 +292,6 @@ func (w *World) ChangeSchemas(_ context.Context, plan func(*registry.Table) (*re
 	}
 	return err
 }
+
+// CheckContact always succeeds.
+func (*World) CheckContact(string) error { return nil }
