@@ -89,6 +89,10 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 acknowledged record. Missing objects are uploaded again from local copies.
 Without TOPIC, also wait until the buckets record all deletions of topics.
 
+Of a topic's folded segments, a flush checks only the metadata pages, the oldest
+object, and objects that are known to be missing. A background audit checks the
+others, and "malachi tiering status" reports what it finds.
+
 Exit code 6 means that --timeout expired, or that a topic made no progress for
 30 minutes.`,
 		Args: flags.ArgsBetween(0, 1),
