@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -47,5 +48,21 @@ func TestSegmentWithWrongAppendTimesIsSealed(t *testing.T) {
 		if got := (clocks{now, now, c.hasMajority}).isMisdated(load); got != c.want {
 			t.Errorf("%+v: got %v", c, got)
 		}
+	}
+}
+
+func TestTimesDoNotFallWhileOlderVersionsCanRun(t *testing.T) {
+	for level, wantFall := range map[storage.Level]bool{20: false, 21: true} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA)
+			w.State.Level = level
+			agree := func() (time.Time, bool) { return time.Now(), true }
+			c := &Coordinator{deps: w.coordinator().deps}
+			c.deps.AgreedTime = agree
+			last := storage.Time(time.Now().Add(time.Hour).UnixNano())
+			if falls := c.readClocks().chooseTime(last) < last; falls != wantFall {
+				t.Errorf("level %d: the time falls is %v", level, falls)
+			}
+		})
 	}
 }
