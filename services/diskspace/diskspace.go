@@ -54,7 +54,7 @@ type Service struct {
 	mu      sync.Mutex
 	ledger  space.Ledger
 	own     *space.Report // replaced, never modified
-	stalled map[storage.TopicUID]bool
+	uploads map[storage.TopicUID]space.Uploads
 }
 
 // New returns a service that admits every write until it has reports.
@@ -67,7 +67,7 @@ func (s *Service) Admit(kind space.Kind, seg *metadata.Segment, bytes int) error
 	topic := seg.ID.Range.Topic
 	return s.ledger.Admit(space.Write{
 		Kind: kind, Bytes: int64(bytes), Topic: topic, Replicas: seg.Replicas, Quorum: int(seg.Quorum),
-		Stalled: s.stalled[topic],
+		Uploads: s.uploads[topic],
 	})
 }
 
@@ -150,12 +150,13 @@ func (s *Service) limitStore(r *space.Report) {
 	s.deps.Store.LimitPreallocation(r.Room() / preallocationShare)
 	keepFree := r.Promised
 	switch {
-	case len(s.stalled) > 0: // only Run replaces it
+	case len(s.uploads) > 0: // only Run replaces it
 		keepFree += r.ShortRoom()
 	case r.Promised > 0:
 		keepFree += r.Reserve / 2
 	}
 	s.deps.Store.LimitJournal(uint64(keepFree))
+	s.deps.Store.LimitRepairs(r.KeptFromRepairs())
 }
 
 func (s *Service) isAnyNearlyShort() bool {
@@ -164,17 +165,17 @@ func (s *Service) isAnyNearlyShort() bool {
 	return s.ledger.IsAnyNearlyShort()
 }
 
-// reviewUploads updates the stalled topics. It visits no topic while all disks have ample room.
+// reviewUploads updates the state of uploads. It visits no topic while all disks have ample room.
 func (s *Service) reviewUploads() {
-	var stalled map[storage.TopicUID]bool
+	var uploads map[storage.TopicUID]space.Uploads
 	if s.isAnyNearlyShort() {
-		stalled = s.findStalled()
+		uploads = s.judgeUploads()
 	}
 	brokers := append(s.deps.Peers(), s.deps.Self)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stalled = stalled
-	s.ledger.Retain(brokers, func(topic storage.TopicUID) bool { return stalled[topic] })
+	s.uploads = uploads
+	s.ledger.Retain(brokers, func(topic storage.TopicUID) bool { return uploads[topic] != space.Current })
 }
 
 // logRefused returns the names of the refused topics, and logs them if they have changed.

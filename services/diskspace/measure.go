@@ -1,6 +1,7 @@
 package diskspace
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -16,6 +17,9 @@ const (
 	promiseDelay = 3 * time.Second
 	// minSealedBytes is the size from which a staging segment is sealed early to free its space.
 	minSealedBytes = 1 << 20
+	// stallTime is how long a backlog may go without a finished upload. It is no proof of an
+	// outage, but a disk can fill before a hung request times out.
+	stallTime = storage.Time(10 * time.Second)
 )
 
 func (s *Service) measure() space.Report {
@@ -93,43 +97,68 @@ func (s *Service) sealFinishedStaging() {
 	}
 }
 
-// findStalled returns the topics whose bucket fails, or has an upload that is due. It does not wait
-// for proof of an outage, because a disk can fill before a hung request times out.
-func (s *Service) findStalled() map[storage.TopicUID]bool {
-	buckets := s.deps.FailingBuckets()
-	byBucket := map[string][]storage.TopicUID{}
+// judgeUploads returns the topics whose bucket fails, or has an upload that is due.
+func (s *Service) judgeUploads() map[storage.TopicUID]space.Uploads {
+	byBucket := map[string]*backlog{}
 	for t := range s.deps.ControlPlane.CachedTopicsOfAllShards() {
 		policy := s.deps.Policy(t)
 		if !policy.Tiering || policy.Bucket == "" {
 			continue
 		}
-		byBucket[policy.Bucket] = append(byBucket[policy.Bucket], t.UID)
-		due := storage.Time(time.Now().Add(-policy.Delay).UnixNano())
-		if !slices.Contains(buckets, policy.Bucket) && awaitsUploadSince(t, due) {
-			buckets = append(buckets, policy.Bucket)
+		if byBucket[policy.Bucket] == nil {
+			byBucket[policy.Bucket] = &backlog{}
+		}
+		b := byBucket[policy.Bucket]
+		b.topics = append(b.topics, t.UID)
+		for _, r := range t.Ranges() {
+			b.addRange(r, policy.Delay)
 		}
 	}
-	stalled := map[storage.TopicUID]bool{}
-	for _, bucket := range buckets {
-		for _, topic := range byBucket[bucket] {
-			stalled[topic] = true
+	failing, now := s.deps.FailingBuckets(), storage.Time(time.Now().UnixNano())
+	uploads := map[storage.TopicUID]space.Uploads{}
+	for bucket, b := range byBucket {
+		state := b.judge(now)
+		if slices.Contains(failing, bucket) {
+			state = space.Stalled
+		}
+		if state == space.Current {
+			continue
+		}
+		for _, topic := range b.topics {
+			uploads[topic] = state
 		}
 	}
-	return stalled
+	return uploads
 }
 
-// awaitsUploadSince reports whether a range has a segment after its last uploaded one that was
-// sealed before a time.
-func awaitsUploadSince(t *metadata.Topic, sealed storage.Time) bool {
-	for _, r := range t.Ranges() {
-		for _, seg := range slices.Backward(r.Closed) {
-			if seg.Object != nil || seg.DeleteTime() != 0 {
-				break
-			}
-			if seg.HasData() && seg.SealTime < sealed {
-				return true
-			}
+// backlog describes the uploads to one bucket. A time is 0 if there is no such upload.
+type backlog struct {
+	topics                 []storage.TopicUID
+	firstDue, lastFinished storage.Time
+}
+
+// addRange counts the last uploaded segment of a range, and those after it.
+func (b *backlog) addRange(r *metadata.Range, delay time.Duration) {
+	for _, seg := range slices.Backward(r.Closed) {
+		switch {
+		case seg.Object != nil:
+			b.lastFinished = max(b.lastFinished, seg.Object.Time)
+			return
+		case seg.DeleteTime() != 0:
+			return
+		case seg.HasData():
+			due := seg.SealTime + storage.Time(delay)
+			b.firstDue = min(cmp.Or(b.firstDue, due), due)
 		}
 	}
-	return false
+}
+
+func (b *backlog) judge(now storage.Time) space.Uploads {
+	switch {
+	case b.firstDue == 0 || b.firstDue >= now:
+		return space.Current
+	case now-max(b.firstDue, b.lastFinished) < stallTime:
+		return space.Backlogged
+	}
+	return space.Stalled
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/space"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -117,6 +118,8 @@ func (c *Call) CodeTransaction(ctx context.Context, id string, err error, fenced
 		code = kerr.InvalidProducerIDMapping
 	case errors.Is(err, transaction.ErrOtherKind):
 		code = kerr.InvalidRequest
+	case errors.Is(err, space.ErrFilling): // unlike promised space, it needs no abort to end
+		return Fail(kerr.KafkaStorageError, "%s", storage.Text(err))
 	case errors.Is(err, storage.ErrTooLarge), errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrDiskFull):
 		code = kerr.PolicyViolation
 	case errors.Is(err, transaction.ErrState), errors.Is(err, transaction.ErrDoomed),

@@ -110,6 +110,8 @@ type Store struct {
 	refusedBytes     atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
 	reserving        atomic.Int64 // bytes being preallocated for client appends
 	maxStep          atomic.Int64 // see LimitPreallocation; 0 until its first call
+	keptFromRepairs  atomic.Int64 // see LimitRepairs
+	repairBytes      atomic.Int64 // of the repairs that AdmitRepair has admitted
 	lateReservations atomic.Int32 // preallocations that continue after their timeout
 	failOnce         sync.Once
 	failedSignal     chan struct{} // closed by fail

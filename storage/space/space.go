@@ -4,9 +4,10 @@
 // staged transactions, because their publication writes them a second time. As the room shrinks,
 // writes are refused in this order:
 //
-//  1. Below one and a half reserves, those to topics that fill the disk while their uploads wait.
+//  1. Below one and a half reserves, those to topics that fill the disk while their uploads are
+//     stalled. If the bucket only has a backlog, that begins at one and a quarter reserves.
 //  2. Below one reserve, the staging of transactions.
-//  3. Below half a reserve, all plain writes, if any bytes are promised.
+//  3. Below half a reserve, all plain writes and repairs, if any bytes are promised.
 //
 // Publications are never refused. The store refuses every write when only the reserve is free.
 //
@@ -46,8 +47,8 @@ const MinPromise = 1
 
 // The refusals of a Ledger. Each ends by itself when its cause does.
 var (
-	ErrFilling = fmt.Errorf("the topic is filling the disks while uploads to its bucket are stalled, so the "+
-		"remaining space is kept for other topics: see `malachi tiering status`: %w", storage.ErrDiskFull)
+	ErrFilling = fmt.Errorf("the topic is filling the disks while uploads to its bucket are stalled or too slow, "+
+		"so the remaining space is kept for other topics: see `malachi tiering status`: %w", storage.ErrDiskFull)
 	ErrPromised = fmt.Errorf("the free disk space is reserved for committed transactions: "+
 		"add space, shorten retention, or end open transactions: %w", storage.ErrDiskFull)
 )
@@ -88,6 +89,15 @@ func (r *Report) Lacks(kind Kind) bool {
 	return r.Promised > 0 && r.Room() < r.Reserve/2 // the margin is for preallocation and other files
 }
 
+// KeptFromRepairs returns the free bytes that the copy of a replica must leave. MinPromise does not
+// count, because it need not end.
+func (r *Report) KeptFromRepairs() int64 {
+	if r.Promised <= MinPromise {
+		return 0
+	}
+	return r.Reserve + r.Promised + r.Reserve/2
+}
+
 // Kind is the claim that a write has on disk space.
 type Kind uint8
 
@@ -100,6 +110,24 @@ const (
 	Staged
 )
 
+// Uploads is the state of the uploads to a topic's bucket.
+type Uploads uint8
+
+const (
+	// Current means that no upload is due, or that the topic has no bucket.
+	Current Uploads = iota
+	// Backlogged means that uploads are due, and the bucket seems healthy.
+	Backlogged
+	// Stalled means that the bucket fails, or that its backlog makes no progress.
+	Stalled
+)
+
+// limits reports whether a topic gets only a share of the room. A backlog can use half the margin
+// above the refusal of staging. Beyond that, its uploads are too slow, or have just begun to hang.
+func (r *Report) limits(uploads Uploads) bool {
+	return r.IsShort() && (uploads == Stalled || uploads == Backlogged && r.Room() < r.Reserve*5/4)
+}
+
 // Write is a batch for an open segment.
 type Write struct {
 	Kind     Kind
@@ -107,16 +135,14 @@ type Write struct {
 	Topic    storage.TopicUID
 	Replicas []storage.BrokerID
 	Quorum   int
-	// Stalled means that the topic's bucket fails, or that segments are waiting for their upload to
-	// it.
-	Stalled bool
+	Uploads  Uploads
 }
 
 // disk is what a Ledger knows of one broker.
 type disk struct {
 	// estimated is reported with the writes since then.
 	reported, estimated Report
-	// taken estimates the bytes that each stalled topic has written since the disk became short.
+	// taken estimates the bytes that each topic has written while Report.limits applied to it.
 	taken map[storage.TopicUID]int64
 }
 
@@ -156,10 +182,10 @@ func (l *Ledger) Observe(id storage.BrokerID, r Report) {
 	}
 }
 
-// Retain forgets all other brokers, and what the topics have taken that are no longer stalled.
-func (l *Ledger) Retain(brokers []storage.BrokerID, isStalled func(storage.TopicUID) bool) {
+// Retain forgets all other brokers, and what the topics have taken whose uploads have caught up.
+func (l *Ledger) Retain(brokers []storage.BrokerID, awaitsUploads func(storage.TopicUID) bool) {
 	for id, d := range l.disks {
-		maps.DeleteFunc(d.taken, func(topic storage.TopicUID, _ int64) bool { return !isStalled(topic) })
+		maps.DeleteFunc(d.taken, func(topic storage.TopicUID, _ int64) bool { return !awaitsUploads(topic) })
 		if !slices.Contains(brokers, id) {
 			l.Observe(id, Report{})
 			delete(l.disks, id)
@@ -185,7 +211,7 @@ func (l *Ledger) Admit(w Write) error {
 		if w.Kind == Staged {
 			d.estimated.Promised += size
 		}
-		if w.Stalled && d.estimated.IsShort() {
+		if d.estimated.limits(w.Uploads) {
 			d.taken[w.Topic] += size
 		}
 	}

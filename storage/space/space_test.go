@@ -84,10 +84,10 @@ func TestQuorumKeepsRoomForAllStagedBytes(t *testing.T) {
 func TestOnlyTheTopicThatFillsADiskIsRefused(t *testing.T) {
 	for seed := range uint64(20) {
 		c := newCluster(seed)
-		fill := Write{Kind: Plain, Bytes: maxBatch, Topic: busy, Stalled: true}
+		fill := Write{Kind: Plain, Bytes: maxBatch, Topic: busy, Uploads: Stalled}
 		for i := range 10_000 {
 			_ = c.write(fill)
-			if err := c.write(Write{Kind: Plain, Bytes: int64(i % 2), Topic: quiet, Stalled: true}); err != nil {
+			if err := c.write(Write{Kind: Plain, Bytes: int64(i % 2), Topic: quiet, Uploads: Stalled}); err != nil {
 				t.Fatalf("seed %d: the quiet topic got %v", seed, err)
 			}
 		}
@@ -146,7 +146,7 @@ func TestTopicGetsANewShareInEachShortage(t *testing.T) {
 	var l Ledger
 	for shortage := range 2 {
 		l.Observe(0, Report{Free: 2 * reserve, Reserve: reserve})
-		if err := l.Admit(Write{Kind: Plain, Bytes: reserve / 2, Replicas: brokers, Stalled: true}); err != nil {
+		if err := l.Admit(Write{Kind: Plain, Bytes: reserve / 2, Replicas: brokers, Uploads: Stalled}); err != nil {
 			t.Errorf("the first write of shortage %d got %v", shortage, err)
 		}
 		l.Observe(0, Report{Free: 9 * reserve, Reserve: reserve})
@@ -164,5 +164,19 @@ func TestCheckIgnoresEstimates(t *testing.T) {
 	}
 	if err := l.Check(w); err != nil {
 		t.Errorf("the check got %v", err)
+	}
+}
+
+func TestBacklogIsRefusedLaterThanAStallButBeforeStaging(t *testing.T) {
+	fill := func(uploads Uploads) (room int64) {
+		var l Ledger
+		w := Write{Kind: Plain, Bytes: reserve / 100, Replicas: brokers, Uploads: uploads}
+		for room = 2 * reserve; room > 0 && l.Admit(w) == nil; room -= w.Bytes {
+			l.Observe(0, Report{Free: reserve + room, Reserve: reserve})
+		}
+		return room
+	}
+	if stalled, backlogged := fill(Stalled), fill(Backlogged); backlogged >= stalled || backlogged < reserve {
+		t.Errorf("a stall leaves %d bytes, and a backlog %d", stalled, backlogged)
 	}
 }

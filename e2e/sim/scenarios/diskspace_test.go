@@ -126,7 +126,18 @@ func TestBucketOutageRefusesOnlyTheTopicThatFillsADisk(t *testing.T) {
 			f.must(errors.Join(f.produceOnce(b, other, []byte("x")), transact(b, other)))
 		}
 
+		patient := f.connectKafkaProducer(kgo.TransactionalID("patient"), kgo.TransactionTimeout(time.Hour))
+		f.must(patient.BeginTransaction())
+		staged := make(chan error, 1)
+		patient.Produce(f.ctx, &kgo.Record{Value: []byte("x")}, func(_ *kgo.Record, err error) { staged <- err })
+		f.Sleep(5 * time.Second)
+		if len(staged) > 0 {
+			f.t.Fatalf("the Kafka transaction did not wait for the bucket: %v", <-staged)
+		}
+
 		f.Cluster.Bucket.Heal()
+		f.must(<-staged)
+		f.must(patient.EndTransaction(f.within(time.Minute), kgo.TryCommit))
 		f.await("the topic accepts writes", func() error { return sendKafka(topic) })
 		f.until(
 			"the status shows no refusal",

@@ -104,7 +104,7 @@ const (
 // Heal ensures that this broker has a verified replica of a sealed segment. It tries, in order, to
 // rebuild the index, to copy another replica, to copy the object, and to combine them. An
 // unreachable broker does not prove a loss (INV-R5), so if all fail, Heal changes nothing and
-// returns storage.ErrUnavailable.
+// returns storage.ErrUnavailable. It returns storage.ErrDiskFull if the copy lacks room.
 func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 	want := Recorded(seg)
 	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.VerifyReplica(seg.ID, want, nil) == nil {
@@ -115,6 +115,21 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 			"segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
+	if !blocksWrites(seg) { // otherwise a publication could be waiting for it
+		done, err := c.deps.Store.AdmitRepair(want.Bytes)
+		if err != nil {
+			return fmt.Errorf("repair %s: %w", seg.ID, err)
+		}
+		defer done()
+	}
+	return c.copyReplica(ctx, seg, want)
+}
+
+// blocksWrites reports whether producers can be waiting for more replicas of a segment.
+func blocksWrites(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil }
+
+// copyReplica is the part of Heal that needs other sources.
+func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want rangelog.Recorded) error {
 	var errs []error
 	for _, b := range c.listSources(seg) {
 		there, err := c.deps.Peer(b)
@@ -189,7 +204,7 @@ func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64
 // replica.
 func (c *Copies) install(ctx context.Context, seg *metadata.Segment, fill func(io.WriterAt) error) error {
 	return c.deps.Store.Install(ctx, seg.ID, Recorded(seg), func(w io.WriterAt) error {
-		if seg.Thin && seg.Object == nil {
+		if blocksWrites(seg) {
 			return fill(w)
 		}
 		began, written := time.Now(), 0

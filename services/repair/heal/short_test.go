@@ -1,6 +1,7 @@
 package heal
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -62,5 +63,32 @@ func TestOnlyTruncatedRecordsAreLost(t *testing.T) {
 	if read, err := b.store.Read(id, 0, storage.End(1<<40), 1<<30, nil); err != nil || len(read) != 9 ||
 		b.CheckCopy(left, nil) != nil {
 		t.Errorf("%d batches, %v", len(read), err)
+	}
+}
+
+func TestOnlyARepairThatWritesWaitForTakesPromisedSpace(t *testing.T) {
+	made, at := buildNestedSegment(t, 12)
+	all := brokers(t, 2)
+	seg, b := sealedOn(t, made, all...), all[0]
+	free, _, err := b.store.MeasureSpace()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, c := range []struct {
+		room int64
+		thin bool
+		want error
+	}{
+		{made.Bytes - 1, false, storage.ErrDiskFull},
+		{made.Bytes, false, nil},
+		{made.Bytes, false, nil}, // the earlier repairs no longer count
+		{0, true, nil},
+	} {
+		corruptByte(t, b, at[i+1].pos-1)
+		b.store.LimitRepairs(int64(free) - c.room)
+		seg.Thin = c.thin
+		if err := b.Heal(t.Context(), seg); !errors.Is(err, c.want) {
+			t.Errorf("%+v: got %v", c, err)
+		}
 	}
 }
