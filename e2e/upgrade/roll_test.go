@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
@@ -151,6 +152,12 @@ func TestRollingUpgradeAndDowngrade(t *testing.T) {
 func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	older, newer := buildRelease(t, release), testhost.Binary(t)
 	cluster, all := newCluster(t, 3, older)
+	hasTransactions := nextLevel > transactionsLevel
+	if hasTransactions {
+		for _, b := range all {
+			b.Kafka = testport.Reserve(t, 1)[0]
+		}
+	}
 	cluster.Start()
 	all[0].malachi(older, "topic", "create", "roll", "--ranges", "4")
 	c := connect(t, "s2", all...)
@@ -174,7 +181,12 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 		_, err := c.Admin().RaiseLevel(t.Context(), &v1.RaiseLevelRequest{Level: to})
 		return err
 	}
+	topics, transact := 4, func() {}
+	if hasTransactions {
+		topics, transact = 5, newAccounts(t, all).transactAndAddPartitions
+	}
 	roll(newer, all[:2]...)
+	transact()
 	all[1].malachi(newer, "topic", "create", "of-both")
 	if nextLevel > 3 { // each version's client against the other's broker
 		all[0].malachi(older, "topic", "update", "roll", "--ranges", "8")
@@ -185,7 +197,9 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 		t.Error("the level is raised while a broker does not understand it")
 	}
 	roll(newer, all[2])
-	roll(older, all...)
+	roll(older, all[:2]...)
+	transact()
+	roll(older, all[2])
 	all[2].malachi(older, "topic", "create", "of-the-older")
 	roll(newer, all...)
 	hasNextLevel := nextLevel <= int32(storage.CurrentLevel)
@@ -200,16 +214,22 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 		all[1].Binary = newer
 		all[1].Start()
 	}
+	transact()
 	counts := stop()
+	checkEachBroker(t, all, counts, topics)
+	t.Logf("%d records", acked.Load())
+}
+
+func checkEachBroker(t *testing.T, all []*broker, counts []int, topics int) {
+	t.Helper()
 	for _, b := range all {
 		one := connect(t, "s2", b)
 		checkTopic(t, one, "roll", counts)
 		if res, err := one.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{}); err != nil ||
-			len(res.GetTopics()) != 4 {
+			len(res.GetTopics()) != topics {
 			t.Errorf("%d topics, %v", len(res.GetTopics()), err)
 		}
 	}
-	t.Logf("%d records", acked.Load())
 }
 
 func checkDowngradeIsRefused(t *testing.T, stopped *broker, older string) {
