@@ -283,41 +283,43 @@ func TestAddedPartitionsKeepTheKeyOrderOfAFirstTransaction(t *testing.T) {
 	})
 }
 
-// An operator's abort ends a lock as its timeout does. A transaction then races with the split.
-func TestSplitThatOutlivesItsLockKeepsTheKeyOrder(t *testing.T) {
+// The addition waits for one blocked commit. An abort ends its lock as a timeout would, which lets
+// a second commit in.
+func TestSplitThatOutlivesItsLockWaitsForLaterTransactions(t *testing.T) {
 	simulate(t, setup{}, func(f *fixture) {
-		records := []*v1.Record{{Value: text("-"), ToPartition: new(int32(0))}}
-		for _, key := range spreadKeys(16) {
-			records = append(records, &v1.Record{Key: text(key), Value: text("x")})
-		}
-		req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic, Records: records}}}
-		api, aborted := f.Client.Transactions(), 0
-		for attempt := range 20 {
-			create := &v1.CreateTopicRequest{Name: topic, Nonce: strconv.Itoa(attempt), KafkaPartitions: 1}
-			call(f, f.admin().CreateTopic, create)
-			call(f, api.Transact, req)
-			var added atomic.Bool
-			var operator sync.WaitGroup
-			operator.Go(func() {
-				for !added.Load() {
-					if f.abortLayoutLock() {
-						aborted++
-						_, err := api.Transact(f.ctx, req)
-						f.checkTemporary(f.ctx, err)
-						return
-					}
-				}
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: 1})
+		_, holder := f.blockCommit()
+		survivor := f.Running()[0]
+		api, admin := malachiv1connect.NewTransactionServiceClient(f.connectTo(survivor)), f.adminOf(survivor)
+		commitPinned := func(producer string) {
+			req := &v1.TransactRequest{Producer: producer, Sequence: 1, Writes: writeText("y", topic, other)}
+			named := &v1.Record{Value: text("-"), ToPartition: new(int32(0))}
+			req.Writes[0].Records = append(req.Writes[0].Records, named)
+			f.until("the transaction is committed", func() bool {
+				_, _ = api.Transact(f.within(time.Second), req) // it times out after its commit
+				return f.getTransaction(producer).GetState() == v1.Transaction_COMMITTING
 			})
-			f.setPartitions(2)
-			added.Store(true)
-			operator.Wait()
-			call(f, api.Transact, req)
-			f.requireMovedKeysLeft()
-			f.deleteTopic()
 		}
-		if aborted == 0 {
-			f.t.Error("no lock was aborted")
+		commitPinned("first")
+		added := make(chan error, 1)
+		go func() {
+			_, err := admin.UpdateTopic(f.ctx, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(2))})
+			added <- err
+		}()
+		f.until("the lock is aborted", f.abortLayoutLock)
+		commitPinned("second")
+		giveUp := func(id string) {
+			call(f, api.GiveUpTransaction,
+				&v1.GiveUpTransactionRequest{Id: id, Serial: f.getTransaction(id).GetSerial()})
 		}
+		giveUp("first")
+		f.Sleep(5 * time.Second)
+		if len(added) > 0 {
+			f.t.Fatalf("the addition did not wait for the second commit: %v", <-added)
+		}
+		giveUp("second")
+		f.must(<-added)
+		f.start(holder)
 	})
 }
 
