@@ -20,6 +20,7 @@ const topic = "history"
 // options holds the flags of all demos.
 type options struct {
 	malachi, repo  string
+	api, s3Address string
 	records        int
 	mib            int
 	s3Server, data string
@@ -33,6 +34,8 @@ func main() {
 	flag.IntVar(&o.mib, "mib", 48, "tier: MiB to load")
 	flag.StringVar(&o.s3Server, "s3-server", ".tools/versitygw", "s3: the `BINARY` of minio or versitygw")
 	flag.StringVar(&o.data, "data", "malachi-s3", "s3: directory for the broker's data and the buckets")
+	flag.StringVar(&o.api, "api", "", "s3: the broker's address, if not that of malachi dev")
+	flag.StringVar(&o.s3Address, "s3-address", "127.0.0.1:7070", "s3: the S3 server's address")
 	name := ""
 	if len(os.Args) > 1 {
 		name = os.Args[1]

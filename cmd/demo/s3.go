@@ -23,12 +23,14 @@ import (
 )
 
 const (
-	s3Address = "127.0.0.1:7070"
-	s3Bucket  = "malachi"
+	s3Bucket = "malachi"
 	// Credentials of a server that listens only on loopback.
 	s3Access, s3Secret = "malachi-dev", "malachi-dev-secret"
-	s3URL              = "s3://" + s3Bucket + "?path_style=true&endpoint=http://" + s3Address
 )
+
+func (o options) s3URL() string {
+	return "s3://" + s3Bucket + "?path_style=true&endpoint=http://" + o.s3Address
+}
 
 // s3Demo runs an S3 server and a broker that tiers into it, and prints new objects until ctx is
 // cancelled.
@@ -37,9 +39,9 @@ func s3Demo(ctx context.Context, o options) error {
 	// child.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	free, err := net.Listen("tcp", s3Address)
+	free, err := net.Listen("tcp", o.s3Address)
 	if err != nil {
-		return fmt.Errorf("the S3 server needs %s; is another make run-s3 running? %w", s3Address, err)
+		return fmt.Errorf("the S3 server needs %s; is another make run-s3 running? %w", o.s3Address, err)
 	}
 	minio := strings.Contains(filepath.Base(o.s3Server), "minio")
 	if minio { // neither server can read the other's objects
@@ -59,11 +61,11 @@ func s3Demo(ctx context.Context, o options) error {
 
 	// The server must outlive the broker, which finishes its uploads during shutdown.
 	forServer, stopServer := context.WithCancel(context.WithoutCancel(ctx))
-	server := exec.CommandContext(forServer, o.s3Server, "--port", s3Address,
+	server := exec.CommandContext(forServer, o.s3Server, "--port", o.s3Address,
 		"--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
 	server.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+s3Access, "ROOT_SECRET_KEY="+s3Secret)
 	if minio { // its web console would listen on all interfaces
-		server = exec.CommandContext(forServer, o.s3Server, "server", "--address", s3Address, "--quiet", buckets)
+		server = exec.CommandContext(forServer, o.s3Server, "server", "--address", o.s3Address, "--quiet", buckets)
 		server.Env = append(os.Environ(), "MINIO_ROOT_USER="+s3Access, "MINIO_ROOT_PASSWORD="+s3Secret,
 			"MINIO_BROWSER=off", "MINIO_UPDATE=off")
 	}
@@ -78,7 +80,7 @@ func s3Demo(ctx context.Context, o options) error {
 		close(ended)
 	}()
 	defer func() { stopServer(); <-ended }()
-	if err := awaitS3Server(ctx, ended); err != nil {
+	if err := awaitS3Server(ctx, o.s3Address, ended); err != nil {
 		return err
 	}
 
@@ -86,7 +88,11 @@ func s3Demo(ctx context.Context, o options) error {
 		cmd.Stderr, cmd.SysProcAttr = os.Stderr, newProcessGroup()
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	}}
-	if err := b.start(ctx, "dev", "--data", filepath.Join(o.data, "broker"), "--bucket", s3URL); err != nil {
+	words := []string{"dev", "--data", filepath.Join(o.data, "broker"), "--bucket", o.s3URL()}
+	if o.api != "" {
+		words = append(words, "--api", o.api)
+	}
+	if err := b.start(ctx, words...); err != nil {
 		return err
 	}
 	err = loadAndWatch(ctx, o, b)
@@ -104,11 +110,11 @@ func newProcessGroup() *syscall.SysProcAttr {
 }
 
 // awaitS3Server waits until the S3 server has initialized.
-func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
+func awaitS3Server(ctx context.Context, address string, ended <-chan struct{}) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+s3Address, nil)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address, nil)
 		if err != nil {
 			return err
 		}
@@ -163,13 +169,13 @@ The topic %q holds this repository's history.
 
 Ctrl-C stops both. Objects as they appear:
 
-`, topic, o.malachi, filepath.Base(o.s3Server), s3Access, s3Secret, s3URL, s3Address, s3Bucket)
-	return watchBucket(ctx)
+`, topic, o.malachi, filepath.Base(o.s3Server), s3Access, s3Secret, o.s3URL(), o.s3Address, s3Bucket)
+	return watchBucket(ctx, o.s3URL())
 }
 
 // watchBucket prints each new object in the bucket.
-func watchBucket(ctx context.Context) (err error) {
-	bucket, err := bucketurl.Open(ctx, s3URL)
+func watchBucket(ctx context.Context, url string) (err error) {
+	bucket, err := bucketurl.Open(ctx, url)
 	if err != nil {
 		return err
 	}

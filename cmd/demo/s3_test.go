@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 // The servers take turns with one data directory, as they do after a user installs MinIO.
@@ -18,6 +19,7 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
+	testhost.DependOn(t, ".")
 	bin, data := t.TempDir(), t.TempDir()
 	if out, err := exec.CommandContext(t.Context(),
 		"go", "build", "-o", bin, ".").CombinedOutput(); err != nil {
@@ -30,7 +32,8 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 				t.Skipf("run make .tools/%s first", name)
 			}
 			cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "demo"), "s3", "-repo", "../..",
-				"-malachi", testhost.Binary(t), "-s3-server", server, "-data", data)
+				"-malachi", testhost.Binary(t), "-s3-server", server, "-data", data,
+				"-api", "127.0.0.1:0", "-s3-address", testport.Reserve(t, 1)[0])
 			log := &process.Log{}
 			cmd.Stderr = log
 			out, err := cmd.StdoutPipe()

@@ -1,6 +1,6 @@
 import { AccessService, AdminService, Client, Code } from "@malachilog/client";
 import { expect } from "@playwright/test";
-import { numbered } from "./cluster";
+import { firstPort, numbered } from "./cluster";
 import { repair, test } from "./fixtures";
 
 test("a broker is drained and activated, and the health names it", async ({ ui, page, cluster }) => {
@@ -51,7 +51,7 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await expect(page.getByText("Can fail now")).toContainText("no broker");
   await ui.inspect("degraded");
   await expect(async () => {
-    const healthPage = await (await fetch(`http://${cluster.hosts[0] ?? ""}:4041/`)).text();
+    const healthPage = await (await fetch(`http://${cluster.hosts[0] ?? ""}:${firstPort + 1}/`)).text();
     for (const text of ["Degraded", "Offline brokers: 1 of 3", "Under-replicated segments", `href="${cluster.url}"`]) {
       expect(healthPage).toContain(text);
     }

@@ -19,16 +19,16 @@ import { once } from "node:events";
 import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { visibleName } from "../src/lib/format";
-import { makeDataDir, program } from "./cluster";
+import { firstPort, makeDataDir, program, testEnv } from "./cluster";
 
-const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:9092`;
+const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:${firstPort + 5}`;
 
 const devTest = test.extend<{ url: string }>({
   url: async ({}, use) => {
     const dir = makeDataDir();
     const ready = join(dir, "ready.json");
     const args = ["dev", "--data", join(dir, "data"), "--api", "127.0.0.1:0", "--kafka", kafka, "--ready-file", ready];
-    const broker = spawn(program, args, { stdio: "ignore" });
+    const broker = spawn(program, args, { env: { ...process.env, ...testEnv }, stdio: "ignore" });
     try {
       await expect.poll(() => existsSync(ready)).toBe(true);
       await use((JSON.parse(readFileSync(ready, "utf8")) as { nodes: [{ api: string }] }).nodes[0].api);

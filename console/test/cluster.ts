@@ -6,31 +6,27 @@ import { expect } from "@playwright/test";
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, mkdtempSync, openSync, readFileSync, rmSync, statfsSync } from "node:fs";
+import { mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 
 const root = resolve(import.meta.dirname, "../..");
 export const program = process.env.MALACHI_BIN ?? join(root, "bin/malachi");
 
-/**
- * Creates a directory for brokers, in memory if the disk is nearly full. With under 5% free, they
- * would report MalachiDiskFillsSoon, and the tests that expect a healthy cluster would time out.
- */
+/** Marks a broker as a test's. It then exits after a panic, and ignores how full the host's disk is. */
+export const testEnv = { TEST_MALACHI_EXIT_ON_PANIC: "1" };
+
+/** The first of six ports, between those that the Go tests reserve and the ephemeral ones. */
+export const firstPort = randomInt(30_000, 32_000);
+
 export function makeDataDir(): string {
-  const parents = [tmpdir(), "/dev/shm"].filter((dir) => existsSync(dir));
-  const parent = parents.find((dir) => {
-    const { bavail, blocks, bsize } = statfsSync(dir);
-    return (bavail - 0.05 * blocks) * bsize > 2 * 2 ** 30;
-  });
-  if (!parent) throw new Error(`healthy brokers need 5% and 2 GiB free in ${parents.join(" or ")}: set TMPDIR`);
-  return mkdtempSync(join(parent, "malachi-console-"));
+  return mkdtempSync(join(tmpdir(), "malachi-console-"));
 }
 
 export class Cluster {
   readonly dir = makeDataDir();
   readonly hosts = ((net) => [1, 2, 3].map((n) => `${net}.${n}`))(`127.${randomInt(1, 255)}.${randomInt(255)}`);
-  readonly urls = this.hosts.map((host) => `http://${host}:4040`);
+  readonly urls = this.hosts.map((host) => `http://${host}:${firstPort}`);
   readonly url = `${this.urls[0] ?? ""}/`;
   readonly #admin = this.newKey("admin");
   readonly adminKey = this.#admin.key;
@@ -62,9 +58,11 @@ export class Cluster {
   async start(...brokers: number[]): Promise<void> {
     for (const i of brokers.filter((i) => !this.#processes.has(i))) {
       const host = this.hosts[i] ?? "";
-      const founders = this.hosts.map((h) => `${h}:4042`).join();
+      const founders = this.hosts.map((h) => `${h}:${firstPort + 2}`).join();
       const settings = {
-        ...Object.fromEntries(["api", "ops", "rpc", "raft", "gossip"].map((name, n) => [name, `${host}:${4040 + n}`])),
+        ...Object.fromEntries(
+          ["api", "ops", "rpc", "raft", "gossip"].map((name, n) => [name, `${host}:${firstPort + n}`]),
+        ),
         data: join(this.dir, host),
         bucket: `dir:${join(this.dir, "bucket")}`,
         attributes: `zone=eu-central-1${"abc"[i] ?? ""}`,
@@ -86,11 +84,11 @@ export class Cluster {
         Object.entries(settings).map(([name, value]) => [`MALACHI_${name.toUpperCase()}`, value]),
       );
       const log = openSync(join(this.dir, `${host}.log`), "a");
-      this.#processes.set(i, spawn(program, ["server"], { env, stdio: ["ignore", log, log] }));
+      this.#processes.set(i, spawn(program, ["server"], { env: { ...env, ...testEnv }, stdio: ["ignore", log, log] }));
     }
     for (const i of brokers) {
       await expect
-        .poll(() => fetch(`http://${this.hosts[i] ?? ""}:4041/readyz`).then((r) => r.text(), String))
+        .poll(() => fetch(`http://${this.hosts[i] ?? ""}:${firstPort + 1}/readyz`).then((r) => r.text(), String))
         .toBe("ok\n");
     }
   }

@@ -14,10 +14,11 @@ import (
 // that tests start as processes.
 const exitOnPanicVariable = "TEST_MALACHI_EXIT_ON_PANIC"
 
+func isTest() bool { return testing.Testing() || os.Getenv(exitOnPanicVariable) != "" }
+
 func (b *Broker) newSupervisor() *jobs.Supervisor {
-	isTest := testing.Testing() || os.Getenv(exitOnPanicVariable) != ""
 	return jobs.NewSupervisor(
-		jobs.Config{ExitOnPanic: isTest && b.deps.InterceptJob == nil},
+		jobs.Config{ExitOnPanic: isTest() && b.deps.InterceptJob == nil},
 		jobs.Deps{Logger: b.log, Intercept: b.deps.InterceptJob},
 	)
 }
