@@ -15,7 +15,16 @@ PKGS := ./...
 RACE ?=
 
 # In tests, a panic of a background job ends its broker, so that the test fails.
-test e2e quickstarts modules drill chaos sdk-test conformance console-test: export TEST_MALACHI_EXIT_ON_PANIC := 1
+test test-long test-seeded e2e quickstarts modules drill chaos sdk-test conformance console-test: export TEST_MALACHI_EXIT_ON_PANIC := 1
+
+# Tests use fixed seeds: see internal/testseed.
+SEED ?= 0
+test test-long test-seeded check e2e modules: export RAPID_SEED = $(patsubst 0,1,$(SEED))
+
+# Go's test cache does not see other programs. Every result depends on GODEBUG, whose unknown
+# settings are ignored. Those of tests that run the broker also depend on TEST_MALACHI_BUILD.
+WITH_TOOLS = GODEBUG=$${GODEBUG:+$$GODEBUG,}environment=$$(.ci/environment)
+WITH_BROKER = TEST_MALACHI_BUILD=$$(go list -export -deps -f '{{.BuildID}}' ./cmd/malachi | git hash-object --stdin)
 
 .PHONY: help
 help: ## list the targets
@@ -38,6 +47,10 @@ run-s3: build bin/demo $(S3_SERVER) ## run a broker that uploads to a local S3 s
 .PHONY: stack
 stack: build bin/collector .tools/minio ## run three brokers with access control, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
 	./deploy/stack.sh
+
+.PHONY: stack-test
+stack-test: build bin/collector .tools/minio ## test the stack on free ports
+	go test -count=1 -vet=off ./e2e/stack -args -stack
 
 .PHONY: bin/collector
 bin/collector:
@@ -74,15 +87,36 @@ GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --
 GO_TEST += $(if $(ALL),$(if $(findstring -timeout,$(TEST_FLAGS)),,-timeout 40m))
 # Most tests wait for elections and timeouts, so more run at once than there are cores.
 PARALLEL := -p 4 -parallel 4
-RACE_FLAGS := -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
+RACE_ENV := CGO_ENABLED=1 GORACE=atexit_sleep_ms=0
 
 .PHONY: test
 test: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server) ## run the tests; ALL=1 adds the long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
-	$(if $(RACE),CGO_ENABLED=1) $(GO_TEST) $(PARALLEL) $(if $(RACE),$(RACE_FLAGS)) $(if $(ALL),,-short) $(PKGS)
+	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2) \
+	  $(if $(ALL),,-short) $(PKGS)
+
+# Each package has its own command, so that a new long test does not discard the results of others.
+# The slowest packages start first.
+.PHONY: test-long
+test-long: .tools/gotestsum precompile ## run only the tests that make test skips or shortens; SINCE=commit selects those that later changes touch
+	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
+	  $(WITH_TOOLS) $(WITH_BROKER) xargs -r -L 1 -P 4 sh -c '$(GO_TEST) -timeout 40m -parallel 4 "$$@"' sh
+
+.PHONY: long-packages
+long-packages:
+	@go run ./e2e/inv/invcheck -long -since '$(SINCE)' | cut -d ' ' -f 1
+
+.PHONY: test-seeded
+test-seeded: .tools/gotestsum ## run only the tests that depend on SEED=n
+	go run ./e2e/inv/invcheck -seeded | xargs -L 1 -P 2 sh -c '$(GO_TEST) -count=1 "$$@"' sh
+
+MINUTES ?= 30
+.PHONY: hunt
+hunt: ## look for new faults with fresh seeds and fuzzing: MINUTES=30 SEARCHES='cluster properties fuzz scenarios chaos'
+	.ci/hunt $(MINUTES) $(SEARCHES)
 
 .PHONY: precompile
 precompile: ## compile all packages and their tests
-	go list -export -test -deps ./... >/dev/null
+	$(if $(RACE),$(RACE_ENV)) go list $(if $(RACE),-race) -export -test -deps $(PKGS) >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
 WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scenarios|world)|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
@@ -104,7 +138,7 @@ lint: .tools/golangci-lint ## check format, vet and lint rules
 
 .PHONY: shellcheck
 shellcheck: ## lint the shell scripts (needs shellcheck)
-	git ls-files '*.sh' .ci/run | xargs shellcheck
+	git ls-files '*.sh' .ci | xargs shellcheck
 
 .PHONY: actionlint
 actionlint: .tools/actionlint ## lint the GitHub workflow
@@ -153,9 +187,9 @@ include tools/tools.mk sdk/sdk.mk console/console.mk
 
 .PHONY: modules
 modules: .tools/gotestsum ## vet and test the modules that are not part of the root one
-	cd e2e/bench && go vet ./... && $(GO_TEST) ./...
-	cd deploy && go vet ./... && $(GO_TEST) ./...
-	cd tools && go vet ./release && $(GO_TEST) ./release
+	cd e2e/bench && go vet ./... && $(GO_TEST) -count=1 ./...
+	cd deploy && go vet ./... && $(GO_TEST) -count=1 ./...
+	cd tools && go vet ./release && $(GO_TEST) -count=1 ./release
 
 TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
 .PHONY: release
@@ -181,10 +215,9 @@ NAME ?=
 drill: build ## drills with broker processes, the long ones too (root): NAME=Paused picks some
 	LONG_DRILLS=1 go test -count=1 -timeout 30m -v -run 'Test$(NAME)' ./e2e/drill
 
-SEED ?= 0
 STEPS ?= 500
 .PHONY: sim
-sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its trace
+sim: ## simulate replica sets: many seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
 include e2e/sim/sim.mk
@@ -208,8 +241,8 @@ fuzz: ## run every fuzz target for FUZZTIME
 	  echo "$${file%/*} $$name"; go test -C "$${file%/*}" -vet=off -run='^$$' -fuzz="^$$name\$$" -fuzztime=$(FUZZTIME); done
 
 .PHONY: invariants
-invariants: ## list invariants without a test, and check that disabling each safety rule fails its test
-	go run ./e2e/inv/invcheck
+invariants: ## list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
+	$(WITH_TOOLS) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)'
 
 .PHONY: mutation-patches
 mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat

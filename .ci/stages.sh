@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $seed, and $name to the stage
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $tree, and $name to the stage
 # The stages of .ci/run. Each installs what it needs, so that it can run alone.
 
 # Usage: need WHAT COMMAND...
@@ -44,6 +44,7 @@ stage_packages() {
   need "the browser tests" browser
   need "the chaos tests" fault_tools
   need "the Kafka client tests" package kcat kcat
+  need "the shell script linter" package shellcheck shellcheck
   compile make .tools/gotestsum .tools/sdk-python e2e/oidc/node_modules
 }
 
@@ -51,7 +52,10 @@ stage_generated() { compile make checkgenerate; }
 
 stage_build() { compile make precompile build; }
 
-stage_test() { make test TEST_FLAGS=-failfast; }
+stage_test() {
+  need "the Kafka client tests" package kcat kcat
+  make test
+}
 
 stage_lint() { in_background make lint; }
 
@@ -63,8 +67,7 @@ stage_lint_scripts() {
   in_background make actionlint
 }
 
-# The seed is fixed, so that a failure is due to the change. The S3 server takes minutes to compile,
-# so the bucket is a directory.
+# The S3 server takes minutes to compile, so the bucket is a directory.
 stage_chaos() {
   need "the chaos tests" fault_tools
   fault_tools >/dev/null || return 0
@@ -82,29 +85,59 @@ stage_console() {
   if command -v chromium >/dev/null; then make console-test; fi
 }
 
-# The stages that `.ci/run full` adds.
+# Prints the commit that the working tree is compared with: where it left $CI_BASE or the main
+# branch or, if it does not differ from that, the previous commit.
+find_base() {
+  local branch base
+  for branch in ${CI_BASE:-} origin/main main HEAD HEAD~; do
+    base=$(git merge-base HEAD "$branch" 2>/dev/null) || continue
+    [ "$(git rev-parse "$base^{tree}")" = "$tree" ] || break
+  done
+  echo "${base:-HEAD}"
+}
 
-stage_long() {
+# The long tests and the switches that the change touches. The full check runs all of them instead.
+stage_touched() {
+  local base packages
+  base=$(find_base)
+  echo "comparing with $base"
+  packages=$(make -s long-packages SINCE="$base")
+  # shellcheck disable=SC2086 # a list of words
+  [ -z "$packages" ] || test_programs $packages
+  need "the Kafka client tests" package kcat kcat
+  make test-long invariants SINCE="$base"
+}
+
+# Usage: test_programs DIRECTORY...
+# Installs the programs that the long tests in the directories mention.
+test_programs() {
+  local tests=("${@/%//*_test.go}")
+  mention() { git grep -qE --untracked "$1" -- "${tests[@]}"; }
   need "the rolling upgrade tests" fetch_history
   need "the drills" fault_tools
+  need "the Kafka client tests" package kcat kcat
+  if mention 'objecttest|versitygw'; then bucket_servers; fi
+  if mention duckdb; then need "the export tests" make .tools/duckdb; fi
+  if mention promtool; then need "the alert and dashboard tests" package promtool prometheus; fi
+  if mention syslog-ng; then need "the syslog-ng test" package syslog-ng syslog-ng-mod-http; fi
+  if mention 'LookPath."terraform'; then need "the Terraform tests" command -v terraform; fi
+  if mention aws-provider; then need "the AWS module tests" make .tools/aws-provider .tools/moto; fi
+  if mention '(kafka|schema)-programs'; then
+    need "the Java program tests" package javac default-jdk-headless
+    need "the Java program tests" package mvn maven
+  fi
+  if mention kafka-programs; then need "the Kafka program tests" make kafka-programs; fi
+  if mention schema-programs; then need "the schema program tests" make schema-programs; fi
+  if mention pg_isready; then need "the Debezium test" package pg_ctlcluster postgresql; fi
+}
+
+bucket_servers() {
   compile make .tools/versitygw .tools/fake-gcs-server
   need "the MinIO tests" make .tools/minio
   need "the Azure tests" make .tools/azurite
-  need "the export tests" make .tools/duckdb
-  need "the alert and dashboard tests" package promtool prometheus
-  need "the syslog-ng test" package syslog-ng syslog-ng-mod-http
-  need "the Terraform tests" command -v terraform
-  need "the AWS module tests" make .tools/aws-provider .tools/moto
-  need "the Kafka program tests" package javac default-jdk-headless
-  need "the Kafka program tests" package mvn maven
-  need "the Kafka program tests" make kafka-programs
-  need "the Kafka program tests" package kcat kcat
-  need "the schema program tests" make schema-programs
-  need "the Debezium test" package pg_ctlcluster postgresql
-  make test ALL=1
 }
 
-stage_deployments() {
+deployment_programs() {
   need "the Helm chart tests" make .tools/helm .tools/kube
   need "the alert and dashboard tests" package promtool prometheus
   need "the package tests" package systemd-nspawn systemd-container
@@ -112,8 +145,24 @@ stage_deployments() {
   need "the needrestart test" package needrestart needrestart
   need "the local stack" package curl curl
   need "the local stack" make .tools/minio
+}
+
+# The stages that `.ci/run full` adds.
+
+stage_programs() {
+  test_programs .
+  deployment_programs
+}
+
+stage_long() {
+  test_programs .
+  make test-long
+}
+
+stage_deployments() {
+  deployment_programs
   make modules demo demo-tier
-  if [ -x .tools/minio ]; then make stack SMOKE=1 DATA="$logs/stack"; fi
+  if [ -x .tools/minio ]; then make stack-test; fi
 }
 
 stage_quickstarts() {
@@ -121,26 +170,35 @@ stage_quickstarts() {
   make quickstarts sdk-package-check python-apps
 }
 
-# Each run injects every selected fault once, and prints its seed, which `make chaos SEED=n` repeats.
+# Each run injects every selected fault once.
 stage_chaos_long() {
   need "the chaos tests" fault_tools
   fault_tools >/dev/null || return 0
-  timeout --foreground 12m make chaos SEED="$seed" DURATION=1s
-  timeout --foreground 8m make chaos SEED="$seed" DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=wipe-zone,throttle-zone
+  timeout --foreground 12m make chaos SEED=1 DURATION=1s
+  timeout --foreground 8m make chaos SEED=1 DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=wipe-zone,throttle-zone
 }
 
 # Needs a C compiler. Left out: single-threaded state machines and codecs, and tests that drive
 # other programs.
-stage_race() {
+race_packages() {
   local no_races='gen/.*|storage/(group|producers|replication)|controlplane/(root|voters)|manifest'
   no_races+='|e2e/(arch|drill|kill|oidc|sim|upgrade)|terraform/.*'
-  make test RACE=1 PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
+  go list ./... | grep -vE "/($no_races)$" | xargs
+}
+
+stage_build_race() { in_background make precompile RACE=1 PKGS="$(race_packages)"; }
+
+stage_race() {
+  need "the Kafka client tests" package kcat kcat
+  bucket_servers
+  make test RACE=1 PKGS="$(race_packages)"
 }
 
 # Each failure prints its seed, which `make sim-cluster SEED=n` repeats exactly. Its clock is
 # simulated, so it can use the CPU time that other stages leave.
-stage_sim() { compile nice -n 12 make sim-cluster SEED="$seed" SEEDS=200; }
+stage_sim() { compile nice -n 12 make sim-cluster SEED=1 SEEDS=200; }
 
-stage_mutations() { make invariants; }
-
-stage_fuzz() { compile make fuzz FUZZTIME=5s; }
+stage_mutations() {
+  need "the Kafka client tests" package kcat kcat
+  make invariants
+}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -38,8 +39,8 @@ func fillTopic(t testing.TB, c *Client, from, n int) {
 func TestResumeIsExact(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	for _, depth := range []uint8{0, 3} {
-		for range 20 {
-			seed := rand.Uint64()
+		for round := range 20 {
+			seed := testseed.For(t, depth, round)
 			rng := rand.New(rand.NewPCG(seed, 1))
 			f := newFake(depth)
 			c := open(t, f.serve(t), nil)

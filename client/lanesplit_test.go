@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -119,7 +120,7 @@ func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 // per key and among keyless records.
 func TestLanesFollowRanges(t *testing.T) {
 	inv.Covers(t, "INV-C5")
-	seed := rand.Uint64()
+	seed := testseed.For(t)
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	f := newFake(5)

@@ -25,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
@@ -75,7 +76,7 @@ func TestOrderPerKeyAcrossRetries(t *testing.T) {
 	for _, depth := range []uint8{0, 3, 7} {
 		for _, compression := range []string{CompressionNone, CompressionS2, CompressionZstd} {
 			t.Run(fmt.Sprintf("%d ranges, %s", 1<<depth, compression), func(t *testing.T) {
-				seed := rand.Uint64()
+				seed := testseed.For(t)
 				t.Logf("seed %d", seed)
 				rng := rand.New(rand.NewPCG(seed, 0))
 				f := newFake(depth)

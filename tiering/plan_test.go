@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -198,6 +199,7 @@ func TestPlansAreSafe(t *testing.T) {
 	missing := func(k Kind) bool { return kinds[k] == 0 }
 	all := []Kind{Upload, Evict, Advance}
 	for round := 0; round < 1 || round < 60 && slices.ContainsFunc(all, missing); round++ { // some take luck
+		testseed.StartRound(t, round)
 		rapid.Check(t, func(rt *rapid.T) { planIsSafe(rt, kinds) })
 	}
 	for _, k := range all {

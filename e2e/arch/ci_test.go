@@ -8,62 +8,140 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv/testrepo"
 )
 
 // The real stages are replaced by ones that fail if $FAIL names them, and lack a prerequisite if
 // $SKIP does.
 const fakeStages = `
-fake() { echo "seed $seed"; need "a tool" test "$name" != "${SKIP:-}"; [[ " ${FAIL:-} " != *" $name "* ]]; }
+fake() { need "a tool" test "$name" != "${SKIP:-}"; [[ " ${FAIL:-} " != *" $name "* ]]; }
 for stage in $(compgen -A function stage_); do eval "$stage() { fake; }"; done
+stage_base() { git log -1 --format='base: %s' "$(find_base)"; }
 `
 
-func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
-	dir := t.TempDir()
-	write := func(name, text string) {
-		os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o755)
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for name, suffix := range map[string]string{".ci/run": "", ".ci/stages.sh": fakeStages, ".gitignore": ""} {
-		text, err := os.ReadFile(filepath.Join("../..", name))
-		if err != nil {
-			t.Fatal(err)
-		}
-		write(name, string(text)+suffix)
+func newFakeChecks(t *testing.T) *testrepo.Repo {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
 	}
 	if exec.Command("bash", "-c", "true & wait -n").Run() != nil {
 		t.Skip(".ci/run needs Bash 4.3")
 	}
-	seeds := map[string]bool{}
+	r := testrepo.New(t, "../..")
+	r.Append(".ci/stages.sh", fakeStages)
+	r.Append("e2e/bench/go.mod", "module bench\n")
+	return r
+}
+
+func findAll(pattern, text string) (names []string) {
+	for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
+		names = append(names, m[1])
+	}
+	slices.Sort(names)
+	return names
+}
+
+func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
+	r := newFakeChecks(t)
 	// run returns the stages that were started, and checks those that are reported as failed.
-	run := func(command string, failed ...string) (started []string) {
+	run := func(command string, failed ...string) string {
 		t.Helper()
-		cmd := exec.Command("bash", "-c", "git init -q && CI= "+command)
-		cmd.Dir = dir
-		out, err := cmd.CombinedOutput()
-		find := func(pattern string) (names []string) {
-			for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(string(out), -1) {
-				names = append(names, m[1])
-			}
-			return names
-		}
-		if (err != nil) != (len(failed) > 0) || !slices.Equal(find(`=== FAILED: ([\w-]+)`), failed) {
+		out, err := r.Run(command)
+		if (err != nil) != (len(failed) > 0) || !slices.Equal(findAll(`=== FAILED: ([\w-]+)`, out), failed) {
 			t.Fatalf("%s: %v\n%s", command, err, out)
 		}
-		seeds[find(`seed (\d+)`)[0]] = true
-		return find(`=== ([\w-]+): started`)
+		return strings.Join(findAll(`=== ([\w-]+): started`, out), " ")
 	}
-	if started := run("FAIL=generated bash .ci/run", "generated"); slices.Contains(started, "test") {
+	if started := run("FAIL=generated .ci/run", "generated"); strings.Contains(started, "test") {
 		t.Errorf("the gate continued with %v", started)
 	}
-	clear(seeds)
-	all := run("FAIL='generated race' SKIP=long bash .ci/run full", "generated", "race")
-	if got := strings.Join(run("bash .ci/run resume"), " "); got != "generated long race" || len(seeds) != 1 {
-		t.Errorf("resumed with %q, and the seeds were %v", got, seeds)
+	run(".ci/run")
+	all := run("FAIL='generated race sim' SKIP=long .ci/run full", "generated", "race", "sim")
+	if got := run(".ci/run resume"); got != "generated long race sim" {
+		t.Errorf("resumed with %q", got)
 	}
-	write("untracked.go", "")
-	if got := run("bash .ci/run resume"); len(got) != len(all) || !slices.Contains(all, "fuzz") {
-		t.Errorf("another tree runs %v of %v", got, all)
+	const haveOwnCaches = "build build-race long mutations packages programs race test "
+	for file, stages := range map[string]string{
+		"docs/page.md":         "",
+		"docs/clients.md":      "quickstarts",
+		"e2e/sim/a_test.go":    "lint sim",
+		"rule/rule.go":         "chaos chaos-long console deployments lint quickstarts sdks",
+		"e2e/drill/testdata/a": "chaos chaos-long",
+		"unknown.txt":          all,
+		testrepo.Tool:          all,
+	} {
+		r.Append(file, "\n")
+		want := slices.Compact(slices.Sorted(strings.FieldsSeq(haveOwnCaches + stages)))
+		if got := run(".ci/run resume"); got != strings.Join(want, " ") {
+			t.Errorf("a change of %s repeats %s, want %s", file, got, want)
+		}
+	}
+
+	workflow, err := os.ReadFile("../../.github/workflows/ci.yml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	jobs := append(findAll(`(?m)^ +- ([\w-]+)$`, string(workflow)), "packages", "programs", "build-race")
+	for stage := range strings.FieldsSeq(all) {
+		if !slices.Contains(jobs, stage) {
+			t.Errorf("the workflow has no job for %s", stage)
+		}
+	}
+}
+
+func TestGateFindsItsBaseWithoutAnUpstream(t *testing.T) {
+	r := newFakeChecks(t)
+	const commit = "git add -A && git commit -qm "
+	for _, step := range [][2]string{
+		{commit + "1", "1"},
+		{"touch 2 && " + commit + "2", "1"},
+		{"touch 3", "2"},
+		{"git checkout -qb topic && " + commit + "3 && touch 4 && " + commit + "4", "2"},
+		{"git checkout -q --detach && git branch -D main", "3"},
+	} {
+		if out, err := r.Run(step[0] + " && .ci/run base"); err != nil || !strings.Contains(out, "base: "+step[1]) {
+			t.Fatalf("after %s, want base %s: %v\n%s", step[0], step[1], err, out)
+		}
+	}
+}
+
+func TestStaleTestResultCannotPass(t *testing.T) {
+	r := newFakeChecks(t)
+	r.CheckCache("make -o .tools/gotestsum test GO_TEST='go test -vet=off' PKGS=./user", "(cached)")
+}
+
+func TestHuntKeepsASeedUntilItPasses(t *testing.T) {
+	r := newFakeChecks(t)
+	// The first seed fails until the fault is fixed.
+	r.Append("GNUmakefile", "sim-cluster:\n\techo $(SEED) >>seeds; [ -e fixed ] || [ `head -1 seeds` != $(SEED) ]\n")
+	const hunt = ".ci/hunt 0 cluster"
+	if out, err := r.Run("! " + hunt + " && ! " + hunt + " && touch fixed && " + hunt); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+}
+
+// The test cache does not see what a child process reads.
+func TestChildProcessesHaveDeclaredInputs(t *testing.T) {
+	exempt := []string{
+		// Their children read no file of the repository that the tests do not also examine.
+		"cmd/malachi", "cmd/malachi/internal/export", "cmd/malachi/internal/records", "cmd/malachi/internal/server",
+		"cmd/malachi/internal/terminal", "e2e/arch", "e2e/drill", "e2e/sim", "e2e/sim/exactgo", "e2e/upgrade",
+		"services/broker", "services/controlplane", "services/ingest", "storage/rangelog", "storage/vfs",
+		"terraform/modules", "terraform/provider",
+		// They run with -count=1, and .ci/inputs.sh has their inputs.
+		"e2e/clients", "e2e/conformance", "e2e/stack",
+	}
+	for _, p := range load(t) {
+		var source strings.Builder
+		files, _ := filepath.Glob(filepath.Join(p.Dir, "*_test.go"))
+		for _, file := range files {
+			text, _ := os.ReadFile(file)
+			source.Write(text)
+		}
+		name, text := strings.TrimPrefix(p.ImportPath, module+"/"), source.String()
+		isDeclared := strings.Contains(text, "testhost.DependOn(") || slices.Contains(exempt, name)
+		if strings.Contains(text, "exec.Command") && !isDeclared {
+			t.Errorf("%s starts processes: declare what they read with testhost.DependOn, or exempt it here", name)
+		}
 	}
 }

@@ -74,6 +74,7 @@ type program struct {
 }
 
 func launch(t testing.TB, command []string, args ...string) *program {
+	testhost.DependOn(t, "testdata")
 	cmd := exec.CommandContext(t.Context(), command[0], slices.Concat(command[1:], args)...)
 	p := &program{cmd: cmd, exited: make(chan struct{})}
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &p.out, &p.log, testwait.Limit

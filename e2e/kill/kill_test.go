@@ -5,18 +5,17 @@ package kill
 import (
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"strconv"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testseed"
 )
 
 // ledger is what was acknowledged, per key.
@@ -28,14 +27,7 @@ type ledger struct {
 
 func TestKillUnderLoad(t *testing.T) {
 	inv.Covers(t, "INV-D3", "INV-S16")
-	seed := uint64(time.Now().UnixNano())
-	if s := os.Getenv("SEED"); s != "" {
-		var err error
-		if seed, err = strconv.ParseUint(s, 10, 64); err != nil {
-			t.Fatal(err)
-		}
-	}
-	t.Logf("SEED=%d", seed)
+	seed := testseed.For(t)
 	rounds := 4
 	if testing.Short() {
 		rounds = 2

@@ -51,6 +51,7 @@ func prepare(t *testing.T) string {
 			t.Fatalf("npm ci: %v\n%s", err, out)
 		}
 	}
+	testhost.DependOn(t, "issuer.js", "package.json", "package-lock.json", "testdata")
 	return testhost.Binary(t)
 }
 

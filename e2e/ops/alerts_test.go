@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -259,6 +260,7 @@ func TestPromtool(t *testing.T) {
 			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)
 		}
 	}
+	testhost.DependOn(t, "../../deploy/prometheus")
 	run("check", "rules", "../../deploy/prometheus/alerts.yaml")
 	run("test", "rules", "../../deploy/prometheus/alerts_test.yaml")
 	type rule struct {

@@ -24,10 +24,13 @@ import (
 
 func prometheusTool(t *testing.T, name string) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	path, err := exec.LookPath(name)
 	if err != nil {
 		report := t.Skipf
-		if os.Getenv("CI") == "true" && !testing.Short() {
+		if os.Getenv("CI") == "true" {
 			report = t.Fatalf
 		}
 		report("ALERTS NOT TESTED: %s is missing; install Debian's prometheus package", name)

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/formats"
@@ -30,6 +31,7 @@ func findTool(t *testing.T, name string) string {
 // run returns the lines of JSON that a program prints.
 func run[T any](t *testing.T, input, program string, args ...string) (lines []T) {
 	t.Helper()
+	testhost.DependOn(t, "testdata")
 	var log bytes.Buffer
 	cmd := exec.CommandContext(t.Context(), program, args...)
 	cmd.Stdin, cmd.Stderr = strings.NewReader(input), &log

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/client/clienttest"
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
 // TestExamplesPrintWhatTheySay runs each example of package client against a new broker.
@@ -17,6 +18,7 @@ func TestExamplesPrintWhatTheySay(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
+	testhost.DependOn(t, "../../client")
 	source, err := os.ReadFile("../../client/example_test.go")
 	if err != nil {
 		t.Fatal(err)

@@ -13,6 +13,10 @@ import (
 	"time"
 )
 
+// BuildVariable holds a hash of the broker's code. A cached result of a test that calls Binary
+// depends on it or, without it, on the modification times of the sources and their directories.
+const BuildVariable = "TEST_MALACHI_BUILD"
+
 const (
 	mainPackage = "github.com/malachilog/malachi/cmd/malachi"
 	// keepBinaries is how long a binary is kept after its last use.
@@ -39,14 +43,16 @@ func Binary(t testing.TB) string {
 	current.Lock()
 	defer current.Unlock()
 	if current.path == "" {
-		sources := strings.Split(runGo(t, "", "list", "-buildvcs=false", "-deps", "-f", listSources, mainPackage), "\n")
-		for _, source := range sources {
-			_, _ = os.Stat(source) // go test discards a cached result if a file that it examined changes
+		if os.Getenv(BuildVariable) == "" {
+			sources := runGo(t, "", "list", "-buildvcs=false", "-deps", "-f", listSources, mainPackage)
+			for source := range strings.SplitSeq(sources, "\n") {
+				_, _ = os.Stat(source) // go test discards a cached result if a file that it examined changes
+			}
 		}
 		// Each checkout and set of flags has its own binary, so that concurrent runs do not
 		// replace each other's.
 		flags := overlayPath.ReplaceAllString(os.Getenv("GOFLAGS"), "$1")
-		key := sha256.Sum256([]byte(sources[0] + flags + os.Getenv("CGO_ENABLED")))
+		key := sha256.Sum256([]byte(runGo(t, "", "env", "GOMOD") + flags))
 		current.path = Build(t, fmt.Sprintf("%x", key[:8]), "")
 	}
 	return current.path
@@ -77,6 +83,7 @@ func runGo(t testing.TB, dir string, args ...string) string {
 	var stderr strings.Builder
 	cmd := exec.CommandContext(t.Context(), "go", args...)
 	cmd.Dir, cmd.Stderr = dir, &stderr
+	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0") // as in a release, also for tests with the race detector
 	out, err := cmd.Output()
 	if err != nil {
 		t.Fatalf("go %s: %v\n%s", args[0], err, &stderr)

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -47,7 +48,7 @@ func TestFilteredReadsEqualAFullScan(t *testing.T) {
 
 func compareFilteredReads(t *testing.T, indexed bool) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.For(t)
 	t.Log("seed", seed)
 	cfg := config(t.TempDir())
 	cfg.Bucket, cfg.FoldSegments, cfg.FoldAfter = "dir:"+t.TempDir(), 2, time.Nanosecond

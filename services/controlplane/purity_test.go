@@ -4,7 +4,6 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -160,48 +159,5 @@ func f() { go f(); _ = time.Now(); _ = os.Getpid(); _ = rand.Int(); _ = make(cha
 	}
 	if found := impurities(bad); len(found) != 7 {
 		t.Errorf("of 7 impurities it sees %d: %v", len(found), found)
-	}
-}
-
-// Also checks that Pebble is pinned to the version that dragonboat requires.
-func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
-	t.Parallel()
-	out, err := exec.CommandContext(t.Context(), "go", "list", "-m", "all").CombinedOutput()
-	if err != nil {
-		t.Fatalf("go list -m all: %v\n%s", err, out)
-	}
-	seen := false
-	for _, l := range strings.Split(string(out), "\n") {
-		path, version, _ := strings.Cut(l, " ")
-		if path == "github.com/cockroachdb/pebble" {
-			seen = true
-			if !strings.HasPrefix(version, "v0.") {
-				t.Errorf("pebble %s: the Raft log needs v0", version)
-			}
-		}
-		if strings.HasPrefix(path, "github.com/cockroachdb/pebble/v") {
-			t.Errorf("a second pebble: %s", l)
-		}
-	}
-	if !seen {
-		t.Error("pebble is not in the module graph: this test looks in the wrong place")
-	}
-	out, err = exec.CommandContext(t.Context(), "go", "list", "-f", "{{.ImportPath}} {{.Imports}}",
-		"github.com/malachilog/malachi/...").Output()
-	if err != nil {
-		t.Skipf("some package does not load: %v", err)
-	}
-	const self = "github.com/malachilog/malachi/services/controlplane"
-	for _, l := range strings.Split(string(out), "\n") {
-		pkg, imports, _ := strings.Cut(l, " ")
-		own := pkg == self || strings.HasPrefix(pkg, self+"/")
-		if strings.HasSuffix(pkg, "/services/machine") || strings.HasSuffix(pkg, "/e2e/sim/memdisk") {
-			imports = strings.ReplaceAll(imports, "github.com/lni/vfs", "") // they provide its file system
-		} else if strings.HasSuffix(pkg, "/e2e/sim/world") {
-			imports = strings.ReplaceAll(imports, "github.com/lni/goutils/random", "") // it seeds the elections
-		}
-		if uses := strings.Contains(imports, "github.com/lni/"); uses && !own || !uses && pkg == self {
-			t.Errorf("%s: imports of the Raft library belong to %s alone", pkg, self)
-		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group/member"
@@ -382,7 +383,8 @@ func TestSimulatedGroupHasOneOwnerPerRange(t *testing.T) {
 		}
 		rounds *= 20
 	}
-	for range rounds {
+	for round := range rounds {
+		testseed.StartRound(t, round)
 		rapid.Check(t, history)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
@@ -203,7 +204,7 @@ func TestKill9(t *testing.T) {
 		t.Skip("needs some seconds and a real disk")
 	}
 	dir := t.TempDir()
-	seed := rand.Uint64()
+	seed := testseed.For(t)
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 1))
 	acked := map[storage.SegmentID]storage.End{}

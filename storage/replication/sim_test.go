@@ -3,19 +3,19 @@ package replication
 import (
 	"flag"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 )
 
 var (
 	simSeed = flag.Uint64("sim.seed", 0,
-		"run this one seed in every shape and print its trace; 0: fixed and fresh seeds")
+		"run this one seed in every shape and print its trace; 0: many seeds")
 	simSteps = flag.Int("sim.steps", 500, "random steps of a history, before everything heals")
-	simCount = flag.Uint64("sim.count", 1200, "fixed seeds per shape; as many fresh ones are run too")
+	simCount = flag.Uint64("sim.count", 1200, "seeds per shape from 1; as many start at a derived seed")
 )
 
 // shapes are the replica sets: n of a segment is between q and rf.
@@ -79,15 +79,15 @@ func TestSimulation(t *testing.T) {
 	if testing.Short() {
 		seeds /= 10
 	}
-	fresh := rand.Uint64()
-	t.Logf("fixed seeds 1 to %d, fresh ones from %d", seeds, fresh)
+	derived := testseed.For(t)
+	t.Logf("seeds 1 to %d, and as many from %d", seeds, derived+seeds)
 	counts, histories := map[string]int{}, 0
 	for _, cfg := range shapes {
 		cfg.steps = *simSteps
 		for i := range 2 * seeds {
 			seed := i + 1
 			if i >= seeds {
-				seed = fresh + i
+				seed = derived + i
 			}
 			w := history(cfg, seed)
 			if w.broken != "" {

@@ -1,8 +1,10 @@
 // Command invcheck verifies that every invariant in e2e/inv/README.md has a test. It then disables
 // each safety rule of e2e/inv/mutations.txt in turn, and requires an assertion of the named test
-// to fail.
+// to fail. A detection is kept until the code or the inputs of its test change.
 //
 //	go run ./e2e/inv/invcheck              check, then mutate
+//	go run ./e2e/inv/invcheck -since REV   the same, for the switches that later changes touch
+//	go run ./e2e/inv/invcheck -long        list the tests that -short skips or shortens
 //	go run ./e2e/inv/invcheck -write       update the test column of e2e/inv/README.md
 //	go run ./e2e/inv/invcheck -regenerate  port the patches to renamed or reformatted code
 //	go run ./e2e/inv/invcheck -overlay DIR write DIR/overlay.json, for a build with the switches
@@ -33,6 +35,9 @@ func main() {
 	regenerate := flag.Bool("regenerate", false, "port every "+patchName+" to the current code")
 	only := flag.String("only", "", "run only the mutations whose name matches this regular expression")
 	overlay := flag.String("overlay", "", "only write the code with all switches into this absolute directory")
+	long := flag.Bool("long", false, "only list the tests that -short skips or shortens")
+	seeded := flag.Bool("seeded", false, "only list the tests that depend on a seed")
+	since := flag.String("since", "", "select only what the changes since this commit touch")
 	flag.Parse()
 	scratch, err := os.MkdirTemp("", "invcheck")
 	switch {
@@ -41,13 +46,17 @@ func main() {
 		err = regeneratePatches(scratch)
 	case *overlay != "":
 		_, err = writeOverlay(*overlay)
+	case *long:
+		err = printTests(os.Stdout, readsShort, *since)
+	case *seeded:
+		err = printTests(os.Stdout, readsSeed, *since)
 	case *write:
 		err = checkPage(true)
 	case *only != "":
-		err = runMutations(scratch, *only)
+		err = runMutations(scratch, *only, *since)
 	default:
 		if err = errors.Join(checkPage(false), checkSwitchesListed(".")); err == nil {
-			err = runMutations(scratch, "")
+			err = runMutations(scratch, "", *since)
 		}
 	}
 	if err = errors.Join(err, os.RemoveAll(scratch)); err != nil {

@@ -1,7 +1,9 @@
 package main
 
 import (
+	"crypto/sha256"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,7 +15,14 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/sync/singleflight"
+
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testseed"
+)
+
+const (
+	checkerPackage = "./e2e/inv/invcheck"
+	brokerPackage  = "./cmd/malachi"
 )
 
 // mutation is one line: a switch, and the test that must notice it.
@@ -40,7 +49,7 @@ func readMutations() ([]mutation, error) {
 
 // runMutations requires each selected test to pass with its rule, and to fail an assertion without
 // it.
-func runMutations(dir, only string) error {
+func runMutations(dir, only, since string) error {
 	all, err := readMutations()
 	if err != nil {
 		return err
@@ -50,11 +59,24 @@ func runMutations(dir, only string) error {
 		return err
 	}
 	all = slices.DeleteFunc(all, func(m mutation) bool { return !selected.MatchString(m.name) })
+	if len(all) == 0 {
+		return fmt.Errorf("no mutation matches %q", only)
+	}
 	with, err := writeOverlay(dir)
 	if err != nil {
 		return err
 	}
+	if since != "" {
+		if all, err = keepTouched(all, since); err != nil || len(all) == 0 {
+			return err
+		}
+	}
 	r := runner{dir: dir, flags: "GOFLAGS=" + strings.TrimSpace(os.Getenv("GOFLAGS")+" -overlay="+with)}
+	if err := r.compile(all); err != nil {
+		return err
+	}
+	total := len(all)
+	all = slices.DeleteFunc(all, r.isCached)
 	var mu sync.Mutex
 	var bad []string
 	var g errgroup.Group
@@ -68,7 +90,8 @@ func runMutations(dir, only string) error {
 			if why != "" {
 				bad = append(bad, m.name+": "+why)
 			} else if err == nil {
-				fmt.Printf("detected in %3.0fs: %-45s %s %s\n", time.Since(start).Seconds(), m.name, m.pkg, m.test)
+				fmt.Printf("detected in %3.0fs: %-45s %s %s\n",
+					time.Since(start).Seconds(), m.name, m.pkg, m.test)
 			}
 			return err
 		})
@@ -79,8 +102,8 @@ func runMutations(dir, only string) error {
 	for _, b := range bad {
 		fmt.Println(b)
 	}
-	fmt.Printf("%d passed, %d failed\n", len(all)-len(bad), len(bad))
-	if len(bad) > 0 || len(all) == 0 {
+	fmt.Printf("%d passed, %d cached, %d failed\n", len(all)-len(bad), total-len(all), len(bad))
+	if len(bad) > 0 {
 		return fmt.Errorf("%d of %d mutations went unnoticed", len(bad), len(all))
 	}
 	return nil
@@ -91,59 +114,72 @@ type runner struct {
 	dir   string // for what is built
 	flags string // of the go command, for the programs that tests build, too
 
-	once singleflight.Group
-	done sync.Map // packages that are built, and tests that are green with all rules on
+	builds map[string]string // see hashBuilds
+	calls  sync.Map          // of runOnce
 }
 
-// runOnce calls do until it has succeeded once for key. Concurrent callers share a call.
-func (r *runner) runOnce(key string, do func() error) error {
-	if _, ok := r.done.Load(key); ok {
-		return nil
+// compile fills r.builds.
+func (r *runner) compile(all []mutation) (err error) {
+	args := []string{"-test"}
+	for _, m := range all {
+		args = append(args, m.pkg)
 	}
-	_, err, _ := r.once.Do(key, func() (any, error) {
-		if _, ok := r.done.Load(key); ok {
-			return nil, nil
+	if r.builds, err = r.hashBuilds(args...); err != nil {
+		return err
+	}
+	for _, m := range all {
+		if r.builds[m.pkg+".test"] == "" {
+			return fmt.Errorf("%s: %s is not the directory of a package with tests", m.name, m.pkg)
 		}
-		err := do()
-		if err == nil {
-			r.done.Store(key, true)
-		}
-		return nil, err
-	})
-	return err
+	}
+	programs, err := r.hashBuilds(checkerPackage, brokerPackage)
+	if err != nil {
+		return err
+	}
+	maps.Copy(r.builds, programs)
+	return os.Setenv(testhost.BuildVariable, r.builds[brokerPackage])
+}
+
+// runOnce calls do once for each key, and returns its result to all callers.
+func runOnce[T any](r *runner, key string, do func() (T, error)) (T, error) {
+	call, _ := r.calls.LoadOrStore(key, sync.OnceValues(do))
+	return call.(func() (T, error))()
 }
 
 // maxAttempts is how many runs a test gets to detect a mutation, because some faults depend on
-// scheduling.
+// scheduling. Each run has its own fixed seed.
 const maxAttempts = 3
 
 // checkMutation returns why the test does not detect m, or "" if it does.
 func (r *runner) checkMutation(m mutation) (why string, err error) {
-	bin := filepath.Join(r.dir, strings.ReplaceAll(strings.Trim(m.pkg, "./"), "/", "_")+".test")
-	err = r.runOnce(m.pkg, func() error {
+	bin, err := runOnce(r, m.pkg, func() (string, error) {
+		bin := filepath.Join(r.dir, strings.ReplaceAll(strings.Trim(m.pkg, "./"), "/", "_")+".test")
 		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", bin, m.pkg)
-		build.Env = append(os.Environ(), r.flags)
+		build.Env = append(os.Environ(), r.flags, "GOGC=400")
 		if out, err := build.CombinedOutput(); err != nil {
-			return fmt.Errorf("build tests of %s: %w\n%s", m.pkg, err, out)
+			return "", fmt.Errorf("build tests of %s: %w\n%s", m.pkg, err, out)
 		}
-		return nil
+		return bin, nil
 	})
 	if err != nil {
 		return "", err
 	}
-	if err := r.runOnce(m.pkg+" "+m.test, func() error {
-		if result := r.runTest(bin, m, ""); !result.passed {
-			return fmt.Errorf("%s fails or does not exist with the rule on\n%s", m.test, result.tail())
+	inputs, err := runOnce(r, m.pkg+" "+m.test, func() ([]string, error) {
+		log := fmt.Sprintf("%s.%x", bin, sha256.Sum256([]byte(m.test)))
+		if result := r.runTest(bin, m, "", 0, "-test.testlogfile="+log); !result.passed {
+			return nil, fmt.Errorf("%s fails or does not exist with the rule on\n%s", m.test, result.tail())
 		}
-		return nil
-	}); err != nil {
+		return readInputs(log, m.pkg)
+	})
+	if err != nil {
 		return err.Error(), nil
 	}
+	entry := r.formatEntry(m, inputs)
 	why = m.test + " stays green with the rule off"
-	for range maxAttempts {
-		switch result := r.runTest(bin, m, m.name); {
+	for attempt := range maxAttempts {
+		switch result := r.runTest(bin, m, m.name, attempt); {
 		case result.assertionFailed():
-			return "", nil
+			return "", writeFile(m.entryPath(), []byte(entry))
 		case !result.passed:
 			why = m.test + " timed out or crashed without a failed assertion\n" + result.tail()
 		}
@@ -152,11 +188,18 @@ func (r *runner) checkMutation(m mutation) (why string, err error) {
 }
 
 // runTest runs the test of m with one switch on, or with none.
-func (r *runner) runTest(bin string, m mutation, name string) testResult {
-	cmd := exec.Command("go", "tool", "test2json", bin,
+func (r *runner) runTest(bin string, m mutation, name string, attempt int, flags ...string) testResult {
+	// Each call of go tool would first check whether the tool is up to date.
+	test2json, err := runOnce(r, "test2json", exec.Command("go", "tool", "-n", "test2json").Output)
+	if err != nil {
+		return testResult{output: "build test2json: " + err.Error()}
+	}
+	cmd := exec.Command(strings.TrimSpace(string(test2json)), bin,
 		"-test.run", "^"+m.test+"$", "-test.timeout", "5m", "-test.v=test2json", "-test.failfast")
+	cmd.Args = append(cmd.Args, flags...)
 	cmd.Dir = m.pkg
-	cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name, "RAPID_SHRINKTIME=1ms", "RAPID_NOFAILFILE=true")
+	cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name, "RAPID_SHRINKTIME=1ms", "RAPID_NOFAILFILE=true",
+		fmt.Sprintf("%s=%d", testseed.Variable, 1+attempt*1_000_000))
 	out, err := cmd.Output()
 	result := parseResult(m.test, out)
 	result.passed = result.passed && err == nil

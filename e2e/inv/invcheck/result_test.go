@@ -50,7 +50,7 @@ func TestOnlyAFailedAssertionDetectsAMutation(t *testing.T) {
 		"": false, "assertion": true, "assertion-then-panic": true,
 		"panic": false, "property-panic": false, "exit": false, "skip": false, "wait": false, "deadline": false,
 	} {
-		result := r.runTest(self, mutation{pkg: ".", test: "TestSample"}, name)
+		result := r.runTest(self, mutation{pkg: ".", test: "TestSample"}, name, 0)
 		if result.assertionFailed() != want || result.passed != (name == "") {
 			t.Errorf("%q: detected: %v, passed: %v\n%s", name, result.assertionFailed(), result.passed, result.output)
 		}

@@ -5,13 +5,14 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
 
 // The range count never exceeds the larger of the initial and target counts.
 func TestResizeConvergesFromAnyLayout(t *testing.T) {
-	seed := rand.Uint64()
+	seed := testseed.For(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 300 {
 		next := uint32(0)

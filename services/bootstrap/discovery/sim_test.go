@@ -1,15 +1,13 @@
 package discovery
 
 import (
-	"flag"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
-	"strconv"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -481,16 +479,10 @@ func TestNeverTwoClusters(t *testing.T) {
 	}
 }
 
-var seedFlag = flag.Uint64("founding.seed", 0, "seed of TestNeverTwoClustersAtRandom; 0 draws one")
-
 // Runs long random schedules in larger configurations.
 func TestNeverTwoClustersAtRandom(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	seed := *seedFlag
-	if seed == 0 {
-		seed = rand.Uint64()
-	}
-	t.Logf("seed %d (go test -founding.seed=%d)", seed, seed)
+	seed := testseed.For(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	came := map[string]int{}
 	walks := 3_000
@@ -596,14 +588,4 @@ func TestExplorationDetectsStaleResponseBug(t *testing.T) {
 	if _, _, _, bad := s.explore(s.start(2, 2, 0), 3_000_000); bad == "" {
 		t.Fatal("answers of an earlier round were taken, and nothing was found")
 	}
-}
-
-func TestMain(m *testing.M) {
-	flag.Parse()
-	if v := os.Getenv("FOUNDING_SEED"); v != "" && *seedFlag == 0 {
-		if n, err := strconv.ParseUint(v, 10, 64); err == nil {
-			*seedFlag = n
-		}
-	}
-	os.Exit(m.Run())
 }

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -366,6 +367,7 @@ func TestReplicasAgree(t *testing.T) {
 	missing := func(branch string) bool { return tally[branch] == 0 }
 	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ {
 		// Some branches are rare.
+		testseed.StartRound(t, round)
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)

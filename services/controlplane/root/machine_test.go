@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -344,6 +345,7 @@ func TestReplicasAgree(t *testing.T) {
 	missing := func(branch string) bool { return tally[branch] == 0 }
 	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ {
 		// Some branches are rare.
+		testseed.StartRound(t, round)
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)

@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
@@ -210,8 +211,8 @@ func TestAcknowledgedChangesSurviveCrash(t *testing.T) {
 	if testing.Short() {
 		seeds = 1
 	}
-	for range seeds {
-		seed := rand.Uint64()
+	for round := range seeds {
+		seed := testseed.For(t, round)
 		states, loss := crashes(t.Context(), memfs.Options{}, seed)
 		if loss != nil {
 			t.Error(loss)

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testrace"
 )
 
 // Gateway is a real S3 server, versitygw or MinIO, running as a subprocess with test credentials.
@@ -29,6 +31,9 @@ type Gateway struct {
 // directory.
 func findServerBinary(t testing.TB, name, variable string) (path string, found bool) {
 	t.Helper()
+	if testing.Short() && !testrace.Enabled {
+		t.Skip("servers run only in the long tests, and with the race detector")
+	}
 	if path = os.Getenv(variable); path == "" {
 		dir, err := os.Getwd()
 		requireOK(t, err)

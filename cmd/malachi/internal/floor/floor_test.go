@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
 func TestMeasureSetsAllFieldsAndCleansUp(t *testing.T) {
@@ -39,6 +41,7 @@ func TestMeasureEndsWithItsContext(t *testing.T) {
 
 // The baseline must be independent of the code under test.
 func TestImportsNoMalachiPackage(t *testing.T) {
+	testhost.DependOn(t, ".")
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
 	if err != nil {
 		t.Fatal(err)

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/testseed"
 )
 
 func TestTextFormat(t *testing.T) {
@@ -57,7 +58,7 @@ func TestTextFormat(t *testing.T) {
 
 func TestMergeSortsStablyInBoundedMemory(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
-	seed := rand.Uint64()
+	seed := testseed.For(t)
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	type given struct{ at, n int64 }
