@@ -37,7 +37,7 @@ func findExpiry(m *material, clientCAs []byte, now time.Time) expiry {
 	if first.Equal(m.cert.Leaf) {
 		kind = "the broker's certificate"
 	}
-	if ca := findClientCAEnd(clientCAs, now); ca != nil && ca.NotAfter.Before(first.NotAfter) {
+	if ca := findClientCAEnd(clientCAs); ca != nil && ca.NotAfter.Before(first.NotAfter) {
 		first, kind = ca, "the client CA"
 	}
 	return expiry{first.NotAfter, fmt.Sprintf("%s %.100q", kind, first.Subject.String())}
@@ -72,9 +72,9 @@ func findChainEnd(m *material, now time.Time) *x509.Certificate {
 	return slices.MaxFunc(ends, compareEnds)
 }
 
-// findClientCAEnd returns the next CA of a PEM file to expire without a renewal, or the last one if
-// all have expired. Any of them may have users. It returns nil for an empty file.
-func findClientCAEnd(file []byte, now time.Time) *x509.Certificate {
+// findClientCAEnd returns the first CA of a PEM file to expire without a renewal, even if it has
+// expired already, because any of them may have users. It returns nil for an empty file.
+func findClientCAEnd(file []byte) *x509.Certificate {
 	newest := map[string]*x509.Certificate{}
 	for block, rest := pem.Decode(file); block != nil; block, rest = pem.Decode(rest) {
 		ca, err := x509.ParseCertificate(block.Bytes)
@@ -86,11 +86,8 @@ func findClientCAEnd(file []byte, now time.Time) *x509.Certificate {
 			newest[identity] = ca
 		}
 	}
-	var next *x509.Certificate
-	for _, next = range slices.SortedFunc(maps.Values(newest), compareEnds) {
-		if next.NotAfter.After(now) {
-			break
-		}
+	if len(newest) == 0 {
+		return nil
 	}
-	return next
+	return slices.MinFunc(slices.Collect(maps.Values(newest)), compareEnds)
 }

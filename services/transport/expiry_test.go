@@ -24,6 +24,7 @@ func (a *authority) reissue(by *authority, until time.Time) []byte {
 
 func TestExpiryIsWhenVerificationFirstFails(t *testing.T) {
 	soon := time.Now().Add(time.Hour).Truncate(time.Second)
+	past := soon.Add(-2 * time.Hour)
 	ca, other := newAuthority(t), newAuthority(t)
 	leaf, key := ca.sign(want{})
 	short, otherShort := ca.reissue(ca, soon), other.reissue(other, soon)
@@ -46,6 +47,7 @@ func TestExpiryIsWhenVerificationFirstFails(t *testing.T) {
 		"intermediate":      {ca.reissue(other, soon), other.pem(), nil, soon, "issuing CA"},
 		"no CA file":        {ca.reissue(other, soon), nil, nil, soon, "issuing CA"},
 		"client CA":         {nil, ca.pem(), slices.Concat(ca.pem(), otherShort), soon, "client CA"},
+		"expired client CA": {nil, ca.pem(), slices.Concat(ca.pem(), other.reissue(other, past)), past, "client CA"},
 		"renewed root":      {nil, slices.Concat(short, ca.pem()), nil, farOff, "broker"},
 		"unused root":       {nil, slices.Concat(otherShort, ca.pem()), nil, farOff, "broker"},
 		"renewed client CA": {nil, ca.pem(), slices.Concat(otherShort, other.pem()), farOff, "broker"},
