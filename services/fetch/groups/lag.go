@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 )
 
@@ -42,6 +43,7 @@ type lagCache struct {
 	lastRequested atomic.Int64 // in Unix nanoseconds
 	latest        atomic.Pointer[[]Lag]
 	wake          chan struct{} // signaled on a cache miss
+	ends          wire.Ends     // the last known ones; only the loop uses them
 }
 
 // lagInputs identifies everything that a group's backlog depends on.
@@ -53,8 +55,8 @@ type lagInputs struct {
 }
 
 // Lags returns recently measured lags for the groups that this broker coordinates. The first call
-// after an idle period returns nil. Groups with an unavailable range are omitted. The most active
-// groups come first, because only a limited number get their own metrics.
+// after an idle period returns nil. An unavailable range counts up to its last known end. The most
+// active groups come first, because only a limited number get their own metrics.
 func (s *Service) Lags() []Lag {
 	s.lags.lastRequested.Store(s.deps.Now().UnixNano())
 	if now := s.lags.latest.Load(); now != nil {
@@ -174,12 +176,13 @@ func (s *Service) listCoordinated() []controlplane.NamedGroup {
 }
 
 // countLags counts the backlogs of groups, in their order, without reading a record. It omits those
-// with an unavailable range.
+// whose offsets have no meaning, or whose measurement has panicked.
 func (s *Service) countLags(
 	ctx context.Context, groups []controlplane.NamedGroup, before map[metadata.GroupID]*lagReport,
 ) []groupLag {
 	ends := s.deps.Fetch.ReadEnds(ctx, listTopics(groups)...)
 	hashes := s.hashEnds(ends)
+	unavailable := s.lags.updateEnds(ends)
 	all := make([]groupLag, len(groups))
 	var changed []controlplane.NamedGroup
 	var slots []*groupLag
@@ -200,7 +203,11 @@ func (s *Service) countLags(
 	for i, shown := range s.present(changed) {
 		g := slots[i]
 		measured := jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
-			lag := measureGroup(g.Topic, shown, ends)
+			lag := measureGroup(g.Topic, shown, s.lags.ends)
+			// A read that is bound to fail would hide the age of the other ranges.
+			lag.at.Positions = slices.DeleteFunc(slices.Clone(lag.at.Positions), func(p frontier.Position) bool {
+				return unavailable[p.Range] && lag.ranges[p.Range].Records == 0
+			})
 			lag.inputs, lag.ranges = inputs[i], nil
 			lag.estimateAge(g.report, s.deps.Now())
 			g.report = lag
@@ -210,6 +217,19 @@ func (s *Service) countLags(
 		}
 	}
 	return slices.DeleteFunc(all, func(g groupLag) bool { return g.report.total.Incomplete })
+}
+
+// updateEnds replaces the known ends. An unavailable segment keeps its end, or counts as empty.
+func (c *lagCache) updateEnds(ends wire.Ends) (unavailable map[storage.RangeID]bool) {
+	known, unavailable := make(wire.Ends, len(ends)), map[storage.RangeID]bool{}
+	for id, end := range ends {
+		if end.Err != nil {
+			end, unavailable[id.Range] = c.ends[id], true
+		}
+		known[id] = end
+	}
+	c.ends = known
+	return unavailable
 }
 
 // hashEnds returns a hash of each topic's ends. It also changes if an end becomes unavailable.

@@ -218,3 +218,49 @@ func TestLagsDoNotFreezeAfterAPanic(t *testing.T) {
 		}
 	})
 }
+
+// partlyDown has the same records in each range, but one range is unavailable.
+type partlyDown struct {
+	*written
+	down storage.RangeID
+}
+
+func (p partlyDown) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.Ends {
+	ends := p.written.ReadEnds(ctx, open)
+	ends[storage.SegmentID{Range: p.down}] = wire.End{Err: storage.ErrUnavailable}
+	return ends
+}
+
+func (p partlyDown) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, n int, alloc func(int) []byte,
+) ([]rangereader.Batch, storage.End, error) {
+	if seg.ID.Range == p.down {
+		return nil, 0, storage.ErrUnavailable
+	}
+	return p.written.Read(ctx, seg, from, n, alloc)
+}
+
+func TestLagIsReportedWhileARangeIsUnavailable(t *testing.T) {
+	c, s := newCluster(t, 2)
+	w := &written{t: t}
+	(&reader{c: c, s: s}).poll()
+	ranges := c.machine.View().TopicByUID(topic).Owners()
+	for _, r := range ranges {
+		c.openSegment(r.ID, 0, 0)
+	}
+	outage := partlyDown{w, ranges[0].ID}
+	var seen map[metadata.GroupID]*lagReport
+	for i, step := range []struct {
+		replicas fetch.Replicas
+		records  uint64
+	}{{outage, 0 + 1}, {w, 2 + 2}, {outage, 2 + 3}, {outage, 2 + 4}, {w, 5 + 5}} {
+		w.add(c.now.Add(-time.Hour))
+		s.deps.Fetch = fetch.New(fetch.Deps{
+			Topics: c, Replicas: step.replicas, Blocked: func(storage.RangeID) string { return "" },
+		})
+		seen = s.measureAllLags(t.Context(), seen)
+		if got, want := s.Lags(), []Lag{{"orders", "bills", step.records, time.Hour, 0}}; !slices.Equal(got, want) {
+			t.Errorf("step %d: %+v, want %+v", i, got, want)
+		}
+	}
+}
