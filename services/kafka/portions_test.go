@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -231,6 +232,36 @@ func TestSlowRequestWithoutAcksIsStoredWhole(t *testing.T) {
 		}, 8))
 		if n := int(primary.stored.Load()); n != len(batches) {
 			t.Errorf("%d of %d batches are stored", n, len(batches))
+		}
+	})
+}
+
+// debtor is a gate whose caller is in debt until a time.
+type debtor struct {
+	admission.Pass
+	gate  admission.Gate
+	until time.Time
+}
+
+func (d debtor) Admit(ctx context.Context, call admission.Call) (_ context.Context, _ admission.Pass, err error) {
+	ctx, d.Pass, err = d.gate.Admit(ctx, call)
+	return ctx, d, err
+}
+
+func (d debtor) Allowance() (int, time.Duration) { return 1, max(time.Until(d.until), 0) }
+
+func TestExpandingRequestWithoutAcksIsPacedAndStoredWhole(t *testing.T) {
+	inv.Covers(t, "INV-L3")
+	synctest.Test(t, func(t *testing.T) {
+		s, primary := newSlowServer(t, time.Millisecond)
+		caller := debtor{gate: s.deps.Gate, until: time.Now().Add(time.Minute)}
+		s.deps.Admission = admission.New(admission.Config{}, admission.Deps{Gate: caller})
+		batches := slices.Repeat([]kmsg.ProduceRequestTopicPartition{{Records: largeBatch(8, true)}}, 20)
+		play(t, s, format(&kmsg.ProduceRequest{
+			TimeoutMillis: 30_000, Topics: []kmsg.ProduceRequestTopic{{Topic: "t", Partitions: batches}},
+		}, 8))
+		if n, early := int(primary.stored.Load()), time.Until(caller.until); n != len(batches) || early > 0 {
+			t.Errorf("%d of %d batches are stored, %v before the debt is repaid", n, len(batches), early)
 		}
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
@@ -22,6 +23,7 @@ import (
 
 const (
 	// maxDecodedBytes limits the work for one request. The client retries the batches beyond it.
+	// Without acks it would not, so those are paced instead.
 	maxDecodedBytes = 128 << 20
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
@@ -134,10 +136,14 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 func (p *produceCall) storePortion(ctx context.Context, topics []topicWrites) {
 	var writes []*write
 	var wanted int
+	p.pace(ctx)
 	p.runStep(ctx, func(ctx context.Context) {
 		writes, wanted = p.storeRound(ctx, p.prepareWrites(ctx, topics))
 	})
-	for len(writes) > 0 && p.refusal == nil {
+	for len(writes) > 0 {
+		if p.pace(ctx); p.refusal != nil {
+			break
+		}
 		p.refusal = p.conn.delayWhileOverloaded(ctx, func() error { return p.Ticket.Prepay(ctx, int64(wanted)) })
 		if p.refusal == nil {
 			p.runStep(ctx, func(ctx context.Context) { writes, wanted = p.storeRound(ctx, writes) })
@@ -160,9 +166,22 @@ func (p *produceCall) runStep(ctx context.Context, step func(context.Context)) {
 	if p.conn.library == franzGo {
 		patience = franzGoPatience
 	}
-	isLate := p.busy >= patience && !p.silent // without acks, a refused batch is never sent again
-	if isLate || p.decoded > maxDecodedBytes {
+	isLong := p.busy >= patience || p.decoded > maxDecodedBytes
+	if isLong && !p.silent { // without acks, a refused batch is never sent again
 		p.refusal = cmp.Or(p.refusal, errLongRequest)
+	}
+}
+
+// pace treats each round beyond maxDecodedBytes like a new request. Otherwise one that expands a
+// thousandfold would escape its user's rate limit, and outlast its credential.
+func (p *produceCall) pace(ctx context.Context) {
+	for p.refusal == nil && p.decoded > maxDecodedBytes {
+		p.refusal = cmp.Or(ctx.Err(), p.authorize(ctx, p.request))
+		_, wait := p.Ticket.Allowance()
+		if wait == 0 {
+			return
+		}
+		_ = pause.For(ctx, min(wait, time.Second)) // the limit may be raised
 	}
 }
 
