@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/services/access"
@@ -169,6 +170,7 @@ type Deps struct {
 type Controller struct {
 	deps                        Deps
 	requests, responses, guests *budget
+	streams                     atomic.Uint64 // admitted so far
 }
 
 // New returns a controller.
@@ -195,7 +197,10 @@ func (c *Controller) Admit(ctx context.Context, call Call) (context.Context, *Ti
 	if call.Limit.Max == 0 {
 		return nil, nil, fmt.Errorf("route %s has no size limit", call.Route)
 	}
-	t := &Ticket{controller: c, call: call, pass: fixedTerms{Guest: call.Public}}
+	t := &Ticket{controller: c, call: call, pass: fixedTerms{Guest: call.Public}, reader: readerID{peer: call.Peer}}
+	if call.Stream {
+		t.reader.stream = c.streams.Add(1)
+	}
 	if c.deps.Gate != nil && !call.Public {
 		var err error
 		if ctx, t.pass, err = c.deps.Gate.Admit(ctx, call); err != nil {

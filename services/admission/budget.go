@@ -15,8 +15,10 @@ const (
 	smallUsageLimit = 256 << 10
 	// An owner, and the readers of a topic, may hold fairFactor times what they leave to others.
 	// Small pages may go further, so that a replay does not delay the readers at a topic's tail.
-	fairFactor      = 3
-	smallPageFactor = 15
+	// Pages that overtake are in between.
+	fairFactor       = 3
+	overtakingFactor = 7
+	smallPageFactor  = 15
 )
 
 // Account is who holds memory.
@@ -28,8 +30,9 @@ type Account struct {
 	Tokens bool
 
 	// These are set for the memory of a page.
-	readers readers
-	isSmall bool
+	readers   readers
+	isSmall   bool
+	overtakes bool // see mayOvertake
 }
 
 // readers are all calls of one user that read one topic. Without access control, all callers are
@@ -55,6 +58,9 @@ type budget struct {
 	pages     map[readers]int64
 	waiting   []*waiter
 	shortages Shortages
+
+	streaks       map[readers]map[readerID]streak
+	streaksPruned time.Time
 }
 
 type waiter struct {
@@ -64,7 +70,10 @@ type waiter struct {
 }
 
 func newBudget(bytes int64) *budget {
-	return &budget{size: bytes, free: bytes, held: map[Account]int64{}, pages: map[readers]int64{}}
+	return &budget{
+		size: bytes, free: bytes, held: map[Account]int64{}, pages: map[readers]int64{},
+		streaks: map[readers]map[readerID]streak{},
+	}
 }
 
 func (b *budget) reserved() int64 {
@@ -88,6 +97,8 @@ func (b *budget) findRoom(who Account) int64 {
 		return room
 	case who.isSmall:
 		return findFairShare(holdsPages, room, smallPageFactor)
+	case who.overtakes:
+		return findFairShare(holdsPages, room, overtakingFactor)
 	}
 	return findFairShare(holdsPages, room, fairFactor)
 }
@@ -114,7 +125,7 @@ func (b *budget) mustQueue(who Account, earlier []*waiter) bool {
 		waiting := w.who.readers
 		isSameUser := waiting.user == who.readers.user && waiting.tokens == who.readers.tokens
 		// Readers that hold nothing are waiting for the memory of other topics.
-		return waiting == who.readers || (isSameUser && b.pages[waiting] == 0)
+		return (waiting == who.readers && !who.overtakes) || (isSameUser && b.pages[waiting] == 0)
 	})
 }
 
@@ -152,20 +163,22 @@ func (b *budget) acquire(ctx context.Context, who Account, n int64, patience tim
 	if w == nil {
 		return true
 	}
-	began := time.Now()
-	if patience > 0 {
-		select {
-		case <-w.granted:
-		case <-time.After(patience):
-		case <-ctx.Done():
-		}
+	if w.waitInVain(ctx, min(patience, longWait)) {
+		b.noteShortage() // now, because those who caused it may hold nothing after the wait
+		w.waitInVain(ctx, patience-longWait)
 	}
-	granted := b.leaveQueue(w)
-	isRefused := !granted && ctx.Err() == nil
-	if isRefused || time.Since(began) >= longWait {
-		b.noteShortage()
+	return b.leaveQueue(w)
+}
+
+// waitInVain waits for the grant or the end of ctx, and reports whether patience has ended first.
+func (w *waiter) waitInVain(ctx context.Context, patience time.Duration) bool {
+	select {
+	case <-w.granted:
+	case <-ctx.Done():
+	case <-time.After(patience):
+		return true
 	}
-	return granted
+	return false
 }
 
 // takeOrQueue returns nil if it has reserved the bytes.

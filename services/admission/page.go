@@ -31,6 +31,7 @@ type Page struct {
 	credit   int64     // reserved by AwaitMemory, and not yet used
 	needed   int64     // held, plus the reservation that was last refused; 0 if none was
 	deadline time.Time // of all waits; zero before the first
+	ended    time.Time // set only for response.largePage
 }
 
 // BeginPage starts a read of a topic. The caller must call End.
@@ -49,6 +50,9 @@ func (p *Page) End() {
 	if p.ticket.controller != nil {
 		p.releaseCredit()
 		p.ticket.page = nil
+		if p.ticket.response.largePage == p {
+			p.ended = time.Now()
+		}
 	}
 }
 
@@ -88,14 +92,26 @@ func (p *Page) IsResponseFull() bool {
 
 // reserve takes n bytes from the credit, and the rest from the budget.
 func (p *Page) reserve(n int64) bool {
-	missing := n - p.credit
-	if missing > 0 && !p.ticket.controller.responses.tryAcquire(p.accountFor(p.held+n), missing) {
+	who, missing := p.accountFor(p.held+n), n-p.credit
+	if missing > 0 && !p.tryAcquire(who, missing) {
 		p.needed = p.held + n
 		return false
 	}
 	p.credit = max(p.credit-n, 0)
 	p.held += n
+	if !who.isSmall {
+		p.ticket.response.largePage = p
+	}
 	return true
+}
+
+func (p *Page) tryAcquire(who Account, n int64) bool {
+	b := p.ticket.controller.responses
+	if b.tryAcquire(who, n) {
+		return true
+	}
+	who.overtakes = b.mayOvertake(p, who)
+	return who.overtakes && b.tryAcquire(who, n)
 }
 
 // LacksMemory reports whether a reservation was refused since the last wait.

@@ -23,6 +23,7 @@ type pageReader struct {
 func newPageReader(c *Controller, user string, topic byte, batchBytes int) *pageReader {
 	t := &Ticket{controller: c, pass: fixedTerms{Account: Account{Owner: user}}}
 	t.call = Call{Peer: fmt.Sprintf("%p", t), ResponseCost: 2, Patience: time.Second}
+	t.reader.peer = t.call.Peer
 	t.adoptTerms()
 	return &pageReader{t, storage.TopicUID{1, topic}, batchBytes}
 }
@@ -56,6 +57,7 @@ func startSlowReaders(t *testing.T, c *Controller, user string, n, topics, batch
 				bytes := r.read(ctx, 4<<20)
 				received[i] += bytes
 				<-time.After(time.Duration(bytes) * time.Microsecond)
+				r.ticket.Sent(ctx, bytes)
 			}
 		})
 		<-time.After(time.Millisecond)

@@ -35,6 +35,7 @@ type response struct {
 	holds       []hold
 	releases    []func() // of its buffers
 	pageBytes   int64    // the sum of the holds that belong to pages
+	largePage   *Page    // the last page that was not small, or nil
 	hasTimedOut bool
 }
 
@@ -96,7 +97,7 @@ func (t *Ticket) ReserveResponse(n int) bool {
 // ReleaseResponse frees the memory of the response, which must not be used afterwards.
 func (t *Ticket) ReleaseResponse() {
 	t.releaseFrom(0, 0, 0)
-	t.response.hasTimedOut = false
+	t.response.hasTimedOut, t.response.largePage = false, nil
 	if p := t.page; p != nil && p.ticket == t {
 		p.firstHold, p.firstBuffer, p.earlier = 0, 0, 0
 	}
@@ -140,6 +141,9 @@ func (t *Ticket) Waive() { t.charged = math.MaxInt }
 // Sent must be called after each response, with its size. It delays a stream while its caller is in
 // debt.
 func (t *Ticket) Sent(ctx context.Context, bytes int) {
+	if p := t.response.largePage; p != nil {
+		t.controller.responses.noteSent(p, bytes)
+	}
 	if t.call.Stream {
 		t.ReleaseResponse() // the stream may now wait for records, or for its rate limit
 	}

@@ -14,8 +14,8 @@ type Shortages struct {
 	Calls uint64
 	// Latest is the time of the last one, to within a second, or zero.
 	Latest time.Time
-	// Holder is the user or the connection that then held the most memory. If the readers of one
-	// topic held more than half as much, Topic is set, and Holder is their user or "".
+	// Holder is the user or the connection that then held the most memory. If that user's readers
+	// of one topic held more than half as much, Topic is set, and Holder is the user or "".
 	Holder string
 	Topic  storage.TopicUID
 }
@@ -40,7 +40,9 @@ func (b *budget) noteShortage() {
 	}
 	owner, ownerBytes := findLargest(b.held)
 	b.shortages = Shortages{Calls: b.shortages.Calls, Latest: time.Now(), Holder: owner.Owner}
-	if readers, pageBytes := findLargest(b.pages); 2*pageBytes > ownerBytes {
+	readers, pageBytes := findLargest(b.pages)
+	isOtherUser := readers.user != "" && readers.user != owner.Owner
+	if 2*pageBytes > ownerBytes && !isOtherUser {
 		b.shortages.Holder, b.shortages.Topic = readers.user, readers.topic
 	}
 }

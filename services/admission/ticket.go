@@ -31,6 +31,7 @@ type Ticket struct {
 	needed  int64 // memory of the request
 	held    int64 // in the budget of requests or of guests
 
+	reader   readerID
 	response response
 	page     *Page // of the current read, or nil
 
