@@ -123,19 +123,42 @@ func canPanic(n ast.Node) bool {
 // Goroutines come from package jobs, which recovers their panics, or each, which passes them on.
 func TestGoroutinesAreSupervised(t *testing.T) {
 	inv.Covers(t, "INV-L1")
+	const (
+		cancels  = "it only cancels a call"
+		forgets  = "it only deletes a cache entry"
+		guards   = "it wraps its work in a Guard of package jobs"
+		recovers = "it serves requests, which recover their own panics"
+		passesOn = "it passes panics to those who wait for it"
+	)
+	// docs/reference/jobs.md lists those whose panics end the broker.
 	exempt := map[string]string{
 		"services/broker/":                      "it owns the listeners, the store and the supervised loops",
-		"services/kafka/":                       "it serves requests",
-		"services/produce/":                     "it serves requests",
-		"services/rpc/":                         "it serves and batches requests",
-		"services/router/":                      "it forwards appends, which is a part of replication",
+		"services/coordinator/seal.go":          guards,
+		"services/fetch/last.go":                cancels,
+		"services/gate/pass.go":                 guards,
+		"services/kafka/api.go":                 cancels,
+		"services/kafka/kafka.go":               recovers,
+		"services/kafka/overlap.go":             recovers,
+		"services/kafka/produce.go":             forgets,
+		"services/produce/each.go":              passesOn,
+		"services/produce/former/former.go":     forgets,
+		"services/router/forward.go":            "it forwards appends, which is a part of replication",
+		"services/router/router.go":             "its tasks forward appends, or use a Guard",
+		"services/router/zone.go":               guards,
+		"services/rpc/batch.go":                 "it carries the calls between brokers, including those of replication",
+		"services/rpc/batchserver.go":           recovers,
+		"services/rpc/stall/stall.go":           cancels,
 		"services/tier/tier.go":                 "it closes the buckets at shutdown",
-		"services/transactions/transactions.go": "it wraps each task in jobs.Guard",
-		"tiering/coldread/coldread.go":          "it passes panics to the readers",
-		"tiering/objectstore/pipeline.go":       "it passes panics to its owner",
+		"services/transactions/transactions.go": guards,
+		"tiering/coldread/coldread.go":          passesOn,
+		"tiering/coldread/flight.go":            cancels,
 		"tiering/objectstore/gcsstore/":         "it calls a library that cannot be canceled",
+		"tiering/objectstore/pipeline.go":       passesOn,
+		"tiering/objectstore/retry/":            cancels,
 	}
-	unsupervised := []string{"sync.WaitGroup", "errgroup.Group", "errgroup.WithContext", "tasks.NewGroup"}
+	unsupervised := []string{
+		"sync.WaitGroup", "errgroup.Group", "errgroup.WithContext", "tasks.NewGroup", "time.AfterFunc",
+	}
 	inspectRecoverable(t, func(file string, line func(ast.Node) int, n ast.Node) {
 		_, starts := n.(*ast.GoStmt)
 		if name, ok := n.(*ast.SelectorExpr); ok {

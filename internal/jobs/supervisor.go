@@ -81,6 +81,12 @@ func (s *Supervisor) Attach(ctx context.Context) context.Context {
 	return context.WithValue(ctx, scopeKey{}, scope{supervisor: s})
 }
 
+// Guard is like the function Guard, for work that a request has started and need not wait for. A
+// nil supervisor recovers nothing.
+func (s *Supervisor) Guard(ctx context.Context, job string, work func()) bool {
+	return Guard(WithName(s.Attach(ctx), job), work)
+}
+
 // register starts a job's count at zero, so that a monitoring system sees its first increase.
 func (s *Supervisor) register(job string) {
 	s.mu.Lock()

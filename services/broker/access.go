@@ -21,7 +21,8 @@ func (b *Broker) startGate() {
 		starting = access.Enforcing(access.Secret{})
 	}
 	deps := gate.Deps{
-		Logger: b.log,
+		Supervisor: b.supervisor,
+		Logger:     b.log,
 		State: func() *access.State {
 			if !b.usersLoaded.Load() {
 				return &starting

@@ -22,8 +22,9 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	b.kafka = kafka.New(kafka.Config{
 		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
 	}, kafka.Deps{
-		SetIdle:   connlimit.SetIdle,
-		Admission: b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
+		SetIdle:    connlimit.SetIdle,
+		Supervisor: b.supervisor,
+		Admission:  b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
 		Fetch: pages, Replicas: b.router, Gate: b.gate, Transactions: b.transactions,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})

@@ -130,6 +130,7 @@ func (b *Broker) wireDataPath() {
 		Near:        b.zones.IsNear,
 		Damaged:     b.repair.Upkeep.Damaged,
 		RequestSeal: b.coord.RequestSeal,
+		Supervisor:  b.supervisor,
 	})
 	b.keyIndex = b.newKeyIndex()
 	b.space = b.newDiskSpace()

@@ -211,9 +211,13 @@ func (p *sealRun) afterTimeout(
 	const steps = 10
 	return time.AfterFunc(usual/steps, func() { // most calls end sooner, and need no goroutine
 		for step := 1; ctx.Err() == nil; step++ {
-			brokers := p.c.brokersByID()
-			isUnhealthy := func(b storage.BrokerID) bool { return brokers[b].Degraded || brokers[b].Absent }
-			if step == steps || slices.ContainsFunc(called, isUnhealthy) && p.canSkipUnhealthy(brokers) {
+			canSkip := false
+			p.c.guard(func() {
+				brokers := p.c.brokersByID()
+				isUnhealthy := func(b storage.BrokerID) bool { return brokers[b].Degraded || brokers[b].Absent }
+				canSkip = slices.ContainsFunc(called, isUnhealthy) && p.canSkipUnhealthy(brokers)
+			})
+			if step == steps || canSkip {
 				expire()
 				return
 			}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
@@ -748,4 +750,17 @@ func TestSealRecordsControlBatchesFromTheirLevel(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestSealTimerExpiresDespitePanics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		supervisor := jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)})
+		p := &sealRun{c: &Coordinator{ctx: supervisor.Attach(t.Context())}}
+		p.c.deps.Brokers = func() []placement.Broker { panic("injected") }
+		began, expired := time.Now(), make(chan time.Duration)
+		p.afterTimeout(t.Context(), time.Second, func() { expired <- time.Since(began) })
+		if after := <-expired; after != time.Second || len(supervisor.ListJobs()) != 1 {
+			t.Errorf("it expired after %v, and reported %+v", after, supervisor.ListJobs())
+		}
+	})
 }

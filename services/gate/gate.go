@@ -44,6 +44,8 @@ type Deps struct {
 	// VerifyCertificates checks a client's chain, and returns its expiry. It is nil without TLS.
 	VerifyCertificates func([]*x509.Certificate) (time.Time, error)
 	Logger             *slog.Logger
+	// Supervisor reports the panics of background work. It is optional.
+	Supervisor *jobs.Supervisor
 }
 
 // Gate implements admission.Gate. It is safe for concurrent use.

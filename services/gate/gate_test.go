@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
@@ -429,4 +430,29 @@ func TestNewRateCancelsTheDebt(t *testing.T) {
 	if before, after := b.charge(61_000, 1000, now), b.charge(0, 2000, now); before != time.Minute || after != 0 {
 		t.Errorf("waits %v, and %v with the new rate", before, after)
 	}
+}
+
+func TestStreamEndsIfItsRecheckPanics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var isBroken atomic.Bool
+		g := New(Config{}, Deps{
+			Supervisor: jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)}),
+			Logger:     slog.New(slog.DiscardHandler),
+			State: func() *access.State {
+				if isBroken.Load() {
+					panic("injected")
+				}
+				return &access.State{}
+			},
+		})
+		call := admission.Call{Route: api.FetchServiceSubscribeProcedure, Header: http.Header{}, Stream: true}
+		ctx, _, err := g.Admit(t.Context(), call)
+		if err != nil {
+			t.Fatal(err)
+		}
+		isBroken.Store(true)
+		if synctest.Sleep(recheckInterval); ctx.Err() == nil {
+			t.Error("the stream continues unchecked")
+		}
+	})
 }

@@ -80,7 +80,11 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 	if p.call.Stream && p.rule.flow != writes {
 		ctx, p.cancel = context.WithCancel(ctx)
 		stream := ctx
-		p.watch = time.AfterFunc(recheckInterval, func() { p.recheck(stream) })
+		p.watch = time.AfterFunc(recheckInterval, func() {
+			if !p.gate.deps.Supervisor.Guard(stream, "stream-authorization", func() { p.recheck(stream) }) {
+				p.cancel() // the caller may have lost its rights
+			}
+		})
 	}
 	return ctx, nil
 }

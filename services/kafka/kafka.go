@@ -34,6 +34,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
@@ -86,6 +87,8 @@ type Deps struct {
 	// SetIdle, if not nil, learns whether a connection has no request in progress. It must not
 	// block.
 	SetIdle func(c net.Conn, isIdle bool)
+	// Supervisor reports the panics of background work. It is optional.
+	Supervisor *jobs.Supervisor
 }
 
 // Server is the Kafka listener of one broker.

@@ -80,7 +80,11 @@ func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 	s.asking.Go(func() {
 		ctx, cancel := context.WithTimeout(s.draining, readTimeout)
 		defer cancel()
-		ends := s.deps.Replicas.ReadEnds(ctx, segments)
+		var ends wire.Ends
+		read := func() { ends = s.deps.Replicas.ReadEnds(ctx, segments) }
+		if !s.deps.Supervisor.Guard(ctx, "kafka-end-lookup", read) {
+			ends = markOverdue(segments)
+		}
 		if ends[segments[0].ID].Err == nil {
 			known.last.Store(max(int64(time.Since(began)), known.last.Load()/8*7))
 		}

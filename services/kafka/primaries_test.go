@@ -2,11 +2,13 @@ package kafka
 
 import (
 	"context"
+	"log/slog"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
@@ -72,4 +74,15 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 			t.Errorf("once its latency is known, a slow primary leaves %d of 12 ends", found)
 		}
 	})
+}
+
+func TestEndIsUnknownAfterAPanic(t *testing.T) {
+	s := newServer() // its nil Replicas cause the panic
+	s.deps.Supervisor = jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)})
+	seg := &metadata.Segment{Replicas: []storage.BrokerID{fakecluster.BrokerC}}
+	_, err := (&primaries{server: s}).readEnd(t.Context(), seg)
+	s.asking.Wait()
+	if got := s.deps.Supervisor.ListJobs(); err == nil || len(got) != 1 {
+		t.Errorf("got %v, and reported %+v", err, got)
+	}
 }

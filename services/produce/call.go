@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	parts "github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -84,7 +85,7 @@ type call struct {
 	topicDeleted    bool // a write was rejected for that reason
 
 	lookingUp   map[storage.RangeID]bool // ranges with a segment lookup in progress
-	lookups     sync.WaitGroup
+	lookups     parts.Group
 	lookupSlots chan struct{} // limits concurrent lookups
 
 	mu            sync.Mutex

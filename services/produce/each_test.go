@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -142,5 +143,17 @@ func TestQueuedItemsAreFlushedBeforeAnyWait(t *testing.T) {
 			t.Errorf("while an item waits for a slot, %d flushes have stored %d batches", flushes.Load(), stored.Load())
 		}
 		synctest.Sleep(time.Second)
+	})
+}
+
+func TestPanicOfASegmentLookupReachesItsRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, began := newWorld(t, 2), time.Now()
+		w.noHead = func(context.Context) error { panic("injected") }
+		request := Request{Batches: [][]byte{w.batch("a", w.keyIn(0))}}
+		caught := panics.Catch(func() { _, _ = w.service().Append(t.Context(), admission.Internal(), "t", request) })
+		if caught == nil || caught.Value != "injected" || time.Since(began) > 0 {
+			t.Errorf("got %v after %v", caught, time.Since(began))
+		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -211,26 +212,35 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 		if backOff && pause.For(ctx, segmentWait) != nil {
 			return
 		}
-		f := lookupResult{rangeID: r.ID}
 		select {
 		case c.lookupSlots <- struct{}{}:
 			defer func() { <-c.lookupSlots }()
 		case <-ctx.Done():
 			return
 		}
-		if ensure {
-			f.head, f.err = c.ensureHead(ctx, r.ID)
-		}
-		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // the open is in doubt, but the batch was not sent
-			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
-		}
-		if !ensure || classify(f.err, stageLookup, c.waitsForBlocked()) == actionRetry {
-			c.awaitRangeChange(ctx, r)
-		}
-		c.mu.Lock()
-		defer c.unlockAndSignal()
-		c.lookupResults = append(c.lookupResults, f)
+		// After a panic, the writes must stop waiting, so that finish can raise it.
+		f := lookupResult{rangeID: r.ID, err: jobs.ErrPanicked}
+		defer func() {
+			c.mu.Lock()
+			defer c.unlockAndSignal()
+			c.lookupResults = append(c.lookupResults, f)
+		}()
+		f = c.lookUpSegment(ctx, r, ensure)
 	})
+}
+
+func (c *call) lookUpSegment(ctx context.Context, r *metadata.Range, ensure bool) lookupResult {
+	f := lookupResult{rangeID: r.ID}
+	if ensure {
+		f.head, f.err = c.ensureHead(ctx, r.ID)
+	}
+	if errors.Is(f.err, storage.ErrOutcomeUnknown) { // the open is in doubt, but the batch was not sent
+		f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
+	}
+	if !ensure || classify(f.err, stageLookup, c.waitsForBlocked()) == actionRetry {
+		c.awaitRangeChange(ctx, r)
+	}
+	return f
 }
 
 // ensureHead gives up at waitUntil. The coordinator then still opens the segment.

@@ -83,6 +83,8 @@ type Deps struct {
 	Damaged func(storage.SegmentID)
 	// RequestSeal asks the coordinator to seal a segment.
 	RequestSeal func(storage.SegmentID, replication.Reason)
+	// Supervisor reports the panics of background work. It is optional.
+	Supervisor *jobs.Supervisor
 }
 
 // Router locates the replicas of a segment from its metadata and calls them.
@@ -102,7 +104,9 @@ type Router struct {
 func New(cfg Config, deps Deps) *Router {
 	cfg.ProduceDeadline = cmp.Or(cfg.ProduceDeadline, 5*time.Second)
 	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[forwarderKey]*forwarder{}}
-	r.tails = &tails{poll: r.pollPrimary, start: r.work.Start, bySegment: map[storage.SegmentID]*tail{}}
+	r.tails = &tails{
+		poll: r.pollPrimary, start: r.work.Start, supervisor: deps.Supervisor, bySegment: map[storage.SegmentID]*tail{},
+	}
 	return r
 }
 

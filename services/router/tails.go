@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -29,6 +30,8 @@ type tails struct {
 	// poll returns the committed end as soon as it is past beyond, or after wait.
 	poll  func(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error)
 	start func(func(context.Context)) bool
+
+	supervisor *jobs.Supervisor
 
 	mu        sync.Mutex
 	bySegment map[storage.SegmentID]*tail
@@ -77,7 +80,8 @@ func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 	beyond, wait := storage.End(0), time.Duration(0) // the first poll returns immediately
 	rest := pause.Backoff{First: firstTailPause, Most: tailPause}
 	for {
-		end, err := s.poll(ctx, seg, beyond, wait)
+		end, err := storage.End(0), storage.ErrUnavailable // after a panic
+		s.supervisor.Guard(ctx, "tail-polling", func() { end, err = s.poll(ctx, seg, beyond, wait) })
 		if !s.publishEnd(ctx, seg.ID, t, end, err) {
 			return
 		}

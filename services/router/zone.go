@@ -104,7 +104,9 @@ func (r *Router) readFollower(ctx context.Context, read followerRead) []reader.B
 			result <- nil
 		})
 		defer overdue.Stop()
-		result <- r.awaitFollower(ctx, read)
+		var got []reader.Batch
+		r.deps.Supervisor.Guard(ctx, "follower-read", func() { got = r.awaitFollower(ctx, read) })
+		result <- got
 	}) {
 		return nil
 	}

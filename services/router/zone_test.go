@@ -2,11 +2,13 @@ package router
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -116,4 +118,27 @@ func TestSlowBucketAndImpairedReplicaDoNotHideEachOther(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestBackgroundReadsSurvivePanics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		supervisor := jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)})
+		replica := &emptyReplica{onRead: func() { panic("injected") }}
+		r := New(Config{Self: 2}, Deps{Local: replica, Store: replica, Supervisor: supervisor})
+		defer r.work.Stop()
+		r.readFollower(t.Context(), followerRead{broker: 2, committed: 1})
+
+		polls, grown := 0, make(chan struct{}, 1)
+		r.tails.poll = func(context.Context, *metadata.Segment, storage.End, time.Duration) (storage.End, error) {
+			if polls++; polls == 1 {
+				panic("injected")
+			}
+			return 8, nil
+		}
+		r.tails.watchSegment(&metadata.Segment{ID: id}, 7, tasks.Signal(grown))
+		<-grown
+		if got := supervisor.ListJobs(); len(got) != 2 {
+			t.Errorf("reported: %+v", got)
+		}
+	})
 }
