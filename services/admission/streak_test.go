@@ -36,6 +36,7 @@ func TestFastReplayContinuesBesideStalledReaders(t *testing.T) {
 					<-time.After(time.Second + time.Duration(i)*time.Millisecond)
 					r := newPageReader(c, user, 1, 1<<20)
 					r.drain(ctx, 6, time.Millisecond) // into its socket buffers
+					<-time.After(2 * time.Second)     // so that all have a streak when the shortage begins
 					r.drain(ctx, 1, 30*time.Second)
 				})
 			}
