@@ -120,6 +120,25 @@ func canPanic(n ast.Node) bool {
 	return false
 }
 
+func TestNoServiceRecoversACriticalPanic(t *testing.T) {
+	unchecked := map[string]int{}
+	inspectRecoverable(t, func(file string, _ func(ast.Node) int, n ast.Node) {
+		if call, ok := n.(*ast.CallExpr); ok && strings.HasPrefix(file, "services/") {
+			switch types.ExprString(call.Fun) {
+			case "recover":
+				unchecked[file]++
+			case "panics.ExitIfCritical":
+				unchecked[file]--
+			}
+		}
+	})
+	for file, count := range unchecked {
+		if count > 0 {
+			t.Errorf("%s: pass the result of each recover to panics.ExitIfCritical", file)
+		}
+	}
+}
+
 // Goroutines come from package jobs, which recovers their panics, or each, which passes them on.
 func TestGoroutinesAreSupervised(t *testing.T) {
 	inv.Covers(t, "INV-L1")

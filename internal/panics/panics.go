@@ -54,6 +54,19 @@ func Catch(f func()) (caught *Panic) {
 	return nil
 }
 
+// ExitIfCritical ends the process for a panic that Catch would not stop. It is for request
+// handlers, whose deferred function must call it with the result of recover, which may be nil.
+func ExitIfCritical(value any) {
+	if value == nil {
+		return
+	}
+	caught := &Panic{Value: fmt.Sprint(value), Stack: string(debug.Stack())}
+	if hasCriticalFrame(caught.Error()) {
+		go func() { panic(caught) }() // net/http would recover it on this goroutine
+		select {}
+	}
+}
+
 func hasCriticalFrame(stack string) bool {
 	return slices.ContainsFunc(ListCritical(), func(path string) bool {
 		return strings.Contains(stack, "\n"+module+path+".")

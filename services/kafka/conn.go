@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
@@ -113,6 +114,7 @@ func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
 func (c *conn) catchPanic(ctx context.Context, serve func() error) (err error) {
 	defer func() {
 		if cause := recover(); cause != nil {
+			panics.ExitIfCritical(cause)
 			stack := make([]byte, 16<<10)
 			c.server.deps.Logger.ErrorContext(ctx, "panic in a Kafka request", "peer", c.peer, "error", cause,
 				"stack", string(stack[:runtime.Stack(stack, false)]))

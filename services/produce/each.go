@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/storage"
@@ -157,6 +158,7 @@ func (e *each) detach(i int, complete func() ([]Result, error)) {
 	e.detached.Go(func() {
 		defer func() {
 			if cause := recover(); cause != nil {
+				panics.ExitIfCritical(cause)
 				e.notePanic(cause)
 			}
 			<-e.slots

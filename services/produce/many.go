@@ -7,6 +7,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -64,6 +65,7 @@ func (s *Service) appendMany(
 ) (failure error) {
 	defer func() {
 		if r := recover(); r != nil {
+			panics.ExitIfCritical(r)
 			failure = failInternally(fmt.Errorf("panic: %v\n%s", r, debug.Stack()))
 		}
 	}()

@@ -19,6 +19,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
@@ -171,6 +172,7 @@ func PeerHandler(
 		return func(ctx context.Context, spec connect.Spec, stream connect.ServerStream) (err error) {
 			defer func() {
 				if r := recover(); r != nil {
+					panics.ExitIfCritical(r)
 					if r == http.ErrAbortHandler {
 						panic(r)
 					}

@@ -13,6 +13,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc/codec"
@@ -119,6 +120,7 @@ func (s *server) serve(
 	began, b := time.Now(), bodyOf(ctx)
 	defer func() {
 		r := recover()
+		panics.ExitIfCritical(r)
 		if r != nil && r != http.ErrAbortHandler {
 			s.Logger.ErrorContext(ctx, "panic in a call",
 				"procedure", call.Route, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))

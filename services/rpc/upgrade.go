@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -41,6 +42,7 @@ func (u Upgrade) handler(log *slog.Logger, self string) http.HandlerFunc {
 		}
 		defer func() {
 			if cause := recover(); cause != nil {
+				panics.ExitIfCritical(cause)
 				logPeerPanic(r.Context(), log, u.Protocol, cause)
 			}
 			_ = conn.Close() // the caller reconnects
