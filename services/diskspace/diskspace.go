@@ -186,7 +186,7 @@ func (s *Service) logRefused(ctx context.Context, before []string) []string {
 	case len(now) == 0:
 		s.deps.Logger.InfoContext(ctx, "the topics that were filling the disks accept writes again")
 	default:
-		s.deps.Logger.WarnContext(ctx, "refusing writes to the topics that fill the disks while uploads are stalled",
+		s.deps.Logger.WarnContext(ctx, "refusing writes to the topics that fill the disks while uploads are behind",
 			"topics", now)
 	}
 	return now

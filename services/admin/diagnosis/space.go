@@ -13,7 +13,7 @@ const maxRefusedTopics = 10
 // checkShortage reports the writes that are refused before a disk is full.
 func (a *assessment) checkShortage() {
 	if topics := a.Shortage.Filling; len(topics) > 0 {
-		c := a.add("MalachiDiskFillsSoon", "Disks are nearly full while uploads are stalled, so writes are refused "+
+		c := a.add("MalachiDiskFillsSoon", "Disks are nearly full while uploads are behind, so writes are refused "+
 			"for %s, starting with %s.", count(len(topics), "busy topic"), topics[0])
 		linkTopic(c, topics[0])
 		c.Detail = fmt.Sprintf("Refused: %s. Writes resume with the uploads: see `malachi tiering status`.",
