@@ -397,7 +397,7 @@ The broker's certificate, one of its issuers, or a CA in \`tls_client_ca\` expir
 connections will then fail. \`malachi cluster status\` names the certificate.
 
 [Rotate the certificate](security.md#certificate-rotation), or remove a client CA that is no longer
-used. The brokers need no restart.
+used. An expired client CA is reported until it is renewed or removed. The brokers need no restart.
 
 ### MalachiAccessNotEnforced
 
