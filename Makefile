@@ -89,15 +89,22 @@ GO_TEST += $(if $(ALL),$(if $(findstring -timeout,$(TEST_FLAGS)),,-timeout 40m))
 PARALLEL := -p 4 -parallel 4
 RACE_ENV := CGO_ENABLED=1 GORACE=atexit_sleep_ms=0
 
-.PHONY: test
-test: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server) ## run the tests; ALL=1 adds the long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
+# Prints the packages of the end-to-end tests or, with -v, all others.
+list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|conformance|drill|kafka|kill|oidc|ops|schemas|sdk|sim|stack|upgrade))')
+
+.PHONY: test e2e
+test: PKGS = $(if $(ALL),./...,$(call list_e2e,-v))
+e2e: PKGS = $(call list_e2e)
+test: ## run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
+e2e: ## run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
+test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
 	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2) \
 	  $(if $(ALL),,-short) $(PKGS)
 
 # Each package has its own command, so that a new long test does not discard the results of others.
 # The slowest packages start first.
 .PHONY: test-long
-test-long: .tools/gotestsum precompile ## run only the tests that make test skips or shortens; SINCE=commit selects those that later changes touch
+test-long: .tools/gotestsum precompile ## run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch
 	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
 	  $(WITH_TOOLS) $(WITH_BROKER) xargs -r -L 1 -P 4 sh -c '$(GO_TEST) -timeout 40m -parallel 4 "$$@"' sh
 
@@ -157,10 +164,6 @@ checkgenerate: generate ## fail if gen/ does not match its sources
 .PHONY: bench
 bench: build ## measure against this machine's limits (minutes; figures go to docs/reference/measurements.md)
 	./bin/malachi bench suite
-
-.PHONY: e2e
-e2e: build ## run the tests with broker processes
-	go test -count=1 -timeout 15m ./e2e/...
 
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK_HOME ?= $(CURDIR)/.tools/keycloak-$(KEYCLOAK_VERSION)

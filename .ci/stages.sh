@@ -57,6 +57,11 @@ stage_test() {
   make test
 }
 
+stage_e2e() {
+  need "the Kafka client tests" package kcat kcat
+  make e2e
+}
+
 stage_lint() { in_background make lint; }
 
 stage_lint_sdks() { in_background make sdk-lint console-lint; }

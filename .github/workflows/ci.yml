@@ -25,6 +25,7 @@ jobs:
           - generated
           - build
           - test
+          - e2e
           - sdks
           - console
           - chaos

@@ -60,7 +60,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	if got := run(".ci/run resume"); got != "generated long race sim" {
 		t.Errorf("resumed with %q", got)
 	}
-	const haveOwnCaches = "build build-race long mutations packages programs race test "
+	const haveOwnCaches = "build build-race e2e long mutations packages programs race test "
 	for file, stages := range map[string]string{
 		"docs/page.md":         "",
 		"docs/clients.md":      "quickstarts",
