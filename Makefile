@@ -104,8 +104,9 @@ test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
 # Each package has its own command, so that a new long test does not discard the results of others.
 # The slowest packages start first.
 .PHONY: test-long
-test-long: .tools/gotestsum precompile ## run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch
-	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
+test-long: .tools/gotestsum precompile ## run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch, ONLY=./dir one package
+	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | $(if $(ONLY),grep -F '$(ONLY) ' |) \
+	  awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
 	  $(WITH_TOOLS) $(WITH_BROKER) xargs -r -L 1 -P 4 sh -c '$(GO_TEST) -timeout 40m -parallel 4 "$$@"' sh
 
 .PHONY: long-packages
@@ -245,7 +246,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 
 .PHONY: invariants
 invariants: ## list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
-	$(WITH_TOOLS) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)'
+	$(WITH_TOOLS) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)' -deadline $(or $(DEADLINE),0)
 
 .PHONY: mutation-patches
 mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $tree, and $name to the stage
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $tree, $deadline, and $name to the stage
 # The stages of .ci/run. Each installs what it needs, so that it can run alone.
 
 # Usage: need WHAT COMMAND...
@@ -10,8 +10,10 @@ need() {
   tail -n 20 "$logs/$BASHPID.need"
   echo "a prerequisite of $what is missing: $*"
   [ "${CI:-}" != true ] || exit 1
-  echo "SKIPPED in $name: $what" >>"$logs/skipped"
+  skip "$what"
 }
+
+skip() { echo "SKIPPED in $name: $1" >>"$logs/skipped"; }
 
 # Usage: package COMMAND PACKAGE
 package() {
@@ -103,14 +105,28 @@ find_base() {
 
 # The long tests and the switches that the change touches. The full check runs all of them instead.
 stage_touched() {
-  local base packages
+  local base packages directory
   base=$(find_base)
   echo "comparing with $base"
-  packages=$(make -s long-packages SINCE="$base")
-  # shellcheck disable=SC2086 # a list of words
-  [ -z "$packages" ] || test_programs $packages
+  [ "$(git rev-parse "$base^{tree}")" != "$tree" ] || skip "everything, because no earlier commit differs"
   need "the Kafka client tests" package kcat kcat
-  make test-long invariants SINCE="$base"
+  if has_time; then make invariants SINCE="$base" DEADLINE="$deadline"; fi
+  has_time || skip "any switches that had not started in time"
+  packages=$(make -s long-packages SINCE="$base")
+  for directory in $packages; do
+    if has_time "$directory"; then test_programs "$directory"; fi
+    if has_time "$directory"; then
+      make test-long SINCE="$base" ONLY="$directory"
+    else
+      skip "the long tests of $directory"
+    fi
+  done
+}
+
+# Usage: has_time [DIRECTORY]
+# Succeeds if more checks can start. The slowest packages fit no deadline.
+has_time() {
+  ((deadline == 0)) || [[ $(date +%s) -lt $deadline && ! ${1:-} =~ e2e/(drill|kafka|upgrade)|terraform/ ]]
 }
 
 # Usage: test_programs DIRECTORY...
@@ -118,9 +134,9 @@ stage_touched() {
 test_programs() {
   local tests=("${@/%//*_test.go}")
   mention() { git grep -qE --untracked "$1" -- "${tests[@]}"; }
-  need "the rolling upgrade tests" fetch_history
   need "the drills" fault_tools
   need "the Kafka client tests" package kcat kcat
+  if mention '^package upgrade'; then need "the rolling upgrade tests" fetch_history; fi
   if mention 'objecttest|versitygw'; then bucket_servers; fi
   if mention duckdb; then need "the export tests" make .tools/duckdb; fi
   if mention promtool; then need "the alert and dashboard tests" package promtool prometheus; fi
@@ -201,7 +217,10 @@ stage_race() {
 
 # Each failure prints its seed, which `make sim-cluster SEED=n` repeats exactly. Its clock is
 # simulated, so it can use the CPU time that other stages leave.
-stage_sim() { compile nice -n 12 make sim-cluster SEED=1 SEEDS=200; }
+stage_sim() {
+  compile nice -n 12 make sim-cluster SCRIPT='e2e/sim/testdata/*.sim' SHRINK=0s
+  compile nice -n 12 make sim-cluster SEED=1 SEEDS=200 SHRINK=0s
+}
 
 stage_mutations() {
   need "the Kafka client tests" package kcat kcat

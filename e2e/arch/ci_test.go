@@ -20,14 +20,18 @@ for stage in $(compgen -A function stage_); do eval "$stage() { fake; }"; done
 stage_base() { git log -1 --format='base: %s' "$(find_base)"; }
 `
 
-func newFakeChecks(t *testing.T) *testrepo.Repo {
+func newChecks(t *testing.T) *testrepo.Repo {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
-	if exec.Command("bash", "-c", "true & wait -n").Run() != nil {
+	if exec.Command("bash", "-c", "((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1] >= 403))").Run() != nil {
 		t.Skip(".ci/run needs Bash 4.3")
 	}
-	r := testrepo.New(t, "../..")
+	return testrepo.New(t, "../..")
+}
+
+func newFakeChecks(t *testing.T) *testrepo.Repo {
+	r := newChecks(t)
 	r.Append(".ci/stages.sh", fakeStages)
 	r.Append("e2e/bench/go.mod", "module bench\n")
 	return r
@@ -101,6 +105,23 @@ func TestGateFindsItsBaseWithoutAnUpstream(t *testing.T) {
 	} {
 		if out, err := r.Run(step[0] + " && .ci/run base"); err != nil || !strings.Contains(out, "base: "+step[1]) {
 			t.Fatalf("after %s, want base %s: %v\n%s", step[0], step[1], err, out)
+		}
+	}
+}
+
+func TestGateListsWhatItHasNoTimeFor(t *testing.T) {
+	r := newChecks(t)
+	r.Append("GNUmakefile", "long-packages:\n\techo ./a ./e2e/kafka\ninvariants test-long:\n\t@echo ran $@$(ONLY)\n")
+	r.Append(".ci/stages.sh", "need() { :; }\nstage_limited() { deadline=$UNTIL; stage_touched; }\n")
+	for deadline, want := range map[string][2]string{
+		"0":           {"invariants test-long./a test-long./e2e/kafka", ""},
+		"99999999999": {"invariants test-long./a", "./e2e/kafka"},
+		"1":           {"", "./a ./e2e/kafka"},
+	} {
+		out, err := r.Run("git commit -qm 1 --allow-empty && UNTIL=" + deadline + " .ci/run limited")
+		ran, skipped := findAll(`(?m)^ran (.*)`, out), findAll(`SKIPPED.* of (.*)`, out)
+		if err != nil || strings.Join(ran, " ") != want[0] || strings.Join(skipped, " ") != want[1] {
+			t.Errorf("with the deadline %s, want %q: %v\n%s", deadline, want, err, out)
 		}
 	}
 }

@@ -38,6 +38,7 @@ func main() {
 	long := flag.Bool("long", false, "only list the tests that -short skips or shortens")
 	seeded := flag.Bool("seeded", false, "only list the tests that depend on a seed")
 	since := flag.String("since", "", "select only what the changes since this commit touch")
+	deadline := flag.Int64("deadline", 0, "start no mutation after this Unix time")
 	flag.Parse()
 	scratch, err := os.MkdirTemp("", "invcheck")
 	switch {
@@ -53,10 +54,10 @@ func main() {
 	case *write:
 		err = checkPage(true)
 	case *only != "":
-		err = runMutations(scratch, *only, *since)
+		err = runMutations(scratch, *only, *since, *deadline)
 	default:
 		if err = errors.Join(checkPage(false), checkSwitchesListed(".")); err == nil {
-			err = runMutations(scratch, "", *since)
+			err = runMutations(scratch, "", *since, *deadline)
 		}
 	}
 	if err = errors.Join(err, os.RemoveAll(scratch)); err != nil {

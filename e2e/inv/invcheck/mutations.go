@@ -48,8 +48,8 @@ func readMutations() ([]mutation, error) {
 }
 
 // runMutations requires each selected test to pass with its rule, and to fail an assertion without
-// it.
-func runMutations(dir, only, since string) error {
+// it. It starts none after the deadline, which is a Unix time or 0.
+func runMutations(dir, only, since string, deadline int64) error {
 	all, err := readMutations()
 	if err != nil {
 		return err
@@ -77,11 +77,17 @@ func runMutations(dir, only, since string) error {
 	}
 	total := len(all)
 	all = slices.DeleteFunc(all, r.isCached)
+	cached := total - len(all)
 	var mu sync.Mutex
 	var bad []string
 	var g errgroup.Group
 	g.SetLimit(3 * runtime.NumCPU()) // most tests spend their time waiting
-	for _, m := range all {
+	for i, m := range all {
+		if deadline != 0 && time.Now().Unix() >= deadline {
+			fmt.Printf("the time is up: %d mutations are left out\n", len(all)-i)
+			all = all[:i]
+			break
+		}
 		g.Go(func() error {
 			start := time.Now()
 			why, err := r.checkMutation(m)
@@ -102,7 +108,7 @@ func runMutations(dir, only, since string) error {
 	for _, b := range bad {
 		fmt.Println(b)
 	}
-	fmt.Printf("%d passed, %d cached, %d failed\n", len(all)-len(bad), total-len(all), len(bad))
+	fmt.Printf("%d passed, %d cached, %d failed\n", len(all)-len(bad), cached, len(bad))
 	if len(bad) > 0 {
 		return fmt.Errorf("%d of %d mutations went unnoticed", len(bad), len(all))
 	}
