@@ -109,6 +109,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 		}
 	}
 	f.finish(ctx)
+	f.sendAway(ctx)
 	f.respond(res, incremental)
 	return nil
 }
@@ -312,6 +313,30 @@ func (f *fetchCall) redirect(r *read) bool {
 		r.response.PreferredReadReplica, r.next = near, r.offset
 	}
 	return found
+}
+
+// sendAway adds another broker to the refusals of one that does not serve. A consumer with a zone
+// may have been redirected here, and franz-go then stays for half an hour despite any error.
+func (f *fetchCall) sendAway(ctx context.Context) {
+	if f.zone == "" {
+		return
+	}
+	s, redirects := f.server, false
+	for _, r := range f.reads {
+		if !errors.Is(r.err, errNotServing) {
+			continue
+		}
+		leaders := s.viewForTopic(s.Nodes(), r.topic.name).leaders
+		if len(leaders) == 0 {
+			continue
+		}
+		if other := leaders[rand.IntN(len(leaders))]; other != s.cfg.Self { // any of them serves all partitions
+			r.response.PreferredReadReplica, redirects = other.NodeID(), true
+		}
+	}
+	if redirects { // the other broker sends the consumer back until it learns of the problem
+		_ = pause.For(ctx, blockedInterval)
+	}
 }
 
 // fillPage reads the ranges of a partition in turn.

@@ -211,12 +211,14 @@ func (n *Nodes) findNear(
 	return 0, false
 }
 
+var errNotServing = Fail(kerr.NotLeaderForPartition, "this broker is degraded, draining or isolated: use another one")
+
 // checkServing returns NOT_LEADER_OR_FOLLOWER if a topic's clients should move to another broker.
 // Any other broker serves all partitions, so brokers need not agree on the leaders.
 func (c *Call) checkServing(topic string) error {
 	s := c.conn.server
 	if c.Ticket.CheckHealth() != nil || !slices.Contains(s.viewForTopic(s.Nodes(), topic).leaders, s.cfg.Self) {
-		return Fail(kerr.NotLeaderForPartition, "this broker is degraded, draining or isolated: use another one")
+		return errNotServing
 	}
 	return nil
 }
