@@ -98,6 +98,10 @@ func (r *Report) KeptFromRepairs() int64 {
 	return r.Reserve + r.Promised + r.Reserve/2
 }
 
+// isTooSmallToStage reports whether a batch does not fit twice. Lacks covers that unless the
+// reserve is smaller than two batches, as it is on a disk of a few hundred megabytes.
+func (r *Report) isTooSmallToStage(bytes int64) bool { return !r.Unwritable && r.Room() < 2*bytes }
+
 // Kind is the claim that a write has on disk space.
 type Kind uint8
 
@@ -193,8 +197,8 @@ func (l *Ledger) Retain(brokers []storage.BrokerID, awaitsUploads func(storage.T
 	}
 }
 
-// Admit counts a write, or refuses it. The write's own size plays no part in that, so a small batch
-// does not overtake a large one. Errors: ErrFilling, ErrPromised.
+// Admit counts a write, or refuses it. The size of a plain write plays no part in that, so a small
+// batch does not overtake a large one. Errors: ErrFilling, ErrPromised.
 func (l *Ledger) Admit(w Write) error {
 	if err := l.check(w, func(d *disk) *Report { return &d.estimated }); err != nil {
 		return err
@@ -236,7 +240,7 @@ func (l *Ledger) check(w Write, stateOf func(*disk) *Report) error {
 		case d == nil:
 		case d.isFilledBy(w.Topic, stateOf(d)):
 			return ErrFilling
-		case stateOf(d).Lacks(w.Kind):
+		case stateOf(d).Lacks(w.Kind), w.Kind == Staged && stateOf(d).isTooSmallToStage(w.Bytes):
 			lacking++
 		case d.reported.Unwritable:
 			unwritable++

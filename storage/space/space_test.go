@@ -129,6 +129,16 @@ func TestStagingNeedsRoomOnAQuorum(t *testing.T) {
 	}
 }
 
+func TestStagedBatchMustFitTwice(t *testing.T) {
+	for bytes, want := range map[int64]error{2 * reserve: nil, 3 * reserve: ErrPromised} {
+		var l Ledger
+		l.Observe(0, Report{Free: 6 * reserve, Reserve: reserve})
+		if err := l.Admit(Write{Kind: Staged, Bytes: bytes, Replicas: brokers[:1], Quorum: 1}); !errors.Is(err, want) {
+			t.Errorf("%d bytes got %v, want %v", bytes, err, want)
+		}
+	}
+}
+
 func TestRefusalOfAnotherBrokerLastsAsLongAsItsReport(t *testing.T) {
 	var l Ledger
 	w := Write{Kind: Plain, Topic: busy}
