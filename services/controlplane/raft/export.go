@@ -2,6 +2,7 @@ package raft
 
 import (
 	"context"
+	"errors"
 
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/tools"
@@ -12,8 +13,13 @@ import (
 
 // Export writes a group's state to a directory for ImportGroup.
 func (h *Host) Export(ctx context.Context, shard uint64, to string) error {
-	_, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{Exported: true, ExportPath: to})
-	return err
+	for {
+		_, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{Exported: true, ExportPath: to})
+		// A replica that starts from a snapshot has its state shortly before it takes requests.
+		if !errors.Is(err, dragonboat.ErrShardNotReady) || !Pause(ctx, err) {
+			return err
+		}
+	}
 }
 
 // MembershipVersion returns the index of the last locally applied membership change.
