@@ -9,6 +9,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
@@ -72,7 +73,7 @@ func (c Config) withDefaults() Config {
 		c.ElectionTimeout = time.Second
 	}
 	if c.SnapshotEntries == 0 {
-		c.SnapshotEntries = 10_000
+		c.SnapshotEntries = sizes.Get("metadata.snapshot-entries", 10_000)
 	}
 	if c.CommandTimeout == 0 {
 		c.CommandTimeout = 5 * time.Second

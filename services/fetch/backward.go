@@ -12,6 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -21,8 +22,6 @@ import (
 )
 
 const (
-	// windowBytes is the target size of a read of several batches.
-	windowBytes = 256 << 10
 	// maxHeldBytes bounds the batches that are kept for later. Beyond it, only their headers are.
 	maxHeldBytes = 16 << 20
 	// maxTailLoads is how many ranges a broker reads concurrently, besides one for each call.
@@ -30,6 +29,9 @@ const (
 	// applyPollInterval is the wait for a committed batch that is not readable yet.
 	applyPollInterval = 2 * time.Millisecond
 )
+
+// windowBytes is the target size of a read of several batches.
+var windowBytes = sizes.Get("fetch.window-bytes", 256<<10)
 
 // backwardReader moves a frontier from the end of a topic towards its start, newest batch first. It
 // enters a range only after all of that range's children are exhausted, so every step is a valid

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -18,12 +19,13 @@ import (
 )
 
 const (
-	// A call scans at least one batch, and stops after maxScanBytes or maxScanTime.
-	maxScanBytes = 64 << 20
-	maxScanTime  = time.Second
+	maxScanTime = time.Second
 	// scanReadBytes is the size of one read of a scan.
 	scanReadBytes = 1 << 20
 )
+
+// A call scans at least one batch, and stops after maxScanBytes or maxScanTime.
+var maxScanBytes = sizes.Get("fetch.scan-bytes", 64<<20)
 
 // parseFilter returns nil if the request has no filter.
 func parseFilter(m *v1.Filter) (_ *filter.Filter, err error) {

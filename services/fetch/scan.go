@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -17,7 +18,7 @@ import (
 )
 
 // offsetsPerLookup is about how many records can be scanned in the time of one index lookup.
-const offsetsPerLookup = 256
+var offsetsPerLookup = sizes.Get("fetch.offsets-per-lookup", 256)
 
 // scanEndTimeout limits the wait for a range's primary, so that the caller of ScanRange can tell an
 // unreadable range from a scan that takes long. It is the time that a primary gives its followers.

@@ -23,6 +23,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/history"
@@ -78,13 +79,13 @@ func (c *Config) setDefaults() {
 		c.MaxInflightAll = 256 << 20
 	}
 	if c.MaxLag == 0 {
-		c.MaxLag = 32 << 20
+		c.MaxLag = sizes.Get[int64]("replica.lag-bytes", 32<<20)
 	}
 	if c.MaxKept == 0 {
 		c.MaxKept = 128 << 20
 	}
 	if c.TableEvery == 0 {
-		c.TableEvery = 256 << 20
+		c.TableEvery = sizes.Get[int64]("replica.table-bytes", 256<<20)
 	}
 	if c.ProduceDeadline == 0 {
 		c.ProduceDeadline = 5 * time.Second

@@ -250,7 +250,8 @@ func (s *Service) readFrom(
 		return nil, err
 	}
 	batches, _, err := r.Read(ctx, &intrav1.ReadRequest{
-		Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: maxPage, Fenced: true,
+		Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxPage),
+		Fenced: true,
 	})
 	return batches, err
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -18,7 +19,7 @@ import (
 )
 
 // maxPage limits the bytes of one Read between brokers, unless a single batch is larger.
-const maxPage = 4 << 20
+var maxPage = sizes.Get("replica.page-bytes", 4<<20)
 
 // Server handles requests from other brokers. It implements intrav1connect.ReplicaServiceHandler.
 type Server struct {
@@ -270,7 +271,7 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 	if err != nil {
 		return nil, err
 	}
-	most, limit := int(min(req.GetMaxBytes(), maxPage)), storage.End(req.GetLimit())
+	most, limit := int(min(req.GetMaxBytes(), uint32(maxPage))), storage.End(req.GetLimit())
 	var (
 		end     storage.End
 		batches []reader.Batch

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -16,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication/catchup"
 )
 
-const shipBytes = 4 << 20 // per live request, unless a single batch is larger
+var shipBytes = sizes.Get("replica.ship-bytes", 4<<20) // per live request, unless a single batch is larger
 
 // feed is one follower of one segment. Its machine is guarded by the primary's mu.
 type feed struct {

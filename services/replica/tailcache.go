@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"sort"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
@@ -12,7 +13,7 @@ import (
 )
 
 // maxTailCacheBytes limits the tail cache of one segment.
-const maxTailCacheBytes = 4 << 20
+var maxTailCacheBytes = sizes.Get[int64]("replica.tail-bytes", 4<<20)
 
 // smallTailCacheBytes is the size up to which only the maintenance trims a tail cache.
 const smallTailCacheBytes = 16 << 10

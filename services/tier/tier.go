@@ -32,6 +32,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/audit"
@@ -82,7 +83,7 @@ func (c Config) withDefaults() Config {
 	c.ProducerExpiry = cmp.Or(c.ProducerExpiry, time.Hour)
 	c.Grace = cmp.Or(c.Grace, 24*time.Hour)
 	c.SweepEvery = cmp.Or(c.SweepEvery, time.Hour)
-	c.ScrubEvery = cmp.Or(c.ScrubEvery, 24*time.Hour)
+	c.ScrubEvery = cmp.Or(c.ScrubEvery, time.Duration(sizes.Get("bucket.scrub-seconds", 24*60*60))*time.Second)
 	c.Fold = c.Fold.WithDefaults()
 	c.Compact.MinAge, c.Compact.Grace = max(c.ProducerExpiry, time.Hour), c.Grace
 	return c

@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
@@ -17,13 +18,14 @@ import (
 )
 
 const (
-	// pageBytes is the size of a read of the staging topic.
-	pageBytes = 512 << 10
 	// appendTimeout is how long a blocked round keeps its memory.
 	appendTimeout = 5 * time.Second
 	// A delay is explained in the record after explainAfter, and a new cause after explainEvery.
 	explainAfter, explainEvery = 5 * time.Second, 30 * time.Second
 )
+
+// pageBytes is the size of a read of the staging topic.
+var pageBytes = sizes.Get("transaction.page-bytes", 512<<10)
 
 var errEnded = errors.New("the transaction has ended")
 

@@ -3,13 +3,14 @@ package compaction
 import (
 	"io"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"
 )
 
 // batchBytes is the uncompressed size at which a sparse batch ends. A lookup decodes a whole batch.
-const batchBytes = 256 << 10
+var batchBytes = sizes.Get("compaction.batch-bytes", 256<<10)
 
 // Writer encodes a compacted segment from the batches of consecutive segments. It is not safe for
 // concurrent use.

@@ -24,6 +24,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -61,9 +62,9 @@ func (c *Config) setDefaults() {
 	set(&c.FileBytes, 64<<20)
 	set(&c.MaxBytes, 1<<30)
 	set(&c.MaxPending, 64<<20)
-	set(&c.PlaceBytes, 128<<10)
+	set(&c.PlaceBytes, sizes.Get[int64]("journal.place-bytes", 128<<10))
 	if c.GroupBytes == 0 {
-		c.GroupBytes = 4 << 20
+		c.GroupBytes = sizes.Get("journal.group-bytes", 4<<20)
 	}
 	if c.IdleClose == 0 {
 		c.IdleClose = 50 * time.Millisecond

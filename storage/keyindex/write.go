@@ -4,15 +4,18 @@ import (
 	"hash/crc32"
 	"io"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 )
 
 // A lookup reads a section of at most about 240 KiB, however large the run is.
 const (
-	leafBytes     = 4 << 10
 	sectionKeys   = 128 << 10
 	sectionLeaves = 1 << 10
 )
+
+// leafBytes is the size at which a leaf is closed.
+var leafBytes = sizes.Get("keys.leaf-bytes", 4<<10)
 
 // writer encodes sorted entries, and holds one section in memory.
 type writer struct {

@@ -7,6 +7,7 @@ import (
 	"path"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
@@ -16,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-const defaultCheckpointEvery = 30 * time.Second
+var defaultCheckpointEvery = time.Duration(sizes.Get("journal.checkpoint-seconds", 30)) * time.Second
 
 // Vote is a replica's fence response: its durable state, as input to the seal protocol.
 type Vote struct {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/producers"
 )
@@ -19,6 +20,9 @@ const (
 	// laneShareFactor is how many times more lanes stay free than the commits of one topic take.
 	laneShareFactor = 3
 )
+
+// usableLanes is the number of commits that can be published at the same time.
+var usableLanes = sizes.Get("transaction.lanes", producers.Lanes)
 
 // ErrBlocked refuses a transaction before its commit.
 var ErrBlocked = fmt.Errorf("earlier commits are waiting for it: retry, or see `malachi transaction list`: %w",
@@ -91,7 +95,7 @@ func (t *Table) CheckLaneShare(r *Record) error {
 	if t == nil {
 		return nil
 	}
-	free := producers.Lanes - t.total.lanes
+	free := usableLanes - t.total.lanes
 	if laneShareFactor*t.total.lanes < free {
 		return nil
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
@@ -22,6 +23,9 @@ const (
 	roundBits    = 24
 	maxNumber    = 1<<(64-roundBits) - 1
 )
+
+// maxRoundBytes is roundBytes, except in the simulated cluster.
+var maxRoundBytes = sizes.Get("transaction.round-bytes", roundBytes)
 
 // Staged is a batch in the staging topic.
 type Staged struct {
@@ -70,7 +74,7 @@ type sequences struct{ first, count uint64 }
 // NewPublication returns the publication of a committing record, from its start.
 func NewPublication(r Record) *Publication {
 	return &Publication{
-		record: r, maxBytes: roundBytes, next: r.Span.Start,
+		record: r, maxBytes: maxRoundBytes, next: r.Span.Start,
 		seen: map[Destination][]sequences{}, repeats: map[storage.Offset]bool{},
 	}
 }

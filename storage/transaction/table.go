@@ -219,7 +219,7 @@ func (t *Table) checkRoom(old, next *Record) error {
 // assignCommit takes the lowest free lane, so that ranges have few to remember. A user gets no more
 // lanes than stay free, so its stuck transactions cannot block those of others.
 func (t *Table) assignCommit(r *Record) error {
-	free := producers.Lanes - t.total.lanes
+	free := usableLanes - t.total.lanes
 	if free == 0 || r.Owner != 0 && t.owners[r.Owner].lanes >= free {
 		return ErrNoLane
 	}

@@ -44,6 +44,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -70,9 +71,9 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	c.ChunkBytes = cmp.Or(c.ChunkBytes, 1<<20)
+	c.ChunkBytes = cmp.Or(c.ChunkBytes, sizes.Get[int64]("bucket.chunk-bytes", 1<<20))
 	c.GetBytes = cmp.Or(c.GetBytes, max(16<<20, c.ChunkBytes))
-	c.CacheBytes = max(0, cmp.Or(c.CacheBytes, 256<<20))
+	c.CacheBytes = max(0, cmp.Or(c.CacheBytes, sizes.Get[int64]("bucket.cache-bytes", 256<<20)))
 	c.InFlightBytes = cmp.Or(c.InFlightBytes, max(128<<20, c.GetBytes))
 	c.AheadBytes = max(0, min(cmp.Or(c.AheadBytes, 128<<20), c.CacheBytes/2))
 	c.ReaderAheadBytes = max(0, min(cmp.Or(c.ReaderAheadBytes, 96<<20), c.AheadBytes))

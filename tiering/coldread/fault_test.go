@@ -31,7 +31,7 @@ func typed(err error) bool {
 // recovers with the store.
 func TestStoreFaultsYieldTypedErrors(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-C3", "INV-C10")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 60, 3000), base: 5})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(4, 4)), 60, 3000), base: 5})
 	kinds := []memstore.FaultKind{
 		memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409,
 		memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.ShortBody, memstore.WrongBody,
@@ -107,7 +107,7 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 // batches are still served.
 func TestDamagedObject(t *testing.T) {
 	inv.Covers(t, "INV-T10")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(6, 4)), 20, 300), base: 5})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(6, 4)), 20, 300), base: 5})
 	for at := int64(0); at < m.Bytes; at += 11 {
 		s := memstore.New(memstore.Config{})
 		put(t, s, m)
@@ -236,7 +236,7 @@ func TestTransientCorruptionIsRefetched(t *testing.T) {
 // This includes an object deleted in the middle of a read.
 func TestMissingObjectReturnsErrGone(t *testing.T) {
 	inv.Covers(t, "INV-C3")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(9, 9)), 60, 3000)})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(9, 9)), 60, 3000)})
 	s := memstore.New(memstore.Config{})
 	r, _ := start(t, Config{ChunkBytes: 16 << 10, ReaderAheadBytes: -1}, s)
 	gone := func(when string, from storage.Offset) {

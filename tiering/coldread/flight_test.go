@@ -71,9 +71,9 @@ func TestConcurrentReadsShareOneGet(t *testing.T) {
 // The next segment is ready when the reader arrives, and no prefetched data is wasted.
 func TestPrefetchCrossesSegments(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 9))
-	one := build(t, spec{seq: 1, sizes: sizes(rng, 100, 8000)})
+	one := build(t, spec{seq: 1, sizes: drawSizes(rng, 100, 8000)})
 	for _, table := range []int{0, 200_000} { // a header of several chunks is never fetched
-		two := build(t, spec{seq: 2, base: storage.Offset(one.End), sizes: sizes(rng, 100, 8000), table: table})
+		two := build(t, spec{seq: 2, base: storage.Offset(one.End), sizes: drawSizes(rng, 100, 8000), table: table})
 		synctest.Test(t, func(t *testing.T) {
 			s := memstore.New(memstore.Config{Latency: 20 * time.Millisecond})
 			put(t, s, one, two)
@@ -130,7 +130,7 @@ func TestPrefetchIsBounded(t *testing.T) {
 	rng := rand.New(rand.NewPCG(2, 2))
 	var segs []*made
 	for i := range 12 {
-		segs = append(segs, build(t, spec{seq: uint32(i), sizes: sizes(rng, 40, 16_000)}))
+		segs = append(segs, build(t, spec{seq: uint32(i), sizes: drawSizes(rng, 40, 16_000)}))
 	}
 	synctest.Test(t, func(t *testing.T) {
 		s := memstore.New(memstore.Config{})
@@ -174,7 +174,7 @@ func TestInFlightIsBounded(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 2))
 	var segs []*made
 	for i := range 20 {
-		segs = append(segs, build(t, spec{seq: uint32(i), sizes: sizes(rng, 30, 16_000)}))
+		segs = append(segs, build(t, spec{seq: uint32(i), sizes: drawSizes(rng, 30, 16_000)}))
 	}
 	synctest.Test(t, func(t *testing.T) {
 		var running, most atomic.Int64
@@ -278,7 +278,7 @@ func TestManyReaders(t *testing.T) {
 	s := memstore.New(memstore.Config{})
 	var segs []*made
 	for i := range 3 {
-		segs = append(segs, build(t, spec{seq: uint32(i), sizes: sizes(rng, 100, 9000), control: 5}))
+		segs = append(segs, build(t, spec{seq: uint32(i), sizes: drawSizes(rng, 100, 9000), control: 5}))
 	}
 	put(t, s, segs...)
 	r, stop := start(t, Config{

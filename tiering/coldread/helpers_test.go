@@ -88,8 +88,8 @@ func build(t testing.TB, s spec) *made {
 	return m
 }
 
-// sizes draws n payload sizes of around mean bytes.
-func sizes(rng *rand.Rand, n, mean int) []int {
+// drawSizes draws n payload sizes of around mean bytes.
+func drawSizes(rng *rand.Rand, n, mean int) []int {
 	out := make([]int, n)
 	for i := range out {
 		out[i] = 2 + rng.IntN(2*mean)

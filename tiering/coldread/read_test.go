@@ -31,7 +31,7 @@ func TestReadsMatchSegmentFile(t *testing.T) {
 			segs = append(segs, build(t, spec{
 				seq: uint32(i), base: storage.Offset(rng.IntN(1000)),
 				table: rapid.SampledFrom([]int{0, 5000, 70_000}).Draw(rt, "table"),
-				sizes: sizes(rng, 1+rng.IntN(60), mean), control: rng.IntN(4), first: 100,
+				sizes: drawSizes(rng, 1+rng.IntN(60), mean), control: rng.IntN(4), first: 100,
 			}))
 		}
 		put(t, s, segs...)
@@ -168,7 +168,7 @@ func TestLargestBatch(t *testing.T) {
 }
 
 func TestPointReadFetchesOneChunk(t *testing.T) {
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 2)), 200, 60_000)})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(1, 2)), 200, 60_000)})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
 	for i, h := range m.batches {
@@ -206,7 +206,7 @@ func TestSequentialCost(t *testing.T) {
 	var segs []*made
 	for i := range 4 {
 		segs = append(segs, build(t, spec{
-			seq: uint32(i), sizes: sizes(rand.New(rand.NewPCG(uint64(i), 3)), 1024, 16_384),
+			seq: uint32(i), sizes: drawSizes(rand.New(rand.NewPCG(uint64(i), 3)), 1024, 16_384),
 		}))
 	}
 	put(t, s, segs...)
@@ -240,7 +240,7 @@ func TestSequentialCost(t *testing.T) {
 }
 
 func TestPartialPageReadsStaySequential(t *testing.T) {
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 3)), 1024, 16_384), base: 3})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(4, 3)), 1024, 16_384), base: 3})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
 	r, stop := start(t, scaled, s)
@@ -262,7 +262,7 @@ func TestPartialPageReadsStaySequential(t *testing.T) {
 // TestRandomReadsAreNotSequential: reads here and there fetch no more than their chunks, however
 // many there are.
 func TestRandomReadsAreNotSequential(t *testing.T) {
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 1024, 8192)})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(4, 4)), 1024, 8192)})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
 	r, stop := start(t, scaled, s)
@@ -288,7 +288,7 @@ func TestRandomReadsAreNotSequential(t *testing.T) {
 // TestSizesOfGets: as shipped, the GETs of a fast sequential reader begin with a chunk of 1 MiB and
 // double up to 16 MiB, aligned.
 func TestSizesOfGets(t *testing.T) {
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(5, 5)), 200, 128<<10)})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(5, 5)), 200, 128<<10)})
 	w := &watching{Store: memstore.New(memstore.Config{}), opened: make(chan objectstore.Range, 100)}
 	put(t, w, m)
 	r, stop := start(t, Config{}, w)
@@ -318,7 +318,7 @@ func TestSizesOfGets(t *testing.T) {
 // Cache accounting is exact, and an oversized chunk is served uncached.
 func TestCacheIsBounded(t *testing.T) {
 	inv.Covers(t, "INV-T11")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(8, 8)), 300, 3000)})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(8, 8)), 300, 3000)})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
 	for _, cache := range []int64{-1, 3000, 20 << 10, 200 << 10} {

@@ -32,7 +32,7 @@ func rotted(t *testing.T, s *memstore.Store, m *made, file []byte) {
 // Reads by offset and time succeed, and Deps.Rebuilt is called.
 func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 	inv.Covers(t, "INV-R3")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
 	s := memstore.New(memstore.Config{})
 	rotted(t, s, m, m.file)
 	reported := 0
@@ -61,7 +61,7 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 
 func TestTruncatedFooterIsRebuilt(t *testing.T) {
 	inv.Covers(t, "INV-R3")
-	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
+	m := build(t, spec{sizes: drawSizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
 	for _, left := range []int64{m.Bytes - 1, m.Data + 20, m.Data} {
 		s := memstore.New(memstore.Config{})
 		put(t, s, &made{Object: m.Object, file: m.file[:left]})

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+
+	"github.com/malachilog/malachi/internal/sizes"
 )
 
 // SendOptions configures Send.
@@ -15,6 +17,13 @@ type SendOptions struct {
 	// PartSize of objects above MaxPut; 0 is SendPart. It is raised until MaxParts are enough.
 	PartSize int64
 }
+
+// The sizes of Send. The buckets of the simulated cluster accept smaller parts than S3.
+var (
+	maxSinglePut = sizes.Get[int64]("bucket.part-bytes", MaxPut)
+	sendPart     = min(SendPart, maxSinglePut)
+	minSendPart  = min(MinPart, maxSinglePut)
+)
 
 // Send stores an object of any size, using a sequential multipart upload above MaxPut. Nothing is
 // buffered, so without c.Parts each part is read twice, to checksum and to send. On success the
@@ -26,7 +35,7 @@ type SendOptions struct {
 // conflicts with another request at completion is restarted. IfAbsent may not be atomic for a
 // multipart upload, so the caller must have reserved the key.
 func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions) (Info, error) {
-	if c.Size <= MaxPut {
+	if c.Size <= maxSinglePut {
 		_, err := b.Put(ctx, key, c, opts.PutOptions)
 		return resolvePut(ctx, b, key, WantContent(c), err)
 	}
@@ -127,7 +136,7 @@ func Confirm(ctx context.Context, b Bucket, op string, want Want, info Info) (In
 }
 
 func choosePartSize(total, wanted int64) int64 {
-	return max(cmp.Or(wanted, SendPart), MinPart, (total+MaxParts-1)/MaxParts)
+	return max(cmp.Or(wanted, sendPart), minSendPart, (total+MaxParts-1)/MaxParts)
 }
 
 // sumPart returns the part at off, if all but the last have size bytes.

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+
+	"github.com/malachilog/malachi/internal/sizes"
 )
 
 // streamPart is the part size of Stream. Some stores need the parts to be equal. It is small,
 // because a broker's heap grows to four times its live data, but allows a key index of 64 GiB.
-const streamPart = 7 << 20
+var streamPart = sizes.Get("bucket.part-bytes", 7<<20)
 
 // Stream is like Send for an object that write produces, and returns its size. It holds one part in
 // memory.

@@ -19,8 +19,8 @@ type Summer struct {
 
 // NewSummer returns a Summer for size bytes. MD5 is slow, so only ask for it if the driver uses it.
 func NewSummer(size int64, withMD5 bool) *Summer {
-	s := &Summer{partSize: MaxPut, parts: make([]Content, 1)}
-	if size > MaxPut {
+	s := &Summer{partSize: maxSinglePut, parts: make([]Content, 1)}
+	if size > maxSinglePut {
 		s.partSize = choosePartSize(size, 0)
 	}
 	if withMD5 {

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
@@ -44,9 +45,11 @@ const (
 	frameSchemas     = 14
 	frameChunk       = 18
 
-	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
-	maxFrame          = 1 << 20
+	maxFrame = 1 << 20
 )
+
+// frameSegmentBytes is the size at which a frame of segments is closed.
+var frameSegmentBytes = sizes.Get("metadata.frame-bytes", 256<<10)
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 

@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -15,7 +16,7 @@ import (
 const LevelSplit storage.Level = 5
 
 // chunkBytes is the size of the data in one TakeArc.
-const chunkBytes = 256 << 10
+var chunkBytes = sizes.Get("metadata.chunk-bytes", 256<<10)
 
 // splitCommand is a step of a vnode split. Package split decides their order. All are idempotent.
 type splitCommand interface {

@@ -15,13 +15,14 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 )
 
-const pageBytes = 4 << 20 // bytes that are read at a time
+var pageBytes = sizes.Get("repair.page-bytes", 4<<20) // bytes that are read at a time
 
 // Peer reads the replicas of another broker.
 type Peer interface {
@@ -184,7 +185,7 @@ func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want ra
 // copyFrom copies the header and batches of another broker's replica.
 func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64, w io.WriterAt) error {
 	for pos := int64(0); pos < bytes; {
-		data, total, err := there.ReadRaw(ctx, id, pos, int(min(pageBytes, bytes-pos)))
+		data, total, err := there.ReadRaw(ctx, id, pos, int(min(int64(pageBytes), bytes-pos)))
 		if err != nil {
 			return err
 		}

@@ -135,7 +135,7 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 // readFull reads up to n bytes from a source, page by page.
 func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 	for int64(len(out)) < n {
-		data, err := f.readSource(c, pos+int64(len(out)), int(min(pageBytes, n-int64(len(out)))))
+		data, err := f.readSource(c, pos+int64(len(out)), int(min(int64(pageBytes), n-int64(len(out)))))
 		if err != nil || len(data) == 0 {
 			return out, err
 		}

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -27,8 +28,6 @@ const (
 	// MinWindow is how long after the last seal a range remembers its producers, unless
 	// Config.ProducerExpiry is longer.
 	MinWindow = time.Hour
-	// PageBytes is the read size while loading a table.
-	PageBytes = 4 << 20
 	// expiredTimeout bounds a read from the bucket for producers that have expired.
 	expiredTimeout = 3 * time.Second
 	// askTableTimeout bounds the request for the previous primary's table.
@@ -36,6 +35,9 @@ const (
 	// intactTimeout bounds the query for the state of another broker's replica.
 	intactTimeout = 700 * time.Millisecond
 )
+
+// PageBytes is the read size while loading a table.
+var PageBytes = sizes.Get("replica.history-page-bytes", 4<<20)
 
 // Config holds the settings of replica.Config with the same names.
 type Config struct {
@@ -227,7 +229,7 @@ func (h *History) readTable(
 	if table := h.FindCached(seg.ID, end); table != nil {
 		return table, nil
 	}
-	if size > PageBytes {
+	if size > uint64(PageBytes) {
 		if table := h.askPrimary(ctx, seg, end); table != nil {
 			return table, nil
 		}

@@ -25,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -158,8 +159,9 @@ const (
 
 // New returns the service. It does no I/O.
 func New(cfg Config, deps Deps) *Service {
-	cfg.MaxKeys, cfg.SegmentBytes = cmp.Or(cfg.MaxKeys, 6_000_000), cmp.Or(cfg.SegmentBytes, 64<<20)
-	cfg.ScanBytes = cmp.Or(cfg.ScanBytes, 1<<30)
+	cfg.MaxKeys = cmp.Or(cfg.MaxKeys, sizes.Get[uint64]("compaction.keys", 6_000_000))
+	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, sizes.Get[uint64]("compaction.segment-bytes", 64<<20))
+	cfg.ScanBytes = cmp.Or(cfg.ScanBytes, sizes.Get[uint64]("compaction.scan-bytes", 1<<30))
 	return &Service{
 		cfg: cfg, deps: deps, topics: deps.Topics,
 		failures: map[task]*pause.Breaker{}, outages: map[task][]outage{},

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
@@ -20,10 +21,12 @@ import (
 // A pass starts by itself once a topic has as many new bytes as compacted ones, so it writes about
 // two bytes per appended byte at most. Small topics also wait for minDirtyBytes or maxDirtyAge.
 const (
-	minDirtyBytes = 16 << 20
-	maxDirtyAge   = 24 * time.Hour
-	minInterval   = 10 * time.Minute
+	maxDirtyAge = 24 * time.Hour
+	minInterval = 10 * time.Minute
 )
+
+// minDirtyBytes is the amount of new data from which its age does not matter for a pass.
+var minDirtyBytes = sizes.Get[uint64]("compaction.dirty-bytes", 16<<20)
 
 // shadowRetention replaces the tombstone retention for shadow tombstones. They must not be
 // permanent, because a Kafka consumer can read one after the next value of its key.

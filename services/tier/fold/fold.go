@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -44,7 +45,7 @@ type Config struct {
 // WithDefaults returns c with its zero values replaced.
 func (c Config) WithDefaults() Config {
 	c.Segments = cmp.Or(c.Segments, 64)
-	c.PageEntries = cmp.Or(c.PageEntries, page.MaxEntries)
+	c.PageEntries = cmp.Or(c.PageEntries, sizes.Get("fold.page-entries", page.MaxEntries))
 	c.After = cmp.Or(c.After, time.Hour)
 	return c
 }

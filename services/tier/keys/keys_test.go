@@ -310,12 +310,12 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 		written += span.Len()
 	}
 	const segments = 100_000
-	for at := storage.Offset(0); at < segments; at += dueSegments {
-		add(keyindex.Span{From: at, To: at + dueSegments})
+	for at := storage.Offset(0); at < segments; at += storage.Offset(dueSegments) {
+		add(keyindex.Span{From: at, To: at + storage.Offset(dueSegments)})
 		if c := planChange(r, assumeReadable); c.action == actionMerge {
 			from := r.Keys.Runs[c.first].From
 			r.Keys.Runs = r.Keys.Runs[:c.first]
-			add(keyindex.Span{From: from, To: at + dueSegments})
+			add(keyindex.Span{From: from, To: at + storage.Offset(dueSegments)})
 		}
 		most = max(most, len(r.Keys.Runs))
 	}

@@ -1,15 +1,19 @@
 package keys
 
 import (
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage/keyindex"
 )
 
+// Uploaded segments get a run once there are this many of them or of their bytes, or once one has
+// been evicted.
+var (
+	dueSegments = sizes.Get("keys.due-segments", 16)
+	dueBytes    = uint64(128 << 20)
+)
+
 const (
-	// Uploaded segments get a run once there are this many of them or of their bytes, or once one
-	// has been evicted.
-	dueSegments = 16
-	dueBytes    = 128 << 20
 	// maxBuildSegments bounds the work that is lost if a build fails.
 	maxBuildSegments = 1024
 	// mergeRatio is how much larger a run must be than its successor to stay unmerged.

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
@@ -14,7 +15,7 @@ import (
 
 // maxOpen bounds the sealed files that are held open with their index in memory (some 100 kB for
 // 256 MiB).
-const maxOpen = 128
+var maxOpen = sizes.Get("segment.open-files", 128)
 
 // Sealed is the open file of a sealed segment. Its Source is valid until Release.
 type Sealed struct {
