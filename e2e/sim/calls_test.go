@@ -12,10 +12,11 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// The times that the manual states. A quorum is never down for long, so they include all retries.
+// The times that the manual states. They include all retries, but not a stall.
 const (
 	// failoverTime is the longest stall after a broker has become unresponsive (operations.md).
 	failoverTime = 14 * time.Second
@@ -37,8 +38,8 @@ const (
 )
 
 // checkTime returns err, or a violation if a call has succeeded too late.
-func checkTime(what string, began time.Time, limit time.Duration, err error) error {
-	if took := time.Since(began); err == nil && took > limit {
+func (r *run) checkTime(what string, began time.Time, limit time.Duration, err error) error {
+	if took := r.measure(began); err == nil && took > limit {
 		return model.Violate("slow", "%s took %v, and the manual allows %v", what, took, limit)
 	}
 	return err
@@ -62,12 +63,12 @@ func (r *run) retry(what string, limit time.Duration, attempt func(context.Conte
 		err := attempt(limited)
 		timedOut := limited.Err() != nil
 		if cancel(); err == nil || !timedOut && !isTemporary(err) {
-			if r.must(checkTime(what, began, limit, nil)); err != nil {
+			if r.must(r.checkTime(what, began, limit, nil)); err != nil {
 				return fmt.Errorf("%s: %w", what, err)
 			}
 			return nil
 		}
-		if time.Since(began) >= limit {
+		if r.measure(began) >= limit {
 			r.violate("slow", "%s has not succeeded within %v: %v", what, limit, err)
 		}
 	}
@@ -129,13 +130,21 @@ const exitConflict, exitUnavailable, exitPartly, exitGap = 5, 6, 7, 8
 func (r *run) command(limit time.Duration, args []string, accepted ...int) (code int) {
 	r.must(r.retry(step(args).String(), limit, func(ctx context.Context) error {
 		calm, result := r.isCalm(), r.cluster.RunCommand(ctx, args...)
-		switch code = result.ExitCode; {
-		case code == 0 || slices.Contains(accepted, code):
+		if code = result.ExitCode; code == 0 || slices.Contains(accepted, code) {
 			return ctx.Err() // an interrupted command can exit with 0
-		case !calm && (code == exitUnavailable || code == exitPartly):
-			return fmt.Errorf("%w: %w\n%s", errNotYet, result.Err(), result.Stdout)
 		}
-		return model.Violate("failed", "%s: %v\n%s", step(args), result.Err(), result.Stdout)
+		return requireExitCode(args, result, calm)
 	}))
 	return code
+}
+
+// requireExitCode returns nil for a success, and errNotYet for a failure that a fault explains.
+func requireExitCode(args []string, result world.Result, calm bool) error {
+	switch code := result.ExitCode; {
+	case code == 0:
+		return nil
+	case !calm && (code == exitUnavailable || code == exitPartly):
+		return fmt.Errorf("%w: %w\n%s", errNotYet, result.Err(), result.Stdout)
+	}
+	return model.Violate("failed", "%s: %v\n%s", step(args), result.Err(), result.Stdout)
 }

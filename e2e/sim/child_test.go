@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"runtime/debug"
 	"runtime/metrics"
@@ -54,7 +55,11 @@ func execute(s script, variables ...string) outcome {
 	cmd := exec.CommandContext(ctx, os.Args[0], "-test.run=^TestChild$", fmt.Sprint("-sim.logs=", *showLogs))
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGQUIT) } // which prints the stacks
 	cmd.Env = append(os.Environ(), scriptVariable+"="+s.String(), "GOMAXPROCS=1", "GOGC=300", "TMPDIR="+scratch)
-	cmd.Env = append(cmd.Env, variables...)
+	cmd.Env = append(append(cmd.Env, s.limits.formatVariable()), variables...)
+	if dir := flag.Lookup("test.gocoverdir").Value.String(); dir != "" {
+		cmd.Args = append(cmd.Args, "-test.gocoverdir="+scratch)
+		defer addCoverage(scratch, dir)
+	}
 	out, err := cmd.CombinedOutput()
 	o := outcome{output: string(out), digest: string(digestLine.Find(out))}
 	if cmd.ProcessState != nil {
@@ -66,6 +71,17 @@ func execute(s script, variables ...string) outcome {
 		o.failure, o.output = "crash", o.output+err.Error()
 	}
 	return o
+}
+
+// addCoverage moves the counters of a child process to the directory that go test reports on. A
+// child must not use that directory itself, because it would read all the others.
+func addCoverage(scratch, dir string) {
+	files, _ := filepath.Glob(filepath.Join(scratch, "covcounters.*"))
+	for _, file := range files {
+		if err := os.Rename(file, filepath.Join(dir, filepath.Base(file))); err != nil {
+			fmt.Println("the coverage lacks a run:", err)
+		}
+	}
 }
 
 func TestChild(t *testing.T) {

@@ -21,6 +21,7 @@ const healLimit = 5 * time.Minute
 
 // checkEnd reads everything while the last fault lasts, and again once the cluster has healed.
 func (r *run) checkEnd() {
+	r.finishAll()
 	for _, t := range r.model.Topics {
 		r.consume(t)
 	}
@@ -40,9 +41,11 @@ func (r *run) checkEnd() {
 			}
 		}
 	}
-	r.checkSchemas()
 	r.checkCompaction()
 	r.checkExpiry()
+	r.checkBackups()
+	r.checkSchemas()
+	r.checkEvolved()
 	r.checkSources()
 	r.checkLogs()
 	for _, reader := range slices.Sorted(maps.Keys(r.checked)) {
@@ -89,7 +92,7 @@ func (r *run) checkErasures(t *model.Topic) {
 	erased := map[string]int{}
 	r.erasures = slices.DeleteFunc(r.erasures, func(e erasure) bool {
 		for i := 0; e.topic == t && i < len(e.records); i++ {
-			if e.records[i].MarkErased(); e.records[i].Value != "" {
+			if e.records[i].MarkErased(); len(e.records[i].Value) >= tokenBytes {
 				erased[e.records[i].Value[:tokenBytes]] = e.records[i].ID
 			}
 		}
@@ -134,14 +137,20 @@ func (r *run) checkCompaction() {
 	}
 }
 
-// checkExpiry requires that topics with a retention become empty.
+// checkBackups reads each topic from the bucket alone, after obsolete objects are deleted.
+func (r *run) checkBackups() {
+	r.sweep(nil)
+	for _, name := range topicNames {
+		r.restoreCopy(step{"", name, "once"})
+	}
+}
+
+// checkExpiry restarts all brokers a day later. Topics with a retention must then become empty, and
+// all others must be intact.
 func (r *run) checkExpiry() {
 	expiring := slices.DeleteFunc(slices.Clone(r.model.Topics), func(t *model.Topic) bool {
 		return t.Effective().Age == model.Unlimited
 	})
-	if len(expiring) == 0 {
-		return
-	}
 	r.flush(nil)
 	r.skipDay(nil)
 	for _, t := range expiring {

@@ -22,8 +22,14 @@ import (
 
 const maxBrokers = 6
 
-// pickBroker counts the running brokers in a circle.
+const needsExact = "it needs the exact toolchain"
+
+// pickBroker counts the running brokers in a circle. The argument "holder" prefers the broker of a
+// held operation.
 func (r *run) pickBroker(argument string) *world.Broker {
+	if s := r.stall.Load(); argument == "holder" && r.isHolding() && s.holder.IsRunning() {
+		return s.holder
+	}
 	all := r.cluster.Running()
 	return all[max(number(argument)-1, 0)%len(all)]
 }
@@ -40,6 +46,13 @@ func (r *run) strikeSoon(fault func()) {
 }
 
 func (r *run) heal(step) string {
+	r.endStall()
+	r.healBrokers()
+	return ""
+}
+
+// healBrokers ends all faults but a stall.
+func (r *run) healBrokers() {
 	r.faults.Wait()
 	r.world.Sleep(time.Until(r.earliestHeal))
 	r.world.Net.Heal()
@@ -63,10 +76,9 @@ func (r *run) heal(step) string {
 	}
 	r.cluster.Start()
 	r.must(r.cluster.AwaitReady())
-	if r.faulty {
+	if r.faulty && !r.isStalled() {
 		r.faulty, r.healed = false, time.Now()
 	}
-	return ""
 }
 
 // isCalm reports whether no fault can explain a failed call.
@@ -74,7 +86,7 @@ func (r *run) isCalm() bool { return !r.faulty && !r.injecting && time.Since(r.h
 
 // losePower strikes during a sync. After a loss of all brokers, the power returns immediately.
 func (r *run) losePower(s step) string {
-	r.heal(nil)
+	r.healBrokers()
 	b := r.pickBroker(s[1])
 	disk := map[string]*world.Disk{"data": b.Data, "raft": b.Raft}[s[2]]
 	victims, stall := []*world.Broker{b}, time.Duration(r.rng.IntN(3))*5*time.Millisecond
@@ -95,21 +107,22 @@ func (r *run) losePower(s step) string {
 }
 
 func (r *run) kill(s step) string {
-	r.heal(nil)
+	r.healBrokers()
 	b := r.pickBroker(s[1])
 	r.strikeSoon(func() { r.world.Kill(b) })
 	return ""
 }
 
 func (r *run) restart(s step) string {
-	r.heal(nil)
+	r.healBrokers()
 	r.strikeSoon(r.pickBroker(s[1]).Restart)
 	return ""
 }
 
 func (r *run) cut(s step) string {
-	r.heal(nil)
-	b, next := r.pickBroker(s[1]), r.pickBroker(fmt.Sprint(number(s[1])+1))
+	r.healBrokers()
+	b, all := r.pickBroker(s[1]), r.cluster.Running()
+	next := all[(slices.Index(all, b)+1)%len(all)]
 	r.strikeSoon(func() {
 		r.world.Net.CutOneWay(b.Host, next.Host)
 		for _, other := range r.cluster.Running() {
@@ -118,6 +131,50 @@ func (r *run) cut(s step) string {
 			}
 		}
 	})
+	return ""
+}
+
+// listReplicas returns the brokers of a topic's last open segment, the primary first.
+func (r *run) listReplicas(t *model.Topic) (replicas []*world.Broker) {
+	var ids []string
+	for _, s := range call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments() {
+		if s.State == v1.Segment_OPEN {
+			ids = s.Replicas
+		}
+	}
+	for _, id := range ids {
+		for _, b := range r.cluster.Running() {
+			if b.ID().String() == id {
+				replicas = append(replicas, b)
+			}
+		}
+	}
+	return replicas
+}
+
+// failOver gives the three replicas of a segment different lengths, and then loses one of them. One
+// follower lacks acknowledged records, and the primary has some that are not acknowledged.
+func (r *run) failOver(s step) string {
+	t := r.model.Topic(s[1])
+	r.finishOwn("alice")
+	r.heal(nil)
+	r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+	replicas := r.listReplicas(t)
+	if len(replicas) != 3 {
+		return "the topic has no open segment with three replicas"
+	}
+	primary, behind, ahead := replicas[0], replicas[number(s[2])], replicas[3-number(s[2])]
+	r.world.Net.Cut(primary.Host, behind.Host)
+	for range 3 {
+		r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+	}
+	r.world.Net.Cut(primary.Host, ahead.Host)
+	r.startWrite(step{"", "alice", t.Name, pick(r.rng, []string{"sdk", "http"}), "replies"})
+	r.world.Net.Reset(primary.Host) // what it has sent does not arrive later
+	if victim := map[string]*world.Broker{"primary": primary, "follower": ahead}[s[3]]; victim != nil {
+		r.world.PowerLoss(victim)
+	}
+	r.world.Net.Heal()
 	return ""
 }
 
@@ -132,7 +189,7 @@ func (r *run) resetConnections(s step) string {
 }
 
 func (r *run) breakDisk(s step) string {
-	r.heal(nil)
+	r.healBrokers()
 	switch b := r.pickBroker(s[1]); s[2] {
 	case "full":
 		r.strikeSoon(func() { b.Data.SetFull(true) })
@@ -150,7 +207,7 @@ func (r *run) breakDisk(s step) string {
 // slowDisk delays each sync. An hour hangs the disk.
 func (r *run) slowDisk(s step) string {
 	if !world.IsExact() {
-		return "it needs the exact toolchain"
+		return needsExact
 	}
 	r.heal(nil)
 	b := r.pickBroker(s[1])
@@ -169,7 +226,7 @@ func (r *run) corruptReplica(s step) string {
 	disk := r.pickBroker(s[1]).Data
 	r.expectedErrors = append(r.expectedErrors, "replica is damaged")
 	for path, data := range disk.Files() {
-		at := bytes.Index(data, []byte(idHeader))
+		at := bytes.Index(data, []byte(model.IDHeader))
 		// A file that a recovery has set aside is not a replica.
 		if !strings.HasSuffix(path, ".seg") || !strings.Contains(path, "segments/") || at < 0 {
 			continue
@@ -264,18 +321,25 @@ func (r *run) splitShard(step) string {
 // moveToNewShard splits the shard that owns a topic's name, so that the new shard gets the name.
 func (r *run) moveToNewShard(name string) {
 	r.awaitShards()
-	hash := metadata.HashName(name)
-	for _, v := range call(r, r.admin.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes() {
-		first, err := strconv.ParseUint(v.FirstHash, 0, 64)
-		r.must(err)
-		last, err := strconv.ParseUint(v.Token, 0, 64)
-		r.must(err)
-		if hash-first <= last-first { // an arc can wrap around
-			token, nonce := fmt.Sprint(hash+(last-hash)/2), r.uniqueName("nonce")
-			call(r, r.admin.SplitVnode, &v1.SplitVnodeRequest{Vnode: &v.Id, Token: token, Nonce: nonce})
-		}
-	}
+	v, hash := r.findShard(name), metadata.HashName(name)
+	token := fmt.Sprint(hash + (r.parseHash(v.Token)-hash)/2)
+	call(r, r.admin.SplitVnode, &v1.SplitVnodeRequest{Vnode: &v.Id, Token: token, Nonce: r.uniqueName("nonce")})
 	r.awaitShards()
+}
+
+// findShard returns the metadata shard that owns a topic's name.
+func (r *run) findShard(name string) *v1.Vnode {
+	all := call(r, r.admin.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes()
+	return all[slices.IndexFunc(all, func(v *v1.Vnode) bool {
+		first := r.parseHash(v.FirstHash)
+		return metadata.HashName(name)-first <= r.parseHash(v.Token)-first // an arc can wrap around
+	})]
+}
+
+func (r *run) parseHash(text string) uint64 {
+	hash, err := strconv.ParseUint(text, 0, 64)
+	r.must(err)
+	return hash
 }
 
 // cancelSplit races a split with its cancellation.

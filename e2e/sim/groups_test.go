@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -79,7 +80,7 @@ func (r *run) consumeInGroup(s step) string {
 	defer member.Leave(ctx) // if that fails, the next member replaces it
 	began := time.Now()
 	for record, err := range member.Records(ctx) {
-		r.must(checkTime("a group's next record", began, callTime, err))
+		r.must(r.checkTime("a group's next record", began, callTime, err))
 		began = time.Now()
 		r.must(r.process(t, model.Group, []model.Seen{toSeen(record)}, r.commitAlone(member.Commit)))
 		if received++; received == number(s[2]) {
@@ -134,7 +135,7 @@ func (r *run) shareGroup(s step) string {
 					return member.Commit(r.newContext())
 				})
 			}
-			if other, again := delivered.LoadOrStore(seen.ID, name); again && healthy && seen.Value != "" {
+			if other, again := delivered.LoadOrStore(seen.ID, name); again && healthy && len(record.Value) > 0 {
 				return model.Violate("rebalance", "%s and %s both get record %d of %s", other, name, seen.ID, t.Name)
 			}
 			if err != nil && !errors.Is(err, ctx.Err()) {
@@ -155,9 +156,9 @@ func (r *run) shareGroup(s step) string {
 
 // newKafkaMember rebalances eagerly. In a cooperative rebalance, a commit would wait for a mutex of
 // the client, and stop the clock.
-func (r *run) newKafkaMember(t *model.Topic, options ...kgo.Opt) *kgo.Client {
-	return r.newKafka(append(options, kgo.ConsumeTopics(t.Name), kgo.KeepControlRecords(),
-		kgo.ConsumerGroup(kafkaGroup(t)), kgo.Balancers(kgo.RoundRobinBalancer()), kgo.DisableAutoCommit(),
+func (r *run) newKafkaMember(topic, group string, options ...kgo.Opt) *kgo.Client {
+	return r.newKafka(append(options, kgo.ConsumeTopics(topic), kgo.KeepControlRecords(),
+		kgo.ConsumerGroup(group), kgo.Balancers(kgo.RoundRobinBalancer()), kgo.DisableAutoCommit(),
 		kgo.BlockRebalanceOnPoll(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
 		kgo.HeartbeatInterval(sessionTimeout/12))...)
 }
@@ -173,7 +174,7 @@ func (r *run) consumeInKafkaGroup(s step) string {
 
 // catchUpKafkaGroup may have to wait for a dead member, and then for a rebalance.
 func (r *run) catchUpKafkaGroup(t *model.Topic, options ...kgo.Opt) {
-	k := r.newKafkaMember(t, options...)
+	k := r.newKafkaMember(t.Name, kafkaGroup(t), options...)
 	defer k.CloseAllowingRebalance()
 	r.pollToEnd(t, k, kafkaTime+2*sessionTimeout, func(seen []model.Seen) {
 		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(k.CommitUncommittedOffsets)))
@@ -194,7 +195,7 @@ func (r *run) shareKafkaGroup(s step) string {
 		if dies { // a static member does not leave
 			options = append(options, kgo.InstanceID(name))
 		}
-		k := r.newKafkaMember(t, options...)
+		k := r.newKafkaMember(t.Name, kafkaGroup(t), options...)
 		defer k.CloseAllowingRebalance()
 		for death := time.Now().Add(2 * joinInterval); err == nil && ctx.Err() == nil; k.AllowRebalance() {
 			records, failed := takeRecords(k.PollRecords(ctx, 1))
@@ -265,7 +266,10 @@ func (r *run) rewindGroups(s step) string {
 	r.consumeInGroup(step{"", t.Name, "2"})
 	r.awaitIdleKafkaGroup(t)
 	groups := call(r, r.client.Groups().ListGroups, &v1.ListGroupsRequest{Topic: t.Name}).GetGroups()
-	for _, g := range slices.DeleteFunc(groups, func(g *v1.GroupSummary) bool { return g.Kafka && isElastic(t) }) {
+	isLeftAlone := func(g *v1.GroupSummary) bool {
+		return g.Kafka && isElastic(t) || strings.HasPrefix(g.Name, followerPrefix)
+	}
+	for _, g := range slices.DeleteFunc(groups, isLeftAlone) {
 		switch {
 		case s[2] == "reset":
 			r.must(r.retry("reset group "+g.Name, callTime, func(ctx context.Context) error {
@@ -303,4 +307,26 @@ func (r *run) deleteKafkaOffsets(t *model.Topic, group string) {
 			return []int16{res.Topics[0].Partitions[0].ErrorCode}
 		}))
 	}
+}
+
+// fetchOffsets returns the stable offsets of a topic's Kafka group, by partition.
+func (r *run) fetchOffsets(t *model.Topic) map[int32]kmsg.OffsetFetchResponseTopicPartition {
+	topic := kmsg.OffsetFetchRequestTopic{Topic: t.Name}
+	for n := range int32(t.Partitions) {
+		topic.Partitions = append(topic.Partitions, n)
+	}
+	req := &kmsg.OffsetFetchRequest{
+		Group: kafkaGroup(t), Topics: []kmsg.OffsetFetchRequestTopic{topic}, RequireStable: true,
+	}
+	found := map[int32]kmsg.OffsetFetchResponseTopicPartition{}
+	r.must(request(r, req, func(res *kmsg.OffsetFetchResponse) []int16 {
+		codes := []int16{res.ErrorCode}
+		for _, topic := range res.Topics {
+			for _, p := range topic.Partitions {
+				found[p.Partition], codes = p, append(codes, unless(p.ErrorCode, kerr.UnstableOffsetCommit)...)
+			}
+		}
+		return codes
+	}))
+	return found
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -31,8 +30,10 @@ func (r *run) newKafka(options ...kgo.Opt) *kgo.Client {
 }
 
 func (r *run) newKafkaProducer(options ...kgo.Opt) *kgo.Client {
-	k := r.newKafka(append(options, kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.UnknownTopicRetries(-1),
-		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
+	k := r.newKafka(append([]kgo.Opt{
+		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.UnknownTopicRetries(-1),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(2 * maxRecordBytes),
+	}, options...)...)
 	// The client fetches its ID under a mutex. A second partition that waited there would stop the
 	// clock.
 	r.must(r.retry("InitProducerID", kafkaTime, func(ctx context.Context) error {
@@ -45,26 +46,18 @@ func (r *run) newKafkaProducer(options ...kgo.Opt) *kgo.Client {
 func (r *run) sendWithKafka(t *model.Topic, records ...*model.Record) {
 	k := r.newKafkaProducer()
 	defer k.Close()
-	all := r.produceAll(k, t, records)
+	all := toKafka(t, records...)
+	r.produceAll(k, all)
 	for i := 0; i < len(all) && t.Partitions > 0; i++ {
 		r.must(t.CheckPlace(records[i], model.Place{Partition: all[i].Partition, Offset: all[i].Offset}))
 	}
 }
 
 // produceAll returns when all records are acknowledged.
-func (r *run) produceAll(k *kgo.Client, t *model.Topic, records []*model.Record) (all []*kgo.Record) {
-	ctx, java := r.newContext(), kgo.StickyKeyPartitioner(nil).ForTopic(t.Name)
+func (r *run) produceAll(k *kgo.Client, all []*kgo.Record) {
+	ctx, cancel := context.WithTimeout(r.t.Context(), deliveryTimeout)
+	defer cancel()
 	defer context.AfterFunc(ctx, k.Close)() // an idempotent write outlasts its context
-	for _, record := range records {
-		next := &kgo.Record{
-			Topic: t.Name, Key: []byte(record.Key),
-			Headers: []kgo.RecordHeader{{Key: idHeader, Value: []byte(strconv.Itoa(record.ID))}},
-		}
-		if next.Partition = int32(java.Partition(next, max(t.Partitions, 1))); record.Value != "" {
-			next.Value = []byte(record.Value)
-		}
-		all = append(all, next)
-	}
 	began := time.Now()
 	for unsent := all; len(unsent) > 0; k.ForceMetadataRefresh() {
 		results := k.ProduceSync(ctx, unsent...)
@@ -74,13 +67,12 @@ func (r *run) produceAll(k *kgo.Client, t *model.Topic, records []*model.Record)
 			if result.Err != nil && strings.Contains(result.Err.Error(), "invalid record partitioning choice") {
 				unsent, result.Err = append(unsent, result.Record), nil
 			}
-			r.must(checkTime("a Kafka write to "+t.Name, began, kafkaTime, result.Err))
+			r.must(r.checkTime("a Kafka write to "+result.Record.Topic, began, kafkaTime, result.Err))
 		}
 		if len(unsent) > 0 {
 			r.world.Sleep(time.Second)
 		}
 	}
-	return all
 }
 
 // beforeKIP890 has the versions in which a producer keeps its epoch between transactions.
@@ -96,6 +88,7 @@ func beforeKIP890() *kversion.Versions {
 func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) error {
 	versions := beforeKIP890()
 	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 9) // the last that takes a topic's name
+	versions.SetMaxKeyVersion(kmsg.OffsetFetch.Int16(), 7)  // the last for a single group
 	// One client makes all attempts, so that it moves on from a seed broker that is down.
 	k := r.newKafka(kgo.MaxVersions(versions))
 	defer k.Close()
@@ -153,7 +146,7 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, rece
 		if cancel(); len(records) == 0 { // the rest may have expired
 			// The time ends here, because listOffsets can wait for a seed broker that is down.
 			what := fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends)
-			late := checkTime(what, began, limit, nil)
+			late := r.checkTime(what, began, limit, nil)
 			for n, start := range r.listOffsets(t, earliest) {
 				reached[n] = max(reached[n], start)
 			}
@@ -181,23 +174,14 @@ func takeRecords(fetches kgo.Fetches) (_ []*kgo.Record, err error) {
 	return fetches.Records(), err
 }
 
-func fromKafka(records []*kgo.Record) (seen []model.Seen) {
-	for _, record := range records {
-		s := model.Seen{
-			Key: string(record.Key), Value: string(record.Value),
-			Place: &model.Place{Partition: record.Partition, Offset: record.Offset},
-		}
-		if len(record.Headers) > 0 {
-			s.ID = number(string(record.Headers[0].Value))
-		}
-		if !record.Attrs.IsControl() {
-			seen = append(seen, s)
-		}
-	}
-	return seen
-}
-
+// readWithKafka reads from the start, unless it gets options.
 func (r *run) readWithKafka(t *model.Topic, from ...kgo.Opt) model.Read {
+	if len(from) == 0 {
+		from = append(from, kgo.ConsumeTopics(t.Name))
+	}
+	if n := r.limits["page-records"]; n > 0 {
+		from = append(from, kgo.FetchMaxPartitionBytes(int32(200*n)))
+	}
 	k, read := r.newKafka(append(from, kgo.KeepControlRecords())...), model.Read{Reader: model.Kafka}
 	defer k.Close()
 	r.pollToEnd(t, k, kafkaTime, func(seen []model.Seen) { read.Records = append(read.Records, seen...) })

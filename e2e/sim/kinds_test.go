@@ -15,7 +15,8 @@ import (
 // kind is a kind of step.
 type kind struct {
 	// usage is its name, and the choices for each argument. A repeated choice is more likely.
-	usage  string
+	usage string
+	// weight is how often it is drawn outside the themes that name it.
 	weight int
 	// do returns why the step does not apply to the cluster as it is, or "".
 	do func(*run, step) (skipped string)
@@ -30,6 +31,8 @@ const always = 12
 var choiceNames = strings.NewReplacer(
 	"TOPIC", "t0|t1|t2", "ANY", "t0|t1|t2|busy", "PARTITIONED", "t0|t1|t2|t2|t2|t2", "KEY", "k0|k1|k2|k3",
 	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|unconfirmed", "BROKER", "1|2|3|4|5|6",
+	"WRITER", "alice|bob", "WAY", "native|kafka|transact", "DURATION", "2s|8s|8s|35s",
+	"POINT", "0|1|2|3|4|5|6|7|8|9|10|11|12|13|14|15|16|17|18|19|20|21|22|23",
 	"TARGET", "empty|used|same-policies|source-bucket|unbound|used-names|compacting|expiring",
 )
 
@@ -44,6 +47,10 @@ var kinds = []kind{
 	{"erase TOPIC KEY", 4, (*run).erase, "EraseKey"},
 	{"erase-at-limit 0|2 sealed|open", 1, (*run).eraseAtLimit, ""},
 	{"trim TOPIC native|kafka", 2, (*run).trim, "TrimTopic kafka/DeleteRecords"},
+	{"exceed-size-limit 0|2 2|5", 1, (*run).exceedSizeLimit, ""},
+	{"trim-older TOPIC time|offset", 2, (*run).trimOlder, ""},
+	{"produce-empty TOPIC KEY WAY", 5, (*run).produceEmpty, ""},
+	{"produce-maximal WAY", 1, (*run).produceMaximal, ""},
 	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
 
 	{"transact TOPIC TOPIC KEY 1|4|8 value|value|tombstone", 4, (*run).transact, "Transact"},
@@ -52,10 +59,28 @@ var kinds = []kind{
 	{"pipe TOPIC 2|100", 2, (*run).pipe, ""},
 	{"kafka-offsets PARTITIONED", 2, (*run).commitInTransactions, "kafka/AddOffsetsToTxn kafka/TxnOffsetCommit"},
 
+	{"flood-lanes TOPIC", 1, (*run).floodLanes, ""},
+	{"fill-disks 1|3|6", 1, (*run).fillDisks, ""},
+
+	{"send WRITER TOPIC sdk|http|kafka|transact|conditional replies|lost", 16, (*run).startWrite, ""},
+	{"replay none|seal|seal+seal|crash|seal+crash|grow|grow+crash", 0, (*run).replay, ""},
+	{"stage WRITER TOPIC", 4, (*run).stage, ""},
+	{"end WRITER commit|commit|abort replies|replies|lost", 4, (*run).end, ""},
+	{"follow TOPIC consumer|group|kafka|pipeline", 8, (*run).follow, ""},
+	{"hold staging|commit|kafka-commit|position|seal|open|upload|pass|split|restore TOPIC POINT DURATION", 10,
+		(*run).hold, ""},
+	{"lose-quorum TOPIC|root|0|1 DURATION", 3, (*run).loseQuorum, ""},
+	{"hang-disks 2s|8s", 0, (*run).hangDisks, ""},
+	{"release", 3, (*run).release, ""},
+	{"trespass TOPIC produce|transact|read|fence|kafka", 2, (*run).trespass, "PutUser kafka/SASLAuthenticate"},
+
+	{"validate AVRO|PROTOBUF|JSON WAY", 1, (*run).validate, ""},
+	{"evolve NONE|BACKWARD|FORWARD|FULL|BACKWARD_TRANSITIVE|FORWARD_TRANSITIVE|FULL_TRANSITIVE", 1, (*run).evolve, ""},
 	{"schema TOPIC register|register|race|delete|purge", 4, (*run).changeSchemas, ""},
 
 	{"check TOPIC", always, (*run).checkStep, ""},
 	{"check-rewritten TOPIC", 2, (*run).checkRewritten, ""},
+	{"seek TOPIC", 6, (*run).seek, ""},
 	{"copy-nulls 0|2|3", 1, (*run).copyNulls, ""},
 	{"resume TOPIC 2|all", 5, (*run).resumeCursor, ""},
 	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
@@ -106,12 +131,13 @@ var kinds = []kind{
 	{"wait 1s|6s|20s", 5, (*run).wait, ""},
 	{"day", 2, (*run).skipDay, ""},
 
-	{"power-loss BROKER|all|all data|raft", always, (*run).losePower, ""},
-	{"kill BROKER", 2, (*run).kill, ""},
+	{"power-loss BROKER|holder|all|all data|raft", always, (*run).losePower, ""},
+	{"kill BROKER|holder", 2, (*run).kill, ""},
+	{"fail-over TOPIC 1|2 primary|primary|follower|none", 4, (*run).failOver, ""},
 	{"restart BROKER", 2, (*run).restart, ""},
 	{"interrupt-start BROKER old|new data|raft|raft power-loss|cut", 3, (*run).interruptStart, ""},
 	{"blank-disk BROKER", 1, (*run).blankDisks, ""},
-	{"cut BROKER one-way|link|all", 4, (*run).cut, ""},
+	{"cut BROKER|holder one-way|link|all", 4, (*run).cut, ""},
 	{"reset-connections BROKER|client", 3, (*run).resetConnections, ""},
 	{"disk BROKER full|raft-full|failing", 2, (*run).breakDisk, "ClearFailed"},
 	{"slow-disk BROKER data|raft 5ms|100ms|1h", 3, (*run).slowDisk, ""},
@@ -129,9 +155,9 @@ var omittedCalls = map[string]string{
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
-	"CreateToken PutUser DeleteUser SetAccess kafka/SASLAuthenticate": "the model has no users; see e2e/access",
+	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
-		"kafka/DescribeClientQuotas": "the model has no users; see e2e/kafka",
+		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",

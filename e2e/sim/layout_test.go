@@ -42,6 +42,10 @@ func (r *run) setPartitions(s step) string {
 	if n <= t.Partitions {
 		n = 0
 	}
+	if n == 0 {
+		r.finishCalls()
+		r.finishOwn("kafka") // that follower needs partitions
+	}
 	switch {
 	case n == t.Partitions:
 		return "the topic is elastic"

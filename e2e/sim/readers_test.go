@@ -11,23 +11,13 @@ import (
 	"strings"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-func toSeen(r client.Record) model.Seen {
-	s := model.Seen{Key: string(r.Key), Value: string(r.Value)}
-	if len(r.Headers) > 0 {
-		s.ID = number(string(r.Headers[0].Value))
-	}
-	return s
-}
-
 // collect adds records to read, up to a limit unless that is 0.
-func collect(read *model.Read, records iter.Seq2[client.Record, error], limit int) error {
+func (r *run) collect(read *model.Read, records iter.Seq2[client.Record, error], limit int) error {
 	began := time.Now()
 	for record, err := range records {
 		if err != nil {
@@ -38,7 +28,7 @@ func collect(read *model.Read, records iter.Seq2[client.Record, error], limit in
 			break
 		}
 	}
-	return checkTime("the "+string(read.Reader), began, callTime, nil)
+	return r.checkTime("the "+string(read.Reader), began, callTime, nil)
 }
 
 func (r *run) compare(t *model.Topic, read model.Read) {
@@ -61,18 +51,18 @@ func (r *run) checkTopic(t *model.Topic) {
 		reads = append(reads, read)
 	}
 	found := model.Read{Reader: model.Search}
-	r.must(collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0))
+	r.must(r.collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0))
 	slices.Reverse(found.Records)
 	compare(found)
 	for _, key := range keys {
-		history := model.Read{Reader: model.History, Key: key}
-		r.must(collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0))
+		history := model.Read{Reader: model.History, Selects: func(other string) bool { return other == key }}
+		r.must(r.collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0))
 		compare(history)
 		r.lookUp(t, key)
 	}
 	compare(r.export(t))
 	if t.Partitions > 0 {
-		compare(r.readWithKafka(t, kgo.ConsumeTopics(t.Name)))
+		compare(r.readWithKafka(t))
 	}
 	if t.MayShrink() && !r.faulty { // a broker that is cut off can have what the others have removed
 		last, err := r.readAll(t.Name)
@@ -84,9 +74,10 @@ func (r *run) checkTopic(t *model.Topic) {
 // readFrom returns what a consumer gets before any error, up to a limit unless that is 0.
 func (r *run) readFrom(topic string, read *model.Read, cfg client.ConsumeConfig, limit int) (cursor string, _ error) {
 	cfg.ExitAtEnd, cfg.OnGap = true, func(g client.Gap) { read.Gap, read.Loss = true, read.Loss || g.Lost }
-	consumer, err := r.client.Consume(topic, cfg)
+	cfg.IDs, cfg.MaxRecords = true, cmp.Or(cfg.MaxRecords, r.limits["page-records"])
+	consumer, err := r.zoneClients[r.pickZone()].Consume(topic, cfg)
 	r.must(err)
-	err = collect(read, consumer.Records(r.newContext()), limit)
+	err = r.collect(read, consumer.Records(r.newContext()), limit)
 	read.Partial = read.Partial || err != nil
 	return consumer.Cursor(), err
 }
@@ -109,8 +100,8 @@ func (r *run) consume(t *model.Topic) int {
 // lookUp checks a read by key, and returns the broker's ID of the record, or "".
 func (r *run) lookUp(t *model.Topic, key string) string {
 	began := time.Now()
-	record, found, err := r.client.Get(r.newContext(), t.Name, []byte(key))
-	r.must(checkTime("a lookup", began, callTime, err))
+	record, found, err := r.client.Get(r.newContext(), t.Name, model.ToBytes(key))
+	r.must(r.checkTime("a lookup", began, callTime, err))
 	var seen *model.Seen
 	if found {
 		seen = new(toSeen(record))
@@ -123,8 +114,14 @@ func (r *run) lookUp(t *model.Topic, key string) string {
 func (r *run) export(t *model.Topic) model.Read {
 	type row struct {
 		Sequence   int64
-		Key, Value string
-		Headers    []struct{ Value string }
+		ID         string
+		Key, Value *string
+		Time       time.Time
+		AppendTime time.Time `json:"append_time"`
+		Headers    []struct {
+			Key   string
+			Value *string
+		}
 	}
 	to := r.world.Bucket(r.uniqueName("export"))
 	code := r.command(commandTime, []string{"export", t.Name, "--format", "jsonl", "--to", to.URL}, exitGap)
@@ -144,16 +141,26 @@ func (r *run) export(t *model.Topic) model.Read {
 		if i > 0 && row.Sequence == rows[i-1].Sequence {
 			r.violate("order", "two rows of the export of %s have the sequence %d", t.Name, row.Sequence)
 		}
-		s := model.Seen{Key: row.Key, Value: row.Value}
-		if len(row.Headers) > 0 {
-			s.ID = number(row.Headers[0].Value)
+		record := client.Record{
+			Key: toBytes(row.Key), Value: toBytes(row.Value), Tombstone: row.Value == nil, NullHeaders: true,
+			ID: row.ID, Time: row.Time, AppendTime: row.AppendTime,
 		}
-		read.Records = append(read.Records, s)
+		for _, h := range row.Headers {
+			record.Headers = append(record.Headers, client.Header{Key: h.Key, Value: toBytes(h.Value)})
+		}
+		read.Records = append(read.Records, toSeen(record))
 	}
 	return read
 }
 
-// copyNulls copies a topic of its own, because the model's records have no null or empty fields.
+func toBytes(text *string) []byte {
+	if text == nil {
+		return nil
+	}
+	return []byte(*text)
+}
+
+// copyNulls runs `malachi copy` on a topic with null and empty fields in each partition.
 func (r *run) copyNulls(s step) string {
 	from, to, partitions := r.uniqueName("nulls"), r.uniqueName("nulls"), int32(number(s[1]))
 	for _, name := range []string{from, to} {

@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"context"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kmsg"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/client"
@@ -62,8 +64,13 @@ func (r *run) restore(s step) string {
 		r.noteErasures(t)
 		t.CompleteTrims()
 	}
-	checkLags, checkSettings := r.watchKafkaLags(), r.watchSettings(s[1])
+	checkLags, checkSettings := r.watchKafkaLags(s[1]), r.watchSettings(s[1])
 	r.writeUnflushed()
+	for _, name := range topicNames {
+		if r.rng.IntN(2) == 0 { // the cursor is then past the end of the backup
+			r.resumeCursor(step{"", name, "all"})
+		}
+	}
 	r.world.PowerLoss(r.cluster.Running()...)
 	r.model.LoseDisks(func(*model.Record) bool { return false })
 	r.model.Restore()
@@ -71,7 +78,9 @@ func (r *run) restore(s step) string {
 		r.sources = append(r.sources, &source{bucket: b, objects: r.readObjects(b)})
 	}
 	from, cluster, restored := r.bucket.URL, r.client.Cluster(), slices.Clone(r.model.Topics)
-	r.must(r.client.Close(r.newContext()))
+	for _, sdk := range r.zoneClients {
+		r.must(sdk.Close(r.newContext()))
+	}
 	r.startCluster(3)
 	checkTarget := r.prepareTarget(s[1])
 
@@ -115,9 +124,10 @@ func (r *run) restore(s step) string {
 	return ""
 }
 
-// watchKafkaLags returns a check that a restore has hidden no lag of a Kafka group. It leaves out
-// the topics that can lose records meanwhile, and those whose positions are in another bucket.
-func (r *run) watchKafkaLags() (check func()) {
+// watchKafkaLags returns a check that a restore has kept the offsets and the lag of each Kafka
+// group. It leaves out the topics that can lose records meanwhile, and those whose positions are in
+// another bucket.
+func (r *run) watchKafkaLags(target string) (check func()) {
 	readLag := func(t *model.Topic) *uint64 {
 		req := &v1.DescribeGroupRequest{Topic: t.Name, Group: kafkaGroup(t)}
 		group, err := try(r, r.client.Groups().DescribeGroup, req)
@@ -127,13 +137,21 @@ func (r *run) watchKafkaLags() (check func()) {
 		return group.Lag
 	}
 	lags := map[*model.Topic]*uint64{}
+	offsets := map[*model.Topic]map[int32]kmsg.OffsetFetchResponseTopicPartition{}
 	for _, t := range r.model.Topics {
 		if isPartitioned(t) && t.HasPolicy() && t.IsComplete() && r.findBucket(t) == r.bucket {
-			lags[t] = readLag(t)
+			if lags[t] = readLag(t); lags[t] != nil && target != "used-names" { // that target assigns new offsets
+				offsets[t] = r.fetchOffsets(t)
+			}
 		}
 	}
 	return func() {
 		for _, t := range r.model.Topics {
+			if before := offsets[t]; before != nil {
+				if now := r.fetchOffsets(t); !reflect.DeepEqual(now, before) {
+					r.violate("offset", "a restore has changed the offsets in %s from %+v to %+v", t.Name, before, now)
+				}
+			}
 			if before := lags[t]; before != nil && t.IsComplete() {
 				if now := readLag(t); now != nil && *now < *before {
 					r.violate("lag", "a restore has reduced the lag in %s from %d to %d", t.Name, *before, *now)
@@ -210,23 +228,32 @@ func (r *run) misdirect(step) string {
 
 // restoreCopy restores a topic from the cluster's own bucket under another name, and reads it.
 func (r *run) restoreCopy(s step) string {
-	t, name := r.model.Topic(s[1]), r.uniqueName("copy")
+	args, check := r.prepareCopy(r.model.Topic(s[1]), model.Copy)
+	r.interruptRestore(args, s[2])
+	r.command(commandTime, args)
+	check()
+	return ""
+}
+
+// prepareCopy returns the command that restores a copy, and a function that checks and deletes it.
+func (r *run) prepareCopy(t *model.Topic, reader model.Reader) (args []string, check func()) {
 	r.heal(nil)
 	r.awaitRewrites(t) // an erasure deletes objects immediately
 	r.flush(nil)
-	args := []string{
+	name, flushed := r.uniqueName("copy"), r.model.Mark()
+	args = []string{
 		"restore", "--yes", "--from", r.findBucket(t).URL, "--cluster", r.client.Cluster(),
 		"--topic", t.Name, "--as", name,
 	}
-	r.interruptRestore(args, s[2])
-	r.command(commandTime, args)
-	read, err := r.readAll(name)
-	r.must(err)
-	read.Reader, r.outOfReach = model.Copy, append(r.outOfReach, r.describe(&model.Topic{Name: name}).Topic.Uid)
-	r.compare(t, read)
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: name, DeletionProtection: new(false)})
-	r.must(r.delete(name))
-	return ""
+	return args, func() {
+		read, err := r.readAll(name)
+		r.must(err)
+		read.Reader, read.Through = reader, flushed
+		r.outOfReach = append(r.outOfReach, r.describe(&model.Topic{Name: name}).Topic.Uid)
+		r.compare(t, read)
+		call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: name, DeletionProtection: new(false)})
+		r.must(r.delete(name))
+	}
 }
 
 // interruptRestore ends a restore early. Without an interruption, it takes about half a second.
@@ -300,10 +327,12 @@ func (r *run) prepareTarget(history string) (check func()) {
 // less, and finds out which records have survived.
 func (r *run) checkSurvivors() {
 	r.checkSchemas()
+	r.checkEvolved()
 	topics := call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics()
 	if len(topics) != len(r.model.Topics) || slices.ContainsFunc(topics, func(got *v1.Topic) bool {
 		t := r.model.Topic(got.Name)
-		return t == nil || t.Protected != got.DeletionProtection || t.Partitions != int(got.KafkaPartitions)
+		return t == nil || t.Protected != got.DeletionProtection || t.Partitions != int(got.KafkaPartitions) ||
+			isPartitioned(t) && t.Murmur2 != (got.Partitioner == "murmur2")
 	}) {
 		r.violate("topics", "the cluster has other topics than before: %v", topics)
 	}
@@ -346,7 +375,7 @@ func (r *run) checkSources() {
 	for _, s := range r.sources {
 		objects := r.readObjects(s.bucket)
 		maps.DeleteFunc(objects, func(key string, data []byte) bool {
-			return s.named && s.objects[key] == nil && !bytes.Contains(data, []byte(idHeader))
+			return s.named && s.objects[key] == nil && !bytes.Contains(data, []byte(model.IDHeader))
 		})
 		if !maps.EqualFunc(s.objects, objects, bytes.Equal) {
 			r.violate("source", "the source bucket %s has changed", s.bucket.URL)

@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -16,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/broker"
 )
 
 const segmentMaxBytes, segmentMaxAge = 64 << 10, 15 * time.Second
@@ -26,11 +27,16 @@ var zoneNames = []string{"a", "b", "c"}
 // run is the state of one script. Only the script's goroutine uses it, except as noted.
 type run struct {
 	site
-	t     *testing.T
-	world *world.World
-	model *model.Cluster
-	rng   *rand.Rand
-	names int // for uniqueName
+	t      *testing.T
+	world  *world.World
+	model  *model.Cluster
+	rng    *rand.Rand
+	names  int // for uniqueName
+	limits limits
+
+	activities []*activity
+	writers    map[string]*writer
+	stall      atomic.Pointer[stall] // the latest
 
 	faults         sync.WaitGroup // those that have yet to strike
 	earliestHeal   time.Time
@@ -41,6 +47,7 @@ type run struct {
 	outOfReach     []string // parts of the names of files and objects that erasures leave (deletion.md)
 	cursors        map[*model.Topic]string
 	inFlight       []*model.Record // those of startWriter
+	evolved        []evolvedSubject
 	sources        []*source
 	checked        map[model.Reader]int // records
 	members        sync.Mutex           // guards the model and checked while a group has several members
@@ -50,8 +57,10 @@ type run struct {
 type site struct {
 	cluster *world.Cluster
 	client  *client.Client
-	admin   malachiv1connect.AdminServiceClient
-	bucket  *world.Bucket
+	// zoneClients read from the replicas in a zone. That of "" is client.
+	zoneClients map[string]*client.Client
+	admin       malachiv1connect.AdminServiceClient
+	bucket      *world.Bucket
 	// policyBucket is the bucket that policies can name, or nil until one does.
 	policyBucket *world.Bucket
 	erasures     []erasure
@@ -62,12 +71,13 @@ type site struct {
 }
 
 // withoutWriter lists the kinds that no write can outlast.
-var withoutWriter = []string{"restore", "recover", "recover-several", "day"}
+var withoutWriter = []string{"restore", "recover", "recover-several", "day", "fill-disks"}
 
 // disturbances lists the kinds during and after which a call can fail temporarily.
 var disturbances = strings.Fields(`restore restore-as recover recover-several recover-early add-broker remove-broker
 	split-shard cancel-split late-commit move-bucket day power-loss kill restart interrupt-start blank-disk cut
-	reset-connections disk slow-disk corrupt-replica corrupt-objects lose-objects bucket bucket-outage`)
+	reset-connections disk slow-disk corrupt-replica corrupt-objects lose-objects bucket bucket-outage hold
+	replay lose-quorum hang-disks fail-over flood-lanes fill-disks`)
 
 // withoutPolicy lists the kinds that a deleted policy stays deleted for.
 var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep restore split-shard
@@ -77,6 +87,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 	r := &run{
 		t: t, world: w, model: model.New(time.Now), rng: rand.New(rand.NewPCG(s.seed, 2)),
 		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{}, outOfReach: []string{salvageDir},
+		limits: s.limits, writers: map[string]*writer{},
 	}
 	defer r.printLogs()
 	defer r.faults.Wait()
@@ -85,6 +96,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 	fmt.Printf("started %d brokers in %d zones\n", s.brokers, len(zoneNames))
 	for i, step := range s.steps {
 		fmt.Printf("step %2d  %s  %s", i+1, time.Now().UTC().Format("02T15:04:05.000"), step)
+		r.finishBefore(step[0])
 		awaitWriter := func() {}
 		if !slices.Contains(withoutWriter, step[0]) {
 			awaitWriter = r.startWriter()
@@ -105,14 +117,24 @@ func runScript(t *testing.T, w *world.World, s script) {
 }
 
 func (r *run) startCluster(brokers int) {
-	cluster, err := r.world.NewCluster(world.ClusterConfig{
-		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames,
-		Configure: func(c *broker.Config) { c.SegmentMaxBytes, c.SegmentMaxAge = segmentMaxBytes, segmentMaxAge },
-	})
+	cfg := world.ClusterConfig{
+		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames, Configure: r.limits.configure,
+	}
+	if r.hasUsers() {
+		cfg.Key = keyOf(adminUser)
+	}
+	cluster, err := r.world.NewCluster(cfg)
 	r.must(err)
-	sdk, err := cluster.NewClient(client.Config{Compression: "none"}) // so that files can be searched
-	r.must(err)
-	r.site = site{cluster: cluster, client: sdk, admin: sdk.Admin(), bucket: cluster.Bucket}
+	r.site = site{cluster: cluster, bucket: cluster.Bucket, zoneClients: map[string]*client.Client{}}
+	for _, zone := range append([]string{""}, zoneNames...) {
+		// Without compression, the files can be searched for values.
+		r.zoneClients[zone] = r.newClientOf(adminUser, client.Config{Compression: "none", Zone: zone})
+	}
+	r.client = r.zoneClients[""]
+	r.admin = r.client.Admin()
+	if r.hasUsers() {
+		r.createUsers()
+	}
 }
 
 func (r *run) createFixtures() {
@@ -136,7 +158,7 @@ func (r *run) printLogs() {
 	}
 }
 
-// must ends the run if err is not nil.
+// must ends the process if err is not nil. Any goroutine may call it.
 func (r *run) must(err error) {
 	if err == nil {
 		return
@@ -145,7 +167,9 @@ func (r *run) must(err error) {
 		err = model.Violate("failed", "%v", err)
 	}
 	fmt.Printf("\nVIOLATION %v\n", err)
-	r.t.FailNow()
+	r.t.Fail()
+	r.printLogs()
+	os.Exit(1)
 }
 
 func (r *run) violate(kind, format string, args ...any) { r.must(model.Violate(kind, format, args...)) }

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -17,6 +18,7 @@ func (s step) String() string { return strings.Join(s, " ") }
 type script struct {
 	seed    uint64
 	brokers int
+	limits  limits
 	steps   []step
 }
 
@@ -25,6 +27,9 @@ const scriptHeader = "seed %d brokers %d\n"
 func (s script) String() string {
 	var text strings.Builder
 	fmt.Fprintf(&text, scriptHeader, s.seed, s.brokers)
+	for _, name := range slices.Sorted(maps.Keys(s.limits)) {
+		fmt.Fprintln(&text, "limit", name, s.limits[name])
+	}
 	for _, step := range s.steps {
 		fmt.Fprintln(&text, step)
 	}
@@ -32,6 +37,7 @@ func (s script) String() string {
 }
 
 func parseScript(text string) (s script, _ error) {
+	s.limits = limits{}
 	for line := range strings.Lines(text) {
 		line, _, _ = strings.Cut(line, "#")
 		switch fields := step(strings.Fields(line)); {
@@ -40,6 +46,11 @@ func parseScript(text string) (s script, _ error) {
 			if _, err := fmt.Sscanf(fields.String(), scriptHeader, &s.seed, &s.brokers); err != nil {
 				return s, fmt.Errorf("the first line is %q, not like %q", fields, "seed 1 brokers 3")
 			}
+		case fields[0] == "limit":
+			if len(fields) != 3 || limitChoices[fields[1]] == "" || number(fields[2]) <= 0 {
+				return s, fmt.Errorf("%q is no limit: see limits_test.go", fields)
+			}
+			s.limits[fields[1]] = number(fields[2])
 		default:
 			k := findKind(fields[0])
 			if k == nil {
@@ -54,26 +65,37 @@ func parseScript(text string) (s script, _ error) {
 	return s, nil
 }
 
-// shrink removes ever smaller runs of steps for as long as the script still fails.
+// shrink removes brokers, steps and limits for as long as the script still fails.
 func shrink(s script, fails func(script) bool) script {
-	if fewer := (script{s.seed, 3, s.steps}); s.brokers > 3 && fails(fewer) {
+	if fewer := (script{s.seed, 3, s.limits, s.steps}); s.brokers > 3 && fails(fewer) {
 		s = fewer
 	}
-	for size := (len(s.steps) + 1) / 2; size > 0; {
-		before := len(s.steps)
-		for from := 0; from < len(s.steps); {
-			shorter := script{s.seed, s.brokers, slices.Concat(s.steps[:from], s.steps[min(from+size, len(s.steps)):])}
-			if fails(shorter) {
-				s = shorter
+	s.steps = shorten(s.steps, func(steps []step) bool { return fails(script{s.seed, s.brokers, s.limits, steps}) })
+	keepLimits := func(names []string) script {
+		kept := maps.Clone(s.limits)
+		maps.DeleteFunc(kept, func(name string, _ int) bool { return !slices.Contains(names, name) })
+		return script{s.seed, s.brokers, kept, s.steps}
+	}
+	names := slices.Sorted(maps.Keys(s.limits))
+	return keepLimits(shorten(names, func(names []string) bool { return fails(keepLimits(names)) }))
+}
+
+// shorten removes ever smaller runs of a list's entries for as long as the rest still fails.
+func shorten[E any](list []E, fails func([]E) bool) []E {
+	for size := (len(list) + 1) / 2; size > 0; {
+		before := len(list)
+		for from := 0; from < len(list); {
+			if shorter := slices.Concat(list[:from], list[min(from+size, len(list)):]); fails(shorter) {
+				list = shorter
 			} else {
 				from += size
 			}
 		}
-		if size > 1 || len(s.steps) == before {
+		if size > 1 || len(list) == before {
 			size /= 2
 		}
 	}
-	return s
+	return list
 }
 
 func TestScriptsAreReadBack(t *testing.T) {
@@ -81,7 +103,7 @@ func TestScriptsAreReadBack(t *testing.T) {
 	if got, err := parseScript("# a comment\n" + want); err != nil || got.String() != want {
 		t.Errorf("got %v, %v", got, err)
 	}
-	for _, bad := range []string{"roll t0", want + "dance", want + "roll", want + "roll t9"} {
+	for _, bad := range []string{"roll t0", want + "dance", want + "roll", want + "roll t9", want + "limit x 1"} {
 		if _, err := parseScript(bad); err == nil {
 			t.Errorf("accepted %q", strings.TrimPrefix(bad, want))
 		}
@@ -91,8 +113,9 @@ func TestScriptsAreReadBack(t *testing.T) {
 func TestShrinkingKeepsOnlyTheCause(t *testing.T) {
 	s := generate(7, 60)
 	s.steps[3], s.steps[30], s.steps[58] = step{"cause"}, step{"cause"}, step{"cause"}
-	got := shrink(s, func(s script) bool { return strings.Count(s.String(), "cause") == 3 })
-	if got.String() != "seed 7 brokers 3\ncause\ncause\ncause\n" {
+	s.limits["cause"] = 1
+	got := shrink(s, func(s script) bool { return strings.Count(s.String(), "cause") == 4 })
+	if got.String() != "seed 7 brokers 3\nlimit cause 1\ncause\ncause\ncause\n" {
 		t.Error(got)
 	}
 }

@@ -63,7 +63,7 @@ func (r *run) apply(change model.Change, edit func()) {
 // shows polls, because the response can come from a broker that has yet to apply a change.
 func (r *run) shows(t *model.Topic, wanted func(*v1.Topic) bool) bool {
 	for began := time.Now(); !wanted(r.describe(t).Topic); r.world.Sleep(time.Second) {
-		if time.Since(began) > callTime {
+		if r.measure(began) > callTime {
 			return false
 		}
 	}

@@ -8,11 +8,21 @@ SIM_TOOLS := $(if $(STOCK),,.tools/exactgo)
 SIM_TEST := $(if $(STOCK),go,GOROOT= GOTOOLCHAIN=local .tools/exactgo/bin/go) test -count=1 -vet=off -timeout 0 -v
 sim-cluster sim-mutations: STEPS = 60
 
+# The packages that write, replicate, commit, tier, compact or restore. Every run counts their
+# statements, because a seed repeats exactly only in the same build.
+SIM_COVERED := services/{produce,replica,coordinator,repair,transactions,tier}/... \
+  storage/{batch,journal,rangelog,segment,producers,condition,replication,transaction,compaction,keyindex}/... \
+  tiering{,/coldread,/manifest,/page}
+SIM_PROFILE := .cache/sim-coverage.out
+
 .PHONY: sim-cluster
 sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true STOCK=1
-	$(SIM_TEST) -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|SeedRepeatsExactly),Seeds))$$' ./e2e/sim -args \
-	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),1) -sim.steps=$(STEPS) -sim.scripts=$(abspath $(SCRIPT)) \
-	  -sim.shrink=5m -sim.logs=$(or $(LOGS),false)
+	@mkdir -p .cache
+	$(SIM_TEST) -coverpkg="$$(echo $(SIM_COVERED:%=./%) | tr ' ' ,)" -coverprofile=$(SIM_PROFILE) \
+	  -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|SeedRepeatsExactly),Seeds))$$' ./e2e/sim -args \
+	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),1) -sim.steps=$(STEPS) -sim.scripts='$(abspath $(SCRIPT))' \
+	  -sim.shrink=$(or $(SHRINK),5m) -sim.logs=$(or $(LOGS),false)
+	$(if $(SEEDS),awk -f e2e/sim/coverage.awk $(SIM_PROFILE))
 
 SWITCHES ?= e2e/sim/testdata/switches.txt
 .PHONY: sim-mutations

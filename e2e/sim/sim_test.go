@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -26,6 +27,9 @@ var (
 
 // minSweepSteps is the size from which a sweep must have done every kind of step.
 const minSweepSteps = 3000
+
+// exactKinds are skipped on the normal toolchain.
+var exactKinds = []string{"slow-disk", "hang-disks", "hold"}
 
 var stepLine = regexp.MustCompile(`(?m)^step +\d+ +\S+ +(\S+).*?(: skipped.*)?$`)
 
@@ -123,9 +127,15 @@ func summarize(t *testing.T, outcomes []outcome) {
 	if len(outcomes)**stepCount < minSweepSteps {
 		return
 	}
+	for name := range operations {
+		holds := func(o outcome) bool { return strings.Contains(o.output, "(held "+name+" on ") }
+		if world.IsExact() && !slices.ContainsFunc(outcomes, holds) {
+			t.Errorf("no step has held the operation %s", name)
+		}
+	}
 	for _, k := range kinds {
 		t.Logf("%-20s %4d of %4d done", k.name(), done[k.name()], tried[k.name()])
-		if done[k.name()] == 0 && (world.IsExact() || k.name() != "slow-disk") {
+		if done[k.name()] == 0 && (world.IsExact() || !slices.Contains(exactKinds, k.name())) {
 			t.Errorf("no step of the kind %s was done", k.name())
 		}
 	}

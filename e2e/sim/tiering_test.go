@@ -122,7 +122,7 @@ func (r *run) freezeObjects(t *model.Topic) (all []object) {
 	for _, b := range buckets {
 		objects := r.readObjects(b)
 		for _, s := range segments {
-			if data, found := objects[s.GetObject().GetKey()]; found && bytes.Contains(data, []byte(idHeader)) {
+			if data, found := objects[s.GetObject().GetKey()]; found && bytes.Contains(data, []byte(model.IDHeader)) {
 				all = append(all, object{b, s.Object.Key, data, s})
 			}
 		}
@@ -144,7 +144,7 @@ func (r *run) corruptObjects(s step) string {
 	objects := r.freezeObjects(t)
 	flipBits := func() {
 		for _, o := range objects {
-			o.Damage(o.key, int64(bytes.Index(o.data, []byte(idHeader))+len(idHeader)+1)) // the ID
+			o.Damage(o.key, int64(bytes.Index(o.data, []byte(model.IDHeader))+len(model.IDHeader)+1)) // the ID
 		}
 	}
 	flipBits()

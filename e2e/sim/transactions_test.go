@@ -29,7 +29,7 @@ func (r *run) transact(s step) string {
 		t.Transactional, writes = true, append(writes, client.Write{Topic: name, Records: toNative(records...)})
 	}
 	began := time.Now()
-	r.must(checkTime("a transaction", began, commandTime, r.client.Transact(r.newContext(), writes...)))
+	r.must(r.checkTime("a transaction", began, commandTime, r.client.Transact(r.newContext(), writes...)))
 	return ""
 }
 
@@ -40,7 +40,7 @@ func (r *run) transactWithKafka(s step) string {
 	options := []kgo.Opt{
 		kgo.TransactionalID(id),
 		kgo.TransactionTimeout(transactionTimeout),
-		kgo.RetryTimeout(kafkaTime),
+		kgo.RetryTimeout(deliveryTimeout),
 	}
 	if s[5] == "classic" {
 		options = append(options, kgo.MaxVersions(beforeKIP890()))
@@ -51,7 +51,7 @@ func (r *run) transactWithKafka(s step) string {
 	for _, name := range s[1:3] {
 		t := r.model.Topic(name)
 		records := r.newRecords(t, s[3], 4, model.Murmur2)
-		r.produceAll(k, t, records)
+		r.produceAll(k, toKafka(t, records...))
 		if t.Transactional = true; s[4] != "commit" {
 			for _, record := range records {
 				t.Refuse(record)
@@ -84,23 +84,36 @@ func (r *run) pipe(s step) string {
 	member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
 		client.GroupConfig{Name: "member0", Session: sessionTimeout, ExitAtEnd: true, MaxRecords: number(s[2])})
 	r.must(err)
-	r.must(member.Process(r.t.Context(), func(_ context.Context, batch []client.Record, out *client.Output) error {
-		for _, in := range batch {
-			value := reverse(in.Value)
-			out.Add(output, client.Record{Key: in.Key, Value: value, Tombstone: in.Tombstone, Headers: in.Headers})
-		}
-		return nil
-	}))
-	read, err := r.readAll(output)
-	r.must(err)
-	read.Reader = model.Group
-	for i, seen := range read.Records {
-		read.Records[i].Value = string(reverse([]byte(seen.Value)))
-	}
+	r.must(member.Process(r.t.Context(), copyTo(output, func(string) bool { return true })))
+	read := model.Read{Reader: model.Group, Records: r.readCopies(output)}
 	r.compare(t, read)
 	t.Commit(read, true)
 	r.must(r.delete(output))
 	return ""
+}
+
+// copyTo returns a handler that copies the records of some keys to a topic.
+func copyTo(topic string, selects func(key string) bool) func(context.Context, []client.Record, *client.Output) error {
+	return func(_ context.Context, batch []client.Record, out *client.Output) error {
+		for _, record := range batch {
+			if selects(toSeen(record).Key) {
+				record.Value = reverse(record.Value)
+				out.Add(topic, record)
+			}
+		}
+		return nil
+	}
+}
+
+// readCopies returns the originals of the records that copyTo has written.
+func (r *run) readCopies(topic string) []model.Seen {
+	read, err := r.readAll(topic)
+	r.must(err)
+	for i, s := range read.Records {
+		s.Value, s.Stamp = model.ToText(reverse(model.ToBytes(s.Value)), s.Value == ""), model.Stamp{}
+		read.Records[i] = s
+	}
+	return read.Records
 }
 
 // reverse keeps checkErasures from taking a copy for its original. An erasure does not cover the
@@ -124,11 +137,14 @@ func (r *run) commitInTransactions(s step) string {
 		ends[int32(n)] = kgo.EpochOffset{Offset: end}
 	}
 	r.must(r.endWithOffsets(t, "", -1, ends, false))
-	k := r.newKafkaMember(t)
+	k := r.newKafkaMember(t.Name, kafkaGroup(t))
 	defer k.CloseAllowingRebalance()
 	r.pollToEnd(t, k, kafkaTime+2*sessionTimeout, func(seen []model.Seen) {
 		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(func(context.Context) error {
 			member, generation := k.GroupMetadata()
+			if generation > 0 && r.endWithOffsets(t, member, generation-1, ends, false) == nil {
+				r.violate("fencing", "a transaction has accepted the offsets of an earlier generation")
+			}
 			return r.endWithOffsets(t, member, generation, k.UncommittedOffsets()[t.Name], true)
 		})))
 		k.AllowRebalance()
@@ -152,22 +168,34 @@ func (r *run) endWithOffsets(
 	r.must(request(r, &kmsg.AddOffsetsToTxnRequest{
 		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch, Group: kafkaGroup(t),
 	}, func(res *kmsg.AddOffsetsToTxnResponse) []int16 { return whileBusy(res.ErrorCode) }))
-	topic := kmsg.TxnOffsetCommitRequestTopic{Topic: t.Name}
+	var all []kmsg.TxnOffsetCommitRequestTopicPartition
 	for n := range int32(t.Partitions) {
-		if at, ok := offsets[n]; ok {
-			topic.Partitions = append(topic.Partitions,
+		if at, found := offsets[n]; found {
+			all = append(all,
 				kmsg.TxnOffsetCommitRequestTopicPartition{Partition: n, Offset: at.Offset, LeaderEpoch: -1})
 		}
 	}
-	refusal := request(r, &kmsg.TxnOffsetCommitRequest{
-		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch, Group: kafkaGroup(t),
-		MemberID: member, Generation: generation, Topics: []kmsg.TxnOffsetCommitRequestTopic{topic},
-	}, func(res *kmsg.TxnOffsetCommitResponse) (codes []int16) {
-		for _, p := range res.Topics[0].Partitions {
-			codes = append(codes, whileBusy(p.ErrorCode)...)
+	var refusal error
+	for partitions := range slices.Chunk(all, max(1, len(all)-1)) { // the second call adds to the first
+		if refusal != nil {
+			break
 		}
-		return codes
-	})
+		refusal = request(r, &kmsg.TxnOffsetCommitRequest{
+			TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch, Group: kafkaGroup(t),
+			MemberID: member, Generation: generation,
+			Topics: []kmsg.TxnOffsetCommitRequestTopic{{Topic: t.Name, Partitions: partitions}},
+		}, func(res *kmsg.TxnOffsetCommitResponse) (codes []int16) {
+			for _, p := range res.Topics[0].Partitions {
+				codes = append(codes, whileBusy(p.ErrorCode)...)
+			}
+			return codes
+		})
+	}
+	for i := 0; i < len(all) && refusal == nil; i++ {
+		if p := r.fetchOffsets(t)[all[i].Partition]; p.ErrorCode != kerr.UnstableOffsetCommit.Code {
+			r.violate("barrier", "an open transaction has an offset of %s, but OffsetFetch returns %+v", t.Name, p)
+		}
+	}
 	r.must(request(r, &kmsg.EndTxnRequest{
 		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch,
 		Commit: commit && refusal == nil,

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -14,44 +13,17 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-var keys = []string{"k0", "k1", "k2", "k3"}
-
-// idHeader holds the model's ID of a record, because a tombstone has no value.
-const idHeader = "model-id"
-
-// tokenBytes is the length of the random text with which a value starts.
-const tokenBytes = 16
-
-func (r *run) newValue() string { return fmt.Sprintf("%0*x", tokenBytes, r.rng.Uint64()) }
-
-// newRecords adds n values to the model, for the keys from first on.
-func (r *run) newRecords(t *model.Topic, first string, n int, route model.Route) (all []*model.Record) {
-	for i := range n {
-		all = append(all, t.Write(keys[(slices.Index(keys, first)+i)%len(keys)], r.newValue(), route))
-	}
-	return all
-}
-
-func toNative(records ...*model.Record) (out []client.Record) {
-	for _, r := range records {
-		out = append(out, client.Record{
-			Key: []byte(r.Key), Value: []byte(r.Value), Tombstone: r.Value == "",
-			Headers: []client.Header{{Key: idHeader, Value: []byte(strconv.Itoa(r.ID))}},
-		})
-	}
-	return out
-}
-
 // write produces records. Any goroutine may call it.
 func (r *run) write(sdk *client.Client, topic string, records ...client.Record) error {
 	began := time.Now()
-	return checkTime("a write to "+topic, began, callTime, sdk.Produce(r.t.Context(), topic, records...))
+	return r.checkTime("a write to "+topic, began, callTime, sdk.Produce(r.t.Context(), topic, records...))
 }
 
 func (r *run) send(t *model.Topic, records ...*model.Record) {
@@ -153,10 +125,14 @@ func (r *run) produceIf(s step) string {
 	for i := range records {
 		records[i] = t.Write(key, r.newValue(), model.Native)
 		record := toNative(records[i])[0]
-		writers.Go(func() { _, errs[i] = r.client.ProduceIf(r.newContext(), t.Name, condition, record) })
+		delay := time.Duration(i*r.rng.IntN(2)*r.rng.IntN(1000)) * time.Microsecond // about the time of a write
+		writers.Go(func() {
+			r.world.Sleep(delay)
+			_, errs[i] = r.client.ProduceIf(r.newContext(), t.Name, condition, record)
+		})
 	}
 	writers.Wait()
-	r.must(checkTime("a conditional append", began, callTime, nil))
+	r.must(r.checkTime("a conditional append", began, callTime, nil))
 	winners, onePlace := 0, t.HasOnePlace(key, model.Consumer)
 	for i, err := range errs {
 		_, lost := errors.AsType[*client.ConditionError](err)
@@ -261,7 +237,8 @@ func (r *run) eraseAtLimit(s step) string {
 		&v1.EraseKeyRequest{Topic: name, Key: &v1.Payload{Form: &v1.Payload_Text{Text: "0"}}})
 	r.awaitRewrites(&model.Topic{Name: name})
 	r.world.Sleep(2 * segmentMaxAge)
-	read, err := r.readAll(name)
+	read := model.Read{Reader: model.Consumer}
+	_, err := r.readFrom(name, &read, client.ConsumeConfig{MaxRecords: records}, 0)
 	r.must(err)
 	kept := slices.DeleteFunc(read.Records, func(s model.Seen) bool { return s.Value != string(value) })
 	if want := records - records/distinctKeys; len(kept) != want {
@@ -296,6 +273,29 @@ func (r *run) trim(s step) string {
 	return ""
 }
 
+// trimOlder must keep the records from a time or an offset on.
+func (r *run) trimOlder(s step) string {
+	t := r.model.Topic(s[1])
+	if t.Protected {
+		return protected
+	}
+	r.world.Sleep(time.Millisecond)
+	req := &v1.TrimTopicRequest{Topic: t.Name, Before: timestamppb.Now()}
+	if s[2] == "offset" && isPartitioned(t) {
+		req.Before, req.BeforeKafkaOffsets = nil, map[int32]int64{}
+		for n, end := range r.listOffsets(t, latest) {
+			req.BeforeKafkaOffsets[int32(n)] = end
+		}
+	}
+	t.Trim(func(*model.Place) bool { return false })
+	for range 2 {
+		r.send(t, r.newRecords(t, pick(r.rng, keys), 1, model.Native)...)
+		r.roll(s)
+	}
+	call(r, r.admin.TrimTopic, req)
+	return ""
+}
+
 // compact does not wait, so the pass overlaps the next steps.
 func (r *run) compact(s step) string {
 	t := r.pickTopic(s[1], func(t *model.Topic) bool { return t.Effective().Compacts })
@@ -319,6 +319,7 @@ func (r *run) checkRewritten(s step) string {
 
 // awaitRewrites waits for the requested passes of a topic, and completes and checks its erasures.
 func (r *run) awaitRewrites(t *model.Topic) {
+	r.finishWrites() // an erasure waits for transactions
 	r.await("the rewrites of "+t.Name, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: t.Name})
 		isPending := func(e *v1.Erasure) bool { return e.State != v1.Erasure_COMPLETE }

@@ -3,6 +3,7 @@ package model
 import (
 	"maps"
 	"slices"
+	"time"
 )
 
 // Reader is a way to read records.
@@ -10,12 +11,13 @@ type Reader string
 
 // These readers start at the beginning of a topic.
 const (
-	Consumer Reader = "consumer"
-	Search   Reader = "search"
-	History  Reader = "history"
-	Copy     Reader = "restored copy"
-	Export   Reader = "export"
-	Kafka    Reader = "Kafka consumer"
+	Consumer    Reader = "consumer"
+	Search      Reader = "search"
+	History     Reader = "history"
+	Copy        Reader = "restored copy"
+	EarlierCopy Reader = "copy that was restored during other steps"
+	Export      Reader = "export"
+	Kafka       Reader = "Kafka consumer"
 )
 
 // These readers continue at their last commit.
@@ -25,26 +27,44 @@ const (
 	KafkaGroup Reader = "Kafka group"
 )
 
-func (r Reader) isKafka() bool { return r == Kafka || r == KafkaGroup }
+// These readers have run since the beginning, so they can have records that are gone by now.
+const (
+	Follower      Reader = "follower"
+	KafkaFollower Reader = "Kafka follower"
+)
+
+func (r Reader) isKafka() bool { return r == Kafka || r == KafkaGroup || r == KafkaFollower }
+
+// isOfThePast reports whether a reader can show an earlier state of its topic.
+func (r Reader) isOfThePast() bool { return r == Follower || r == KafkaFollower || r == EarlierCopy }
 
 // Seen is a record that a reader has returned.
 type Seen struct {
 	// ID is 0 for a tombstone that a broker has made.
 	ID         int
 	Key, Value string
+	Time       time.Time
+	Headers    []Header
 	Place      *Place // only from Kafka clients
+	Stamp             // only from the readers that return record IDs
 }
 
 // Read is the result of a reader, oldest first.
 type Read struct {
 	Reader  Reader
 	Records []Seen
-	// Key, if set, is the only one that was read.
-	Key string
+	// Selects, if not nil, reports whether a key was read.
+	Selects func(key string) bool
+	// Through, if not 0, is the last record that the reader must have.
+	Through int
 	// Partial means that the reader has stopped before the end.
 	Partial bool
 	// Gap means that the reader was told of skipped records, and Loss that some were lost.
 	Gap, Loss bool
+}
+
+func (read Read) covers(key string, id int) bool {
+	return (read.Selects == nil || read.Selects(key)) && (read.Through == 0 || id <= read.Through)
 }
 
 // position has the IDs that a reader has received. They are true if they must not come again.
@@ -99,12 +119,13 @@ func (t *Topic) Check(read Read) error {
 	}
 	if read.Reader == Consumer {
 		t.dropLost(returned)
+		t.owesLoss = t.owesLoss && !read.Loss // a cursor at the end of a known hole skips nothing
 	}
 	keys := map[string]bool{}
 	for _, r := range t.records {
 		_, earlier := t.positions[read.Reader][r.ID]
 		switch r.atRisk, keys[r.Key] = false, true; {
-		case returned[r.ID] || earlier || r.marker || read.Key != "" && r.Key != read.Key:
+		case returned[r.ID] || earlier || r.marker || r.pending || !read.covers(r.Key, r.ID):
 		case r.fate == must:
 			return Violate("lost", "the %s of %s lacks record %d (key %s), and nothing permits that: it keeps %+v",
 				read.Reader, t.Name, r.ID, r.Key, t.Keeps())
@@ -112,7 +133,7 @@ func (t *Topic) Check(read Read) error {
 			t.markAbsent(r)
 		}
 	}
-	if len(t.positions[read.Reader]) > 0 { // it has only a part of the table
+	if len(t.positions[read.Reader]) > 0 || read.Reader.isOfThePast() { // it has only a part of the table
 		return nil
 	}
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
@@ -131,10 +152,14 @@ func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
 	if read.Reader != Cursor {
 		return nil
 	}
+	if t.owesLoss = t.owesLoss && !read.Gap; t.owesLoss && !read.Partial && !t.MayShrink() {
+		return Violate("gap", "the cursor of %s has passed records that are lost, and gets no gap", t.Name)
+	}
 	for _, r := range t.records {
 		r.reported = r.reported || r.expires && (read.Gap || t.positions[Cursor] == nil)
 		_, earlier := t.positions[Cursor][r.ID]
-		if r.expires && !r.cleaned && !r.marker && !r.reported && !earlier && !returned[r.ID] && !read.Partial {
+		isSkipped := !earlier && !returned[r.ID] && !read.Partial && !r.pending
+		if isSkipped && r.expires && !r.cleaned && !r.marker && !r.reported {
 			return Violate("gap", "the cursor of %s skips record %d without a gap", t.Name, r.ID)
 		}
 	}
@@ -152,7 +177,8 @@ func (t *Topic) CheckAgreement(earlier []Read, later Read) error {
 	for _, read := range earlier {
 		for _, s := range later.Records {
 			isSame := func(o Seen) bool { return o.ID == s.ID }
-			if s.ID != 0 && (read.Key == "" || s.Key == read.Key) && !slices.ContainsFunc(read.Records, isSame) {
+			isExpected := s.ID != 0 && read.covers(s.Key, s.ID) && !t.isPending(s.Key)
+			if isExpected && !slices.ContainsFunc(read.Records, isSame) {
 				return Violate("lost", "the %s of %s lacks record %d, which a later %s returns",
 					read.Reader, t.Name, s.ID, later.Reader)
 			}
@@ -220,10 +246,10 @@ func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 			reader, t.Name, s.ID, s.Key, s.Value)
 	case s.ID == 0:
 		return nil, nil
-	case t.records[i].fate == gone:
+	case t.records[i].fate == gone && !reader.isOfThePast():
 		return nil, Violate("returned", "the %s of %s returns record %d, which was gone", reader, t.Name, s.ID)
 	}
-	return t.records[i], nil
+	return t.records[i], t.checkFields(t.records[i], s, reader)
 }
 
 // CheckPlace checks that a record keeps its Kafka offset, and that no other has had it.
@@ -248,7 +274,7 @@ func (t *Topic) checkRow(read Read, key string) error {
 	all, rows := t.listKey(key), map[int32]Seen{}
 	last := all[len(all)-1]
 	deletesEverywhere := last.goesEverywhere() && !last.marker && last.layout == t.layout
-	if last.expires || !deletesEverywhere && !t.HasOnePlace(key, read.Reader) {
+	if last.pending || last.expires || !deletesEverywhere && !t.HasOnePlace(key, read.Reader) {
 		return nil // retention can overtake a reader, and partitions have no mutual order
 	}
 	for _, s := range read.Records {
@@ -276,7 +302,7 @@ func (t *Topic) CheckLookup(key string, got *Seen) error {
 		}
 	}
 	all := t.listKey(key)
-	if len(all) == 0 {
+	if len(all) == 0 || t.isPending(key) {
 		return nil
 	}
 	switch last := all[len(all)-1]; {
@@ -293,7 +319,7 @@ func (t *Topic) CheckLookup(key string, got *Seen) error {
 func (t *Topic) IsStable(key string) bool {
 	t.permitRemovals()
 	all := t.listKey(key)
-	return t.Keeps().hasNoLimit() && (len(all) == 0 || all[len(all)-1].fate != may)
+	return t.Keeps().HasNoLimit() && (len(all) == 0 || all[len(all)-1].fate != may)
 }
 
 // IsComplete reports whether nothing has permitted the removal of any record.
@@ -314,7 +340,7 @@ func (t *Topic) HasSeveralPlaces(key string) bool {
 			values = append(values, r)
 		}
 	}
-	return t.Keeps().hasNoLimit() && slices.ContainsFunc(values, func(a *Record) bool {
+	return t.Keeps().HasNoLimit() && slices.ContainsFunc(values, func(a *Record) bool {
 		return slices.ContainsFunc(values, func(b *Record) bool { return areApart(a, b) })
 	})
 }

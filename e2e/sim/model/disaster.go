@@ -72,7 +72,10 @@ func (t *Topic) dropLost(returned map[int]bool) {
 		} else if r.fate != must && !r.outdated { // it may have survived, and superseded the others first
 			last[r.Key] = nil
 		}
-		if lost && r.rescued && r.fate == must && t.Keeps().hasNoLimit() {
+		if _, passed := t.positions[Cursor][r.ID]; lost && passed && r.fate == must {
+			t.owesLoss = true
+		}
+		if lost && r.rescued && r.fate == must && t.Keeps().HasNoLimit() {
 			t.leftOut = append(t.leftOut, r)
 		}
 		return lost

@@ -51,6 +51,8 @@ type Topic struct {
 	Murmur2    bool
 	// Transactional means that a transaction has written to it.
 	Transactional bool
+	// Conversions counts the changes between elastic and partitioned.
+	Conversions int
 
 	cluster   *Cluster
 	records   []*Record
@@ -62,6 +64,7 @@ type Topic struct {
 	offsets   map[Place]int       // the record IDs that Kafka clients have seen
 	floor     int64               // above the offsets of the deleted topics with its name
 	damaged   bool                // a disaster may have left holes in it
+	owesLoss  bool                // the cursor has passed a lost record, and has not had a gap since
 	leftOut   []*Record           // by a recovery, although a survivor has them
 }
 
@@ -114,7 +117,9 @@ type Record struct {
 	flushed  bool
 	atRisk   bool // a disaster may have lost it
 	rescued  bool // a disk that has survived the disaster has it
+	pending  bool // its write is in progress
 	place    *Place
+	stamp    Stamp
 }
 
 // Create adds a topic, in place of any with its name.
@@ -125,11 +130,16 @@ func (c *Cluster) Create(t Topic) *Topic {
 			t.floor = max(t.floor, at.Offset+1)
 		}
 	}
-	c.Topics = slices.DeleteFunc(c.Topics, func(old *Topic) bool { return old.Name == t.Name })
+	c.Delete(t.Name)
 	t.cluster, t.offsets = c, map[Place]int{}
 	t.positions, t.received = map[Reader]position{}, map[Reader]position{}
 	c.Topics = append(c.Topics, &t)
 	return &t
+}
+
+// Delete removes the topic with a name, if there is one.
+func (c *Cluster) Delete(name string) {
+	c.Topics = slices.DeleteFunc(c.Topics, func(t *Topic) bool { return t.Name == name })
 }
 
 // Topic returns the topic with a name, or nil.
@@ -144,6 +154,9 @@ func (c *Cluster) Topic(name string) *Topic {
 // Refuse before the topic is read.
 func (t *Topic) Write(key, value string, route Route) *Record {
 	t.cluster.written++
+	if key == "" {
+		key = NoKey(t.cluster.written)
+	}
 	r := &Record{
 		ID: t.cluster.written, Key: key, Value: value, written: t.cluster.now(), layout: t.layout,
 		route: route, pinned: route != Native,
@@ -205,7 +218,15 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 		return
 	}
 	t.permitRemovals()
-	hasRecords := slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate == must })
+	if (t.Partitions == 0) != (partitions == 0) {
+		t.Conversions++
+	}
+	for _, r := range t.records {
+		if r.pending {
+			r.Straddle()
+		}
+	}
+	hasRecords := slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate == must && !r.pending })
 	t.keysMoved = partitions > 0 && (t.keysMoved || hasRecords)
 	if t.layout++; partitions == 0 { // the next conversion assigns new offsets
 		t.positions[KafkaGroup].allowRedelivery()
@@ -241,7 +262,7 @@ func (t *Topic) Renumber() {
 func (t *Topic) Trim(removes func(*Place) bool) {
 	for _, r := range t.records {
 		r.expire()
-		r.trimmed = r.trimmed || removes(r.place)
+		r.trimmed = r.trimmed || !r.pending && removes(r.place)
 	}
 }
 

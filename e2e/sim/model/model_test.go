@@ -12,8 +12,20 @@ type fixture struct {
 	now time.Time
 }
 
+func see(id int, key, value string) Seen {
+	r := Record{ID: id}
+	return Seen{ID: id, Key: key, Value: value, Time: r.Time(), Headers: r.Headers()}
+}
+
+// consumeChanged reads all records, with a change in those of key b.
+func (f *fixture) consumeChanged(change func(value, tombstone *Seen)) error {
+	read := f.read(Consumer, 1, 2, 3, 4)
+	change(&read.Records[2], &read.Records[3])
+	return f.Check(read)
+}
+
 func (f *fixture) read(reader Reader, ids ...int) Read {
-	all := []Seen{{Key: "b"}, {1, "a", "x", nil}, {2, "a", "y", nil}, {3, "b", "z", nil}, {4, "b", "", nil}}
+	all := []Seen{{Key: "b"}, see(1, "a", "x"), see(2, "a", "y"), see(3, "b", "z"), see(4, "b", ""), see(5, "c", "v")}
 	read := Read{Reader: reader}
 	for _, id := range ids {
 		read.Records = append(read.Records, all[id])
@@ -60,10 +72,38 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		"a deleted row":    {"table", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2, 3) }},
 		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
 		"a trimmed record": {"returned", func(f *fixture) error { f.trim(); f.consume(); return f.consume(1) }},
-		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", &Seen{1, "a", "x", nil}) }},
+		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", new(see(1, "a", "x"))) }},
 		"a disaster":       {"", func(f *fixture) error { f.loseDisks(false); return f.consume(1) }},
 		"a skipped record": {"order", func(f *fixture) error { return f.Check(f.readPart(Group, 2)) }},
 		"a visible shadow": {"unwritten", func(f *fixture) error { return f.consume(1, 2, 3, 4, 0) }},
+		"an empty value for a tombstone": {"unwritten", func(f *fixture) error {
+			return f.consumeChanged(func(_, s *Seen) { s.Value = Empty })
+		}},
+		"another time": {"field", func(f *fixture) error {
+			return f.consumeChanged(func(s, _ *Seen) { s.Time = f.now })
+		}},
+		"a missing header": {"field", func(f *fixture) error {
+			return f.consumeChanged(func(s, _ *Seen) { s.Headers = s.Headers[:1] })
+		}},
+		"a new record ID": {"field", func(f *fixture) error {
+			f.consumeChanged(func(s, _ *Seen) { s.Stamp = Stamp{"old", f.now} })
+			return f.consumeChanged(func(s, _ *Seen) { s.Stamp = Stamp{"new", f.now} })
+		}},
+		"a staged record": {"unwritten", func(f *fixture) error {
+			f.Stage("c", "v", Native)
+			return f.consume(1, 2, 3, 4, 5)
+		}},
+		"a commit in progress": {"", func(f *fixture) error {
+			f.Send(f.Stage("c", "v", Native))
+			return errors.Join(f.consume(1, 2, 3, 4), f.consume(1, 2, 3, 4, 5))
+		}},
+		"an acknowledged commit": {"lost", func(f *fixture) error {
+			r := f.Stage("c", "v", Native)
+			f.Send(r)
+			r.Acknowledge()
+			return f.consume(1, 2, 3, 4)
+		}},
+		"a follower that skips": {"lost", func(f *fixture) error { return f.Check(f.read(Follower, 1, 3, 4)) }},
 		"a deleted policy": {"lost", func(f *fixture) error {
 			f.set(short, 0, "t")
 			f.cluster.Apply(Change{}, func() { f.Protected, f.Policy = false, "missing" })
@@ -86,7 +126,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.Write("c", "v", 0)
 			last := f.Write("c", "w", 1)
 			f.set(table, HoldTime, "t")
-			return f.Check(Read{Reader: Consumer, Records: []Seen{{last.ID, "c", "w", nil}}})
+			return f.Check(Read{Reader: Consumer, Records: []Seen{see(last.ID, "c", "w")}})
 		}},
 		"another partition": {"partition", func(f *fixture) error {
 			f.SetLayout(2, false)

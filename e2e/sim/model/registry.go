@@ -3,6 +3,7 @@ package model
 import (
 	"maps"
 	"slices"
+	"strings"
 )
 
 // Registry is the expected state of the schema registry. Every disaster of a script follows a
@@ -55,4 +56,38 @@ func (r *Registry) ListVersions(subject string) (ids []int32) {
 		}
 	}
 	return ids
+}
+
+// Field is a field of an Avro record. The zero value is one that the record lacks.
+type Field struct {
+	Type       string // int, long or string
+	HasDefault bool
+}
+
+// Shape is an Avro record, whose fields are named after their index.
+type Shape [2]Field
+
+// canRead applies the resolution rules of the Avro specification.
+func (s Shape) canRead(writer Shape) bool {
+	for i, wanted := range s {
+		switch written := writer[i].Type; {
+		case wanted.Type == "", wanted.Type == written:
+		case written == "" && wanted.HasDefault:
+		case written == "int" && wanted.Type == "long":
+		default:
+			return false
+		}
+	}
+	return true
+}
+
+// IsCompatible reports whether a subject with a compatibility level accepts s after its versions.
+func (s Shape) IsCompatible(level string, versions []Shape) bool {
+	direction, transitive := strings.CutSuffix(level, "_TRANSITIVE")
+	if !transitive {
+		versions = versions[max(0, len(versions)-1):]
+	}
+	return direction == "NONE" || !slices.ContainsFunc(versions, func(old Shape) bool {
+		return direction != "FORWARD" && !s.canRead(old) || direction != "BACKWARD" && !old.canRead(s)
+	})
 }

@@ -14,7 +14,7 @@ const (
 	Unlimited = math.MaxInt64
 	// HoldTime is how long a protected topic outlasts an unconfirmed change.
 	HoldTime = 24 * time.Hour
-	// recordOverhead bounds what a size limit counts for a record besides its value.
+	// recordOverhead bounds what a size limit counts for a record besides its fields.
 	recordOverhead = 1 << 10
 )
 
@@ -52,7 +52,8 @@ func (k Keeps) union(o Keeps) Keeps {
 // IsLess reports whether k can remove a record that before keeps.
 func (k Keeps) IsLess(before Keeps) bool { return k.union(before) != k }
 
-func (k Keeps) hasNoLimit() bool { return k.Age == Unlimited && k.Bytes == Unlimited }
+// HasNoLimit reports whether no record expires.
+func (k Keeps) HasNoLimit() bool { return k.Age == Unlimited && k.Bytes == Unlimited }
 
 type hold struct {
 	keeps Keeps
@@ -85,7 +86,7 @@ func (t *Topic) Effective() Keeps {
 		TombstoneAge: cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited),
 		Compacts:     *cmp.Or(own.Compaction, base.Compaction, new(false)),
 	}
-	deletes := !k.Compacts || !k.hasNoLimit()
+	deletes := !k.Compacts || !k.HasNoLimit()
 	if o.Cleanup != "" {
 		k.Compacts, deletes = strings.Contains(o.Cleanup, "compact"), strings.Contains(o.Cleanup, "delete")
 	}
@@ -153,7 +154,7 @@ func (t *Topic) permitRemovals() {
 	keeps, size, later := t.Keeps(), int64(0), map[string][]*Record{}
 	for _, r := range t.records {
 		if r.fate != gone || r.cleaned { // a rewritten segment can count with its former size
-			size += int64(len(r.Value)) + recordOverhead
+			size += int64(r.Size()) + recordOverhead
 		}
 	}
 	hasGroup := slices.Contains(slices.Collect(maps.Values(t.positions[Group])), true)
@@ -165,7 +166,7 @@ func (t *Topic) permitRemovals() {
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		isPurged := r.Value == "" && age >= keeps.TombstoneAge && !awaited && !r.lasting
+		isPurged := r.Value == "" && ToBytes(r.Key) != nil && age >= keeps.TombstoneAge && !awaited && !r.lasting
 		if keeps.Compacts && isPurged {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {

@@ -100,7 +100,7 @@ func (w *World) newDeps(name string, sockets *memnet.Process, disks ...*Disk) br
 		mounts[d.point] = d.volume.Load().faulty
 	}
 	return broker.Deps{
-		Logger: w.newLogger(name, sockets), Network: sockets, Gossip: sockets.ListenGossip,
+		Logger: w.newLogger(name, sockets), Network: network{sockets, w}, Gossip: sockets.ListenGossip,
 		Disks: mounts, Buckets: w.newOpener(sockets),
 		TrimHeap: func(context.Context, func() uint64) {}, // all brokers share the heap
 	}
@@ -124,6 +124,7 @@ func (b *Broker) start(reportExit func(error)) {
 	go func() {
 		defer close(p.exited)
 		defer cancel()
+		b.labelGoroutines()
 		switch err := b.serve(ctx, p, cfg, deps); {
 		case ctx.Err() != nil || p.sockets.Ended():
 		case errors.Is(err, broker.ErrRemoved):

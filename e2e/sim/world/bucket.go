@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/sim/memnet"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/cloudshape"
@@ -32,7 +33,8 @@ func (w *World) Bucket(name string) *Bucket {
 	defer w.mu.Unlock()
 	path := "/simulated-buckets/" + name
 	if w.buckets[path] == nil {
-		w.buckets[path] = &Bucket{memstore.New(memstore.Config{Latency: bucketLatency}), "dir:" + path}
+		cfg := memstore.Config{Latency: bucketLatency, MinPart: sizes.Get[int64]("bucket.part-bytes", 0)}
+		w.buckets[path] = &Bucket{memstore.New(cfg), "dir:" + path}
 	}
 	return w.buckets[path]
 }

@@ -28,7 +28,12 @@ func (c *Cluster) NewClient(cfg client.Config) (*client.Client, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = c.world.newLogger("client", c.world.clients)
 	}
-	cfg.HTTPClient = c.world.HTTPClient()
+	if cfg.HTTPClient == nil {
+		cfg.HTTPClient = c.world.HTTPClient()
+	}
+	if cfg.Credential == nil && c.cfg.Key != "" {
+		cfg.Credential = client.StaticCredential(c.cfg.Key)
+	}
 	sdk, err := client.New(cfg)
 	if err != nil {
 		return nil, err

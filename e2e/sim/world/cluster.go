@@ -21,6 +21,8 @@ type ClusterConfig struct {
 	Brokers int
 	// Zones are assigned to these brokers in turn. Default: none.
 	Zones []string
+	// Key, if set, is the default credential of SDK clients and commands.
+	Key string
 	// InterceptJob, if not nil, injects panics into the jobs of all brokers.
 	InterceptJob jobs.Interceptor
 	// Configure, if not nil, adjusts the settings of each broker, including those added later.

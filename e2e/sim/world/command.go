@@ -60,6 +60,13 @@ func (c *Cluster) runCommand(ctx context.Context, host *memnet.Host, args []stri
 		Machine:   c.world.newDeps("command", sockets, disks...),
 	})
 	servers := strings.Join(c.listAddresses("http://", apiPort), ",")
+	if c.cfg.Key != "" {
+		path := filepath.Join(c.world.t.TempDir(), "key")
+		if err := os.WriteFile(path, []byte(c.cfg.Key), 0o600); err != nil {
+			return Result{Stderr: err.Error(), ExitCode: 1}
+		}
+		args = append([]string{"--key-file", path}, args...)
+	}
 	code := cli.Run(ctx, root, append([]string{"--server", servers}, args...))
 	return Result{stdout.String(), stderr.String(), code}
 }

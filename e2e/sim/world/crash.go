@@ -1,6 +1,7 @@
 package world
 
 import (
+	"slices"
 	"sync"
 	"time"
 
@@ -81,6 +82,9 @@ func (w *World) crashDisks(brokers []*Broker, clone func(*memfs.FS) *memfs.FS) {
 	w.power.Unlock()
 	for d, image := range images {
 		d.mount(image)
+	}
+	if h := w.hold; h != nil && slices.Contains(brokers, h.Broker) {
+		h.Release()
 	}
 	var stops sync.WaitGroup
 	for _, b := range brokers {

@@ -164,6 +164,13 @@ func (d *Disk) SetFull(full bool) {
 	d.check(d.volume.Load().setFull(full))
 }
 
+// FillUntil takes all but some bytes of the free space, until SetFull or a crash.
+func (d *Disk) FillUntil(left int64) {
+	v := d.volume.Load()
+	free, _, err := v.files.Space(".")
+	d.check(errors.Join(err, v.allocate(ballastFile, int64(free)-left)))
+}
+
 func (v *volume) setFull(full bool) error {
 	if err := v.files.Remove(ballastFile); err != nil && !vfs.IsNotExist(err) {
 		return err

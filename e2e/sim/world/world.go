@@ -5,8 +5,8 @@
 // They are safe for concurrent use, except that calls which start or stop the same broker, or add a
 // broker to a cluster, must not overlap.
 //
-// A bubble has one clock, so there are no paused processes or skewed clocks. Slow disks and exact
-// repetition need the toolchain of e2e/sim/exactgo.
+// A bubble has one clock, so there are no paused processes or skewed clocks. Slow disks, holds and
+// exact repetition need the toolchain of e2e/sim/exactgo.
 package world
 
 import (
@@ -18,6 +18,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/cryptotest"
 	"testing/synctest"
@@ -47,6 +48,9 @@ type World struct {
 	// show the same moment.
 	power sync.RWMutex
 	rng   *rand.Rand // guarded by power
+
+	hold     *Hold         // the latest
+	silenced atomic.Uint64 // a Raft group
 
 	mu       sync.Mutex
 	brokers  []*Broker

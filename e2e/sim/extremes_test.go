@@ -1,0 +1,182 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// The limits of a record (reference/limits.md).
+const maxRecordBytes, maxKeyBytes = 1 << 20, 64 << 10
+
+// produceEmpty writes null and empty keys and values.
+func (r *run) produceEmpty(s step) string {
+	t, route := r.model.Topic(s[1]), model.Native
+	if s[3] == "kafka" {
+		route = model.Murmur2
+	}
+	records := []*model.Record{
+		t.Write("", r.newValue(), route), t.Write("", model.Empty, route), t.Write("", "", route),
+		t.Write(model.Empty, r.newValue(), route), t.Write(s[2], model.Empty, route),
+	}
+	r.sendBy(s[3], t, records...)
+	r.lookUp(t, model.Empty)
+	return ""
+}
+
+func (r *run) sendBy(way string, t *model.Topic, records ...*model.Record) {
+	switch way {
+	case "native":
+		r.send(t, records...)
+	case "kafka":
+		r.sendWithKafka(t, records...)
+	case "transact":
+		t.Transactional = true
+		r.must(r.client.Transact(r.newContext(), client.Write{Topic: t.Name, Records: toNative(records...)}))
+	}
+}
+
+// createOwn creates a topic for one step, with a policy that adds some settings to keeping all
+// records.
+func (r *run) createOwn(partitions int, settings *v1.PolicySettings) (_ *model.Topic, remove func()) {
+	name := r.uniqueName("own")
+	proto.Merge(settings, initialPolicies["forever"])
+	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: name})
+	t := r.create(model.Topic{Name: name, Policy: name, Partitions: partitions})
+	return t, func() {
+		r.must(r.delete(name))
+		r.model.Delete(name)
+		_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: true})
+		r.must(ignoreNotFound(err))
+	}
+}
+
+// produceMaximal writes the largest key and the largest record. One more byte must be refused.
+func (r *run) produceMaximal(s step) string {
+	t, remove := r.createOwn(1, &v1.PolicySettings{Tiering: new(false)})
+	defer remove()
+	largest := t.Write("k0", r.newValue(), model.Native)
+	largest.Value += strings.Repeat(".", maxRecordBytes-largest.Size())
+	r.sendBy(s[1], t, largest, t.Write(strings.Repeat("k", maxKeyBytes), r.newValue(), model.Native))
+	beyond := t.Stage("k0", r.newValue(), model.Native)
+	beyond.Value += strings.Repeat(".", maxRecordBytes+1-beyond.Size())
+	writes := []*v1.TopicWrite{{Topic: t.Name, Records: toMessages(beyond)}}
+	_, err := try(r, r.client.Transactions().Transact, &v1.TransactRequest{Writes: writes})
+	if err == nil || client.AsError("", err).Reason != v1.Reason_LIMIT_EXCEEDED {
+		r.violate("limit", "the write of a record of %d bytes has returned %v", beyond.Size(), err)
+	}
+	r.consume(t)
+	r.lookUp(t, "k0")
+	r.compare(t, r.readWithKafka(t))
+	return ""
+}
+
+// floodLanes sends more transactions to a blocked topic than can be published at a time. Those of
+// another topic must still commit.
+func (r *run) floodLanes(s step) string {
+	lanes := r.limits["transaction.lanes"]
+	if lanes == 0 {
+		return "there are too many lanes"
+	}
+	r.heal(nil)
+	blocked, remove := r.createOwn(0,
+		&v1.PolicySettings{ReplicationFactor: new(int32(1)), MinReplicas: new(int32(1)), Tiering: new(false)})
+	defer remove()
+	r.sendBy("transact", blocked, r.newRecords(blocked, "k0", 1, model.Native)...)
+	r.world.Kill(r.listReplicas(blocked)...)
+	r.transact(step{"", s[1], s[1], "k0", "1", "value"}) // the other ranges have failed over
+	req := &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: blocked.Name, Records: []*v1.Record{{}}}}}
+	for range 4 {
+		ctx, cancel := context.WithTimeout(r.t.Context(), 2*time.Second)
+		var callers sync.WaitGroup
+		for range lanes / 2 {
+			callers.Go(func() { _, _ = r.client.Transactions().Transact(ctx, req) }) // they time out or are refused
+			// The margin for simultaneous commits is larger than the reduced number of lanes.
+			r.world.Sleep(20 * time.Millisecond)
+		}
+		callers.Wait()
+		cancel()
+	}
+	return r.transact(step{"", s[1], s[1], "k0", "4", "value"})
+}
+
+// fillDisks leaves six reserves free on each disk, and commits a transaction of some half reserves.
+// Unless it is refused, it must finish.
+func (r *run) fillDisks(s step) string {
+	reserve := r.limits["disk-reserve"]
+	if reserve == 0 {
+		return "the disks are too large"
+	}
+	r.heal(nil)
+	r.awaitRedundancy()
+	t, remove := r.createOwn(0, &v1.PolicySettings{Tiering: new(false)})
+	r.sendBy("transact", t, r.newRecords(t, "k0", 1, model.Native)...)
+	for _, b := range r.cluster.Running() {
+		b.Data.FillUntil(int64(6 * reserve))
+	}
+	r.world.Sleep(5 * time.Second) // for the reports of the disks
+	var records []*model.Record
+	for range 2 * number(s[1]) {
+		records = append(records, t.Write("k0", r.newValue()+strings.Repeat(".", reserve/4), model.Native))
+	}
+	// The client repeats a refused transaction until its delivery timeout.
+	sdk := r.newClientOf(adminUser, client.Config{Compression: "none", DeliveryTimeout: requestTimeout})
+	defer sdk.Close(r.newContext())
+	err := sdk.Transact(r.newContext(), client.Write{Topic: t.Name, Records: toNative(records...)})
+	if err != nil && client.AsError("", err).Reason == v1.Reason_DISK_FULL {
+		fmt.Print(" (refused)")
+		for _, record := range records {
+			t.Refuse(record)
+		}
+	} else {
+		r.must(err)
+	}
+	r.consume(t)
+	remove()
+	r.heal(nil)
+	r.world.Sleep(5 * time.Second)
+	return ""
+}
+
+// exceedSizeLimit gives a topic of equal segments a limit that only some of them fit. Exactly the
+// oldest ones must expire. The model knows no segments, so it cannot check this.
+func (r *run) exceedSizeLimit(s step) string {
+	const segments, valueBytes = 8, 32 << 10
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{})
+	defer remove()
+	var ids []int
+	for range segments {
+		record := t.Write(pick(r.rng, keys), r.newValue()+strings.Repeat(".", valueBytes), model.Native)
+		r.send(t, record)
+		r.command(bucketTime, []string{"tiering", "flush", t.Name})
+		ids = append(ids, record.ID)
+	}
+	kept := number(s[2])
+	limit := &v1.PolicySettings{RetentionMaxBytes: parseBytes(fmt.Sprint(kept*valueBytes + valueBytes/2))}
+	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: t.Policy, Settings: limit})
+	var left []int
+	r.await("the expiry of the oldest segments", func(context.Context) error {
+		left = nil
+		for _, seen := range r.listSeen(t, client.ConsumeConfig{}) {
+			left = append(left, seen.ID)
+		}
+		if len(left) > kept {
+			return errNotYet
+		}
+		return nil
+	})
+	if slices.Sort(left); !slices.Equal(left, ids[segments-kept:]) {
+		r.violate("retention", "a limit of %d segments has left the records %v of %v", kept, left, ids)
+	}
+	return ""
+}

@@ -1,0 +1,28 @@
+package model
+
+import "slices"
+
+// Stage returns a record that no reader may see until it is passed to Send.
+func (t *Topic) Stage(key, value string, route Route) *Record {
+	r := t.Write(key, value, route)
+	t.Refuse(r)
+	return r
+}
+
+// Send adds a staged record whose write or commit is in progress. Readers may or may not see it
+// until Acknowledge. Nobody else may write its key meanwhile.
+func (t *Topic) Send(r *Record) {
+	r.written, r.pending = t.cluster.now(), true
+	t.records = append(t.records, r)
+}
+
+// Acknowledge requires that the readers that start from now on see the record.
+func (r *Record) Acknowledge() { r.pending = false }
+
+// isPending reports whether a write of a key is in progress.
+func (t *Topic) isPending(key string) bool {
+	return slices.ContainsFunc(t.records, func(r *Record) bool { return r.pending && r.Key == key })
+}
+
+// Mark returns a value for Read.Through that stands for all records so far.
+func (c *Cluster) Mark() int { return c.written }
