@@ -54,6 +54,7 @@ var pureImports = map[string]bool{
 	"github.com/google/btree":          true,
 	"google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
+	"github.com/malachilog/malachi/internal/sizes":                 true, // constant, except in test binaries
 	"github.com/malachilog/malachi/services/controlplane/metadata": true,
 	"github.com/malachilog/malachi/services/access":                true,
 	"github.com/malachilog/malachi/services/placement":             true,
