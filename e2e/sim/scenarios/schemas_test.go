@@ -343,9 +343,22 @@ func TestUploadedRecordsDecodeAfterARestore(t *testing.T) {
 	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createTopic(topic, 1, "")
 		var ids []int32
+		// A flush writes the schemas too, so the first upload runs without one while they fail.
+		f.Cluster.Bucket.Inject(
+			memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put, Prefix: f.Client.Cluster() + "/s1/"})
 		for i := range 8 {
 			ids = append(ids, f.register(valueSubject, orderSchema(fmt.Sprint("version ", i))))
 			f.writeBytes(order(ids[i], i))
+			if i == 0 {
+				f.roll()
+				f.Sleep(20 * time.Second)
+				objects, err := f.Cluster.Bucket.Objects(f.ctx)
+				f.must(err)
+				if strings.Contains(fmt.Sprint(objects), ".seg:") {
+					f.t.Fatal("a segment is in the bucket before its schema")
+				}
+				f.Cluster.Bucket.Heal()
+			}
 			f.flush()
 			objects, err := f.Cluster.Bucket.Objects(f.ctx)
 			f.must(err)
