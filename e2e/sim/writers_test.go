@@ -260,7 +260,7 @@ func (r *run) prepareTransaction(w *writer, all []write) (send func()) {
 		named, err := w.sdk.OpenProducer(r.newContext(), w.name+"-native")
 		r.must(err)
 		if w.named != nil && named.Sequence() != w.named.Sequence() {
-			r.violate("sequence", "%s has committed %d, but is told %d", w.name, w.named.Sequence(), named.Sequence())
+			r.violate("sequence", "%s has committed %d, but reads %d", w.name, w.named.Sequence(), named.Sequence())
 		}
 		w.named = named
 	}
