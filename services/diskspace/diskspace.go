@@ -130,7 +130,7 @@ func (s *Service) Run(ctx context.Context) {
 		}
 		reviewed = time.Now()
 		s.reviewUploads()
-		if report.Lacks(space.Staged) {
+		if report.MayRefuseStaging() {
 			s.sealFinishedStaging()
 		}
 		refused = s.logRefused(ctx, refused)

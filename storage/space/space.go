@@ -6,7 +6,7 @@
 //
 //  1. Below one and a half reserves, those to topics that fill the disk while their uploads are
 //     stalled. If the bucket only has a backlog, that begins at one and a quarter reserves.
-//  2. Below one reserve, the staging of transactions.
+//  2. Below one reserve, or twice the size of a batch, the staging of transactions.
 //  3. Below half a reserve, all plain writes and repairs, if any bytes are promised.
 //
 // Publications are never refused. The store refuses every write when only the reserve is free.
@@ -96,6 +96,11 @@ func (r *Report) KeptFromRepairs() int64 {
 		return 0
 	}
 	return r.Reserve + r.Promised + r.Reserve/2
+}
+
+// MayRefuseStaging reports whether the disk has no room to stage a batch of the largest size.
+func (r *Report) MayRefuseStaging() bool {
+	return r.Lacks(Staged) || r.isTooSmallToStage(storage.MaxBatchBytes)
 }
 
 // isTooSmallToStage reports whether a batch does not fit twice. Lacks covers that unless the

@@ -139,6 +139,21 @@ func TestStagedBatchMustFitTwice(t *testing.T) {
 	}
 }
 
+func TestReportPredictsEveryRefusalOfStaging(t *testing.T) {
+	const largest = storage.MaxBatchBytes
+	for _, kept := range []int64{largest / 2, 4 * largest} {
+		for room := int64(0); room <= 5*largest; room += largest / 2 {
+			var l Ledger
+			r := Report{Free: kept + room, Reserve: kept}
+			l.Observe(0, r)
+			err := l.Admit(Write{Kind: Staged, Bytes: largest, Replicas: brokers[:1], Quorum: 1})
+			if r.MayRefuseStaging() != (err != nil) {
+				t.Errorf("%+v does not predict %v", r, err)
+			}
+		}
+	}
+}
+
 func TestRefusalOfAnotherBrokerLastsAsLongAsItsReport(t *testing.T) {
 	var l Ledger
 	w := Write{Kind: Plain, Topic: busy}
