@@ -68,6 +68,7 @@ func (noQuorum) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 // noTransactions is noQuorum for the records of transactions.
 type noTransactions struct{ transaction.Env }
 
+func (noTransactions) Now() storage.Time               { return 0 }
 func (noTransactions) CachedTable() *transaction.Table { return nil }
 func (noTransactions) ReadTable(context.Context) (*transaction.Table, error) {
 	return nil, storage.ErrUnavailable

@@ -48,6 +48,7 @@ type Coordinator struct {
 func (c Coordinator) change(ctx context.Context, id string, step func(Record) (Record, error)) (Record, error) {
 	table, fresh := c.CachedTable(), false
 	var serial *uint64
+	wait := laneWait{began: c.Now()}
 	for conflicts := 0; ; {
 		seen := table.Find(id)
 		next, err := step(seen)
@@ -57,8 +58,9 @@ func (c Coordinator) change(ctx context.Context, id string, step func(Record) (R
 		case err == nil:
 			next.ID, next.Stamp, next.Time = id, c.Random()|1, c.Now()
 			if err = c.Put(ctx, seen.Stamp, next); !errors.Is(err, ErrOvertaken) && !errors.Is(err, ErrNoLane) {
-				return next, err
+				return next, wait.explain(ctx, err, c.Now())
 			}
+			wait.refusal, wait.refused = err, c.Now()
 			if serial = &seen.Serial; conflicts > 0 && c.Pause(ctx, conflicts-1) != nil {
 				return seen, fmt.Errorf("%s: %w", storage.Text(err), ErrBusy)
 			}
@@ -66,10 +68,10 @@ func (c Coordinator) change(ctx context.Context, id string, step func(Record) (R
 		case fresh && errors.Is(err, errUnchanged):
 			return seen, nil
 		case fresh:
-			return seen, err
+			return seen, wait.explain(ctx, err, c.Now())
 		}
 		if table, err = c.ReadTable(ctx); err != nil {
-			return seen, err
+			return seen, wait.explain(ctx, err, c.Now())
 		}
 		fresh = true
 	}

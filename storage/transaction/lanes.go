@@ -1,6 +1,8 @@
 package transaction
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -116,3 +118,34 @@ func (t *Table) CheckLaneShare(r *Record) error {
 	}
 	return nil
 }
+
+// laneWait has the start of a change, and its last refusal.
+type laneWait struct {
+	began, refused storage.Time
+	refusal        error
+}
+
+// explain rewords the error of a step that the end of ctx has interrupted, if the change spent most
+// of its time waiting for a lane. The step would blame the metadata quorum, however little time was
+// left for it.
+func (w laneWait) explain(ctx context.Context, err error, now storage.Time) error {
+	interrupted := err != nil && errors.Is(err, ctx.Err())
+	if !interrupted || !errors.Is(w.refusal, ErrNoLane) || now-w.refused > w.refused-w.began {
+		return err
+	}
+	text := "the commit timed out while waiting for earlier ones: " + w.refusal.Error()
+	if errors.Is(err, storage.ErrOutcomeUnknown) {
+		text += ": " + storage.ErrOutcomeUnknown.Error()
+	}
+	return &rewordedError{text, err}
+}
+
+// rewordedError replaces the message of its cause, which still decides the code.
+type rewordedError struct {
+	text  string
+	cause error
+}
+
+func (e *rewordedError) Error() string { return e.text }
+
+func (e *rewordedError) Unwrap() error { return e.cause }

@@ -1,7 +1,10 @@
 package transaction
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -106,5 +109,58 @@ func TestChangelogBarrierSelectsRecordsRoutedByKey(t *testing.T) {
 	inv.Covers(t, "INV-X6")
 	if !OnChangelog(storage.TopicUID{}, 3)(newCommit("native", "changelog")) {
 		t.Error("the barrier does not wait for a commit that can reach any partition")
+	}
+}
+
+// crowdedShard refuses a commit its lane after ten units of time. Then one of its methods fails.
+type crowdedShard struct {
+	*shard
+	failing string
+	fail    func() error
+}
+
+func (s crowdedShard) call(method string) error {
+	if s.now > 0 && method == s.failing {
+		return s.fail()
+	}
+	return nil
+}
+
+func (s crowdedShard) ReadTable(context.Context) (*Table, error) { return s.table, s.call("ReadTable") }
+
+func (s crowdedShard) ReadEnd(context.Context, int32) (Span, error) { return Span{}, s.call("ReadEnd") }
+
+func (s crowdedShard) Put(context.Context, uint64, Record) error {
+	if err := s.call("Put"); err != nil {
+		return err
+	}
+	s.now += 10
+	return ErrNoLane
+}
+
+func TestCommitThatTimesOutWithoutALaneNamesThatCause(t *testing.T) {
+	for method, kind := range map[string]error{
+		"ReadTable": storage.ErrUnavailable, "ReadEnd": storage.ErrUnavailable, "Put": storage.ErrOutcomeUnknown,
+	} {
+		for took, blamesLanes := range map[storage.Time]bool{1: true, 100: false} {
+			s, c := newShard()
+			who := initID(t, c, "a", Identity{})
+			begin(t, c, "a", who)
+			ctx, cancel := context.WithCancel(t.Context())
+			c.Env = crowdedShard{s, method, func() error {
+				s.now += took
+				cancel()
+				return fmt.Errorf("%w: no quorum: %w", kind, ctx.Err())
+			}}
+			_, err := c.End(ctx, "a", who, true, false)
+			expect(t, method, err, kind)
+			if errors.Is(err, storage.ErrOverloaded) || errors.Is(err, ErrBusy) {
+				t.Errorf("%s: %q has another code", method, err)
+			}
+			if text := err.Error(); strings.Contains(text, ErrNoLane.Error()) != blamesLanes ||
+				strings.Contains(text, "no quorum") == blamesLanes {
+				t.Errorf("%s took %d: got %q", method, took, text)
+			}
+		}
 	}
 }
