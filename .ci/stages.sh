@@ -36,8 +36,9 @@ fetch_history() { [ "$(git rev-parse --is-shallow-repository)" = false ] || git 
 # Trades memory for less garbage collection in the compiler and the linters.
 compile() { GOGC=800 GOMEMLIMIT=4GiB "$@"; }
 
-# Uses only the CPU time that tests leave, so that their brokers do not miss heartbeats.
-in_background() { compile nice -n 19 "$@"; }
+# Uses mostly the CPU time that tests leave, so that their brokers do not miss heartbeats. The
+# stage "sim" has a still lower priority, because no other stage waits for it.
+in_background() { compile nice -n 10 "$@"; }
 
 # The stages of the merge gate.
 
