@@ -87,7 +87,12 @@ GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --
 GO_TEST += $(if $(ALL),$(if $(findstring -timeout,$(TEST_FLAGS)),,-timeout 40m))
 # Most tests wait for elections and timeouts, so more run at once than there are cores.
 PARALLEL := -p 4 -parallel 4
-RACE_ENV := CGO_ENABLED=1 GORACE=atexit_sleep_ms=0
+# By default, the race detector maps new shadow memory for each large allocation. The page faults
+# that follow cost more than clearing the old memory.
+RACE_ENV := CGO_ENABLED=1 GORACE='atexit_sleep_ms=0 clear_shadow_mmap_threshold=67108864'
+# Most tests have small heaps, and would spend a quarter of their time collecting garbage.
+# internal/testhost hides these variables from the brokers that tests start.
+GC_ENV := GOGC=400 GOMEMLIMIT=3GiB
 
 # Prints the packages of the end-to-end tests or, with -v, all others.
 list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|conformance|drill|kafka|kill|oidc|ops|schemas|sdk|sim|stack|upgrade))')
@@ -98,16 +103,19 @@ e2e: PKGS = $(call list_e2e)
 test: ## run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
 e2e: ## run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
 test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
-	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2) \
+	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV),$(GC_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2) \
 	  $(if $(ALL),,-short) $(PKGS)
 
 # Each package has its own command, so that a new long test does not discard the results of others.
-# The slowest packages start first.
+# So does each test of e2e/kafka, whose programs are slow. Those run one at a time, and -o lets them
+# share one binary. The slowest packages start first.
 .PHONY: test-long
 test-long: .tools/gotestsum precompile ## run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch, ONLY=./dir one package
 	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | $(if $(ONLY),grep -F '$(ONLY) ' |) \
 	  awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
-	  $(WITH_TOOLS) $(WITH_BROKER) xargs -r -L 1 -P 4 sh -c '$(GO_TEST) -timeout 40m -parallel 4 "$$@"' sh
+	  sed '/^..e2e.kafka /s/|/)$$ -run=^(/g' | \
+	  $(WITH_TOOLS) $(WITH_BROKER) $(GC_ENV) xargs -r -L 1 -P 4 sh -c 'status=0; for tests; do \
+	    $(GO_TEST) -timeout 40m -parallel 4 $${2:+-o .cache/tests/} "$$0" "$$tests" || status=1; done; exit $$status'
 
 .PHONY: long-packages
 long-packages:
@@ -246,7 +254,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 
 .PHONY: invariants
 invariants: ## list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
-	$(WITH_TOOLS) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)' -deadline $(or $(DEADLINE),0)
+	$(WITH_TOOLS) $(GC_ENV) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)' -deadline $(or $(DEADLINE),0)
 
 .PHONY: mutation-patches
 mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat

@@ -131,6 +131,29 @@ func TestStaleTestResultCannotPass(t *testing.T) {
 	r.CheckCache("make -o .tools/gotestsum test GO_TEST='go test -vet=off' PKGS=./user", "(cached)")
 }
 
+func TestEachKafkaProgramHasItsOwnResult(t *testing.T) {
+	r := newChecks(t)
+	r.Append("e2e/inv/invcheck/long.go", `package main; import "fmt"
+		func init() { fmt.Println("./e2e/kafka -run=^(TestA|TestB|TestC)$") }`)
+	r.Append("e2e/kafka/a_test.go", `package kafka; import "testing"; const broken = "TestA"
+		func run(t *testing.T) { if t.Name() == broken { t.Fail() } }
+		func TestA(t *testing.T) { run(t) }; func TestB(t *testing.T) { run(t) }; func TestC(t *testing.T) { run(t) }`)
+	for _, step := range []struct {
+		change, failed string
+		cached         int
+	}{
+		{"true", "TestA", 0},
+		{"true", "TestA", 2},
+		{"sed -i.orig 1s/TestA/TestB/ e2e/kafka/a_test.go", "TestB", 0},
+	} {
+		out, err := r.Run(step.change + " && make -o .tools/gotestsum test-long ONLY= GO_TEST='go test -vet=off'")
+		failed := strings.Join(findAll(`--- FAIL: (\w+)`, out), " ")
+		if err == nil || failed != step.failed || strings.Count(out, "(cached)") != step.cached {
+			t.Fatalf("want %+v: %v\n%s", step, err, out)
+		}
+	}
+}
+
 func TestHuntKeepsASeedUntilItPasses(t *testing.T) {
 	r := newFakeChecks(t)
 	// The first seed fails until the fault is fixed.

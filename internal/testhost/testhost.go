@@ -22,6 +22,15 @@ const ElectionTimeout = time.Second
 // election whenever it starts.
 const SoloElectionTimeout = 300 * time.Millisecond
 
+// The Makefile tunes the garbage collector of test processes, whose runtime has read the variables
+// by now. Brokers must not inherit them, because tests check the memory use of the defaults.
+func init() {
+	if testing.Testing() {
+		_ = os.Unsetenv("GOGC") // never fails on Unix
+		_ = os.Unsetenv("GOMEMLIMIT")
+	}
+}
+
 // sharedDir creates and returns a directory that is the same for all test processes of this user.
 func sharedDir(t testing.TB, name string) string {
 	t.Helper()

@@ -161,7 +161,7 @@ func (r *runner) checkMutation(m mutation) (why string, err error) {
 	bin, err := runOnce(r, m.pkg, func() (string, error) {
 		bin := filepath.Join(r.dir, strings.ReplaceAll(strings.Trim(m.pkg, "./"), "/", "_")+".test")
 		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", bin, m.pkg)
-		build.Env = append(os.Environ(), r.flags, "GOGC=400")
+		build.Env = append(os.Environ(), r.flags)
 		if out, err := build.CombinedOutput(); err != nil {
 			return "", fmt.Errorf("build tests of %s: %w\n%s", m.pkg, err, out)
 		}
