@@ -38,7 +38,7 @@ func (r *run) startCall(owner, conflicts string, work, finish func()) *activity 
 		finish()
 	}}
 	r.activities = append(r.activities, a)
-	r.world.Sleep(time.Duration(r.rng.Int64N(int64(10 * time.Millisecond)))) // the next step meets any phase of it
+	r.sleepUpTo(10 * time.Millisecond) // the next step meets any phase of it
 	return a
 }
 

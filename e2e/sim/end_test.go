@@ -33,19 +33,18 @@ func (r *run) checkEnd() {
 		t.CompleteTrims()
 		r.awaitRewrites(t)
 		r.checkTopic(t)
-		if all := (step{"", t.Name, "all"}); t.Name != "busy" {
-			r.resumeCursor(all)
-			r.consumeInGroup(all)
-			if isPartitioned(t) {
-				r.catchUpKafkaGroup(t)
-			}
+		if t.Name != "busy" {
+			r.checkPositions(t)
 		}
+	}
+	if r.isOneIn(2) {
+		r.adopt(nil)
 	}
 	r.checkCompaction()
 	r.checkExpiry()
 	r.checkBackups()
 	r.checkSchemas()
-	r.checkEvolved()
+	r.checkFinalSubjects()
 	r.checkSources()
 	r.checkLogs()
 	for _, reader := range slices.Sorted(maps.Keys(r.checked)) {
@@ -129,7 +128,7 @@ func (r *run) checkCompaction() {
 		if !t.Keeps().Compacts || r.isHeld(t) {
 			continue
 		}
-		r.command(bucketTime, []string{"tiering", "flush", t.Name})
+		r.flushTopic(t)
 		call(r, r.client.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: t.Name})
 		r.awaitRewrites(t)
 		t.CompletePass()

@@ -3,12 +3,9 @@ package sim
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
@@ -42,21 +39,6 @@ func (r *run) sendBy(way string, t *model.Topic, records ...*model.Record) {
 	case "transact":
 		t.Transactional = true
 		r.must(r.client.Transact(r.newContext(), client.Write{Topic: t.Name, Records: toNative(records...)}))
-	}
-}
-
-// createOwn creates a topic for one step, with a policy that adds some settings to keeping all
-// records.
-func (r *run) createOwn(partitions int, settings *v1.PolicySettings) (_ *model.Topic, remove func()) {
-	name := r.uniqueName("own")
-	proto.Merge(settings, initialPolicies["forever"])
-	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: name})
-	t := r.create(model.Topic{Name: name, Policy: name, Partitions: partitions})
-	return t, func() {
-		r.must(r.delete(name))
-		r.model.Delete(name)
-		_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: true})
-		r.must(ignoreNotFound(err))
 	}
 }
 
@@ -144,39 +126,5 @@ func (r *run) fillDisks(s step) string {
 	remove()
 	r.heal(nil)
 	r.world.Sleep(5 * time.Second)
-	return ""
-}
-
-// exceedSizeLimit gives a topic of equal segments a limit that only some of them fit. Exactly the
-// oldest ones must expire. The model knows no segments, so it cannot check this.
-func (r *run) exceedSizeLimit(s step) string {
-	const segments, valueBytes = 8, 32 << 10
-	r.heal(nil)
-	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{})
-	defer remove()
-	var ids []int
-	for range segments {
-		record := t.Write(pick(r.rng, keys), r.newValue()+strings.Repeat(".", valueBytes), model.Native)
-		r.send(t, record)
-		r.command(bucketTime, []string{"tiering", "flush", t.Name})
-		ids = append(ids, record.ID)
-	}
-	kept := number(s[2])
-	limit := &v1.PolicySettings{RetentionMaxBytes: parseBytes(fmt.Sprint(kept*valueBytes + valueBytes/2))}
-	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: t.Policy, Settings: limit})
-	var left []int
-	r.await("the expiry of the oldest segments", func(context.Context) error {
-		left = nil
-		for _, seen := range r.listSeen(t, client.ConsumeConfig{}) {
-			left = append(left, seen.ID)
-		}
-		if len(left) > kept {
-			return errNotYet
-		}
-		return nil
-	})
-	if slices.Sort(left); !slices.Equal(left, ids[segments-kept:]) {
-		r.violate("retention", "a limit of %d segments has left the records %v of %v", kept, left, ids)
-	}
 	return ""
 }

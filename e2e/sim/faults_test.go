@@ -1,13 +1,10 @@
 package sim
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/client"
@@ -173,6 +170,9 @@ func (r *run) failOver(s step) string {
 	r.world.Net.Reset(primary.Host) // what it has sent does not arrive later
 	if victim := map[string]*world.Broker{"primary": primary, "follower": ahead}[s[3]]; victim != nil {
 		r.world.PowerLoss(victim)
+	} else if s[3] == "isolated" { // the primary can learn of the seal while it has unacknowledged writes
+		r.startRoll(t)
+		r.sleepUpTo(6 * time.Second)
 	}
 	r.world.Net.Heal()
 	return ""
@@ -225,18 +225,7 @@ func (r *run) corruptReplica(s step) string {
 	r.flush(nil)
 	disk := r.pickBroker(s[1]).Data
 	r.expectedErrors = append(r.expectedErrors, "replica is damaged")
-	for path, data := range disk.Files() {
-		at := bytes.Index(data, []byte(model.IDHeader))
-		// A file that a recovery has set aside is not a replica.
-		if !strings.HasSuffix(path, ".seg") || !strings.Contains(path, "segments/") || at < 0 {
-			continue
-		}
-		if f, err := disk.FS().OpenWrite(path[strings.Index(path, "segments/"):]); err == nil { // or it was evicted
-			_, err = f.WriteAt([]byte("?"), int64(at))
-			r.must(errors.Join(err, f.Sync(), f.Close()))
-			r.corrupted = true
-		}
-	}
+	r.corrupted = r.corruptText(disk, model.IDHeader)
 	if !r.corrupted {
 		return "the broker has no records"
 	}

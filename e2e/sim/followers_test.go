@@ -69,6 +69,7 @@ func (r *run) follow(s step) string {
 		}
 	}
 	r.finishOwn(kind)
+	checkGone := t.WatchGone()
 	ctx, stop := context.WithCancel(r.t.Context())
 	f := &follower{topic: t.Name, name: r.uniqueName(followerPrefix), ctx: ctx}
 	f.sdk = r.newClientOf("bob", client.Config{Zone: r.pickZone()})
@@ -88,7 +89,9 @@ func (r *run) follow(s step) string {
 		r.awaitFollower(t, read)
 		stop()
 		f.members.Wait()
-		r.compare(t, read())
+		all := read()
+		r.compare(t, all)
+		r.must(checkGone(all))
 		r.must(f.sdk.Close(r.newContext()))
 		r.must(r.delete(f.name))
 		req := &v1.DeleteGroupRequest{Topic: t.Name, Group: f.name, Force: true}

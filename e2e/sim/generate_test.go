@@ -59,7 +59,7 @@ var themes = map[string]theme{
 		adopt, misdirect`},
 	"recoveries": {"t0 t1 t2", `produce, produce, kafka-produce, kafka-group, group, resume, recreate, split, erase,
 		split-shard, recover, recover-several, recover-several, recover-several, recover-early`},
-	"schemas": {"t0 t1 t2", `schema, schema, schema, validate, validate, evolve, evolve, evolve, evolve,
+	"schemas": {"t0 t1 t2", `schema, schema, schema, validate, validate, evolve, evolve, evolve, subjects,
 		check, split-shard, split-shard, cancel-split, restore,
 		restore TARGET unflushed, recover, recover-several, move-bucket, sweep, power-loss, kill, cut, bucket`},
 	"objects": {"t0 t1 t2", `produce, produce-large, produce-large, size-limit POLICY 196608 CONSENT, evict, flush,
@@ -87,6 +87,7 @@ var motifs = map[string][]string{
 	"restores": {
 		`kafka-produce, kafka-group, group TOPIC 2, kafka-produce, restore, kafka-produce, kafka-group, group`,
 		`produce, split, produce, group TOPIC 2, compact, restore, produce, group TOPIC 2, restore`,
+		`produce t1 KEY 8, compact t1, check-rewritten t1, restore, produce t1 KEY 1, adopt, day, check t1`,
 	},
 	"transactions": {`flood-lanes`, `fill-disks`},
 	"retries": {

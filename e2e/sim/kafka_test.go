@@ -89,6 +89,10 @@ func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) e
 	versions := beforeKIP890()
 	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 9) // the last that takes a topic's name
 	versions.SetMaxKeyVersion(kmsg.OffsetFetch.Int16(), 7)  // the last for a single group
+	return requestWith(r, versions, req, codes)
+}
+
+func requestWith[R kmsg.Response](r *run, versions *kversion.Versions, req kmsg.Request, codes func(R) []int16) error {
 	// One client makes all attempts, so that it moves on from a seed broker that is down.
 	k := r.newKafka(kgo.MaxVersions(versions))
 	defer k.Close()

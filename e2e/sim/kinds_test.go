@@ -32,6 +32,7 @@ var choiceNames = strings.NewReplacer(
 	"TOPIC", "t0|t1|t2", "ANY", "t0|t1|t2|busy", "PARTITIONED", "t0|t1|t2|t2|t2|t2", "KEY", "k0|k1|k2|k3",
 	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|unconfirmed", "BROKER", "1|2|3|4|5|6",
 	"WRITER", "alice|bob", "WAY", "native|kafka|transact", "DURATION", "2s|8s|8s|35s",
+	"LAYOUT", "0|0|0|1|2|3|5",
 	"POINT", "0|1|2|3|4|5|6|7|8|9|10|11|12|13|14|15|16|17|18|19|20|21|22|23",
 	"TARGET", "empty|used|same-policies|source-bucket|unbound|used-names|compacting|expiring",
 )
@@ -63,7 +64,6 @@ var kinds = []kind{
 	{"fill-disks 1|3|6", 1, (*run).fillDisks, ""},
 
 	{"send WRITER TOPIC sdk|http|kafka|transact|conditional replies|lost", 16, (*run).startWrite, ""},
-	{"replay none|seal|seal+seal|crash|seal+crash|grow|grow+crash", 0, (*run).replay, ""},
 	{"stage WRITER TOPIC", 4, (*run).stage, ""},
 	{"end WRITER commit|commit|abort replies|replies|lost", 4, (*run).end, ""},
 	{"follow TOPIC consumer|group|kafka|pipeline", 8, (*run).follow, ""},
@@ -74,6 +74,20 @@ var kinds = []kind{
 	{"release", 3, (*run).release, ""},
 	{"trespass TOPIC produce|transact|read|fence|kafka", 2, (*run).trespass, "PutUser kafka/SASLAuthenticate"},
 
+	{"replay LAYOUT faults|crash|moves", 4, (*run).replay, ""},
+	{"conditions LAYOUT", 3, (*run).chainConditions, ""},
+	{"count-copies 1|2|3|3|3|5|5 quorum|quorum|all", 3, (*run).countCopies, ""},
+	{"replace-producer classic|kip890 LAYOUT", 3, (*run).replaceProducer, ""},
+	{"replace-member LAYOUT handler|staging|commit|position", 3, (*run).replaceMember, ""},
+	{"table LAYOUT hashed|named 10s|10s|off", 4, (*run).maintainTable, ""},
+	{"cut-history LAYOUT age|age|time|offset|offset", 4, (*run).cutHistory, ""},
+	{"restore-damaged LAYOUT none|old-manifest|old-manifest|corrupt-manifest|no-pages whole|hole", 3,
+		(*run).restoreDamaged, ""},
+	{"damage-indexes LAYOUT seg|page|keys", 2, (*run).damageIndexes, ""},
+	{"damage-batch 1|2|all|all", 2, (*run).damageBatch, ""},
+
+	{"subjects", 2, (*run).editSubjects, ""},
+	{"widen", 4, (*run).widen, ""},
 	{"validate AVRO|PROTOBUF|JSON WAY", 1, (*run).validate, ""},
 	{"evolve NONE|BACKWARD|FORWARD|FULL|BACKWARD_TRANSITIVE|FORWARD_TRANSITIVE|FULL_TRANSITIVE", 1, (*run).evolve, ""},
 	{"schema TOPIC register|register|race|delete|purge", 4, (*run).changeSchemas, ""},
@@ -133,7 +147,7 @@ var kinds = []kind{
 
 	{"power-loss BROKER|holder|all|all data|raft", always, (*run).losePower, ""},
 	{"kill BROKER|holder", 2, (*run).kill, ""},
-	{"fail-over TOPIC 1|2 primary|primary|follower|none", 4, (*run).failOver, ""},
+	{"fail-over TOPIC 1|2 primary|primary|follower|none|isolated|isolated", 4, (*run).failOver, ""},
 	{"restart BROKER", 2, (*run).restart, ""},
 	{"interrupt-start BROKER old|new data|raft|raft power-loss|cut", 3, (*run).interruptStart, ""},
 	{"blank-disk BROKER", 1, (*run).blankDisks, ""},

@@ -71,6 +71,15 @@ func (r *run) checkTopic(t *model.Topic) {
 	}
 }
 
+// checkPositions lets every reader that keeps a position read the rest.
+func (r *run) checkPositions(t *model.Topic) {
+	r.resumeCursor(step{"", t.Name, "all"})
+	r.consumeInGroup(step{"", t.Name, "all"})
+	if isPartitioned(t) {
+		r.catchUpKafkaGroup(t)
+	}
+}
+
 // readFrom returns what a consumer gets before any error, up to a limit unless that is 0.
 func (r *run) readFrom(topic string, read *model.Read, cfg client.ConsumeConfig, limit int) (cursor string, _ error) {
 	cfg.ExitAtEnd, cfg.OnGap = true, func(g client.Gap) { read.Gap, read.Loss = true, read.Loss || g.Lost }

@@ -34,6 +34,28 @@ func (r *run) backUp() {
 	r.faults.Wait()
 	r.flush(nil)
 	r.model.Flush()
+	if r.policyBucket == nil && r.isOneIn(2) {
+		r.uploadUnlisted()
+	}
+}
+
+// uploadUnlisted lets segments reach the bucket before a manifest names them.
+func (r *run) uploadUnlisted() {
+	var rounds []round
+	for _, t := range r.model.Topics {
+		if t.HasPolicy() {
+			rounds = append(rounds, r.writeRounds(t, 2, 0, "none")...)
+		}
+	}
+	r.world.Sleep(2 * time.Second)
+	objects := slices.Collect(maps.Values(r.readObjects(r.bucket)))
+	for _, next := range rounds {
+		for _, record := range next.records {
+			if anyContains(objects, record.Value) {
+				record.MarkUploaded()
+			}
+		}
+	}
 }
 
 // writeUnflushed uses a Kafka producer, because its offsets must not be reused after a loss.
@@ -171,7 +193,16 @@ func (r *run) watchSettings(target string) (check func()) {
 			kept[t] = t.Effective()
 		}
 	}
+	policies := call(r, r.admin.ListPolicies, &v1.ListPoliciesRequest{}).GetPolicies()
 	return func() {
+		for i := 0; i < len(policies) && target == "empty"; i++ {
+			was := policies[i].Effective
+			now := call(r, r.admin.DescribePolicy, &v1.DescribePolicyRequest{Name: policies[i].Name}).Policy.Effective
+			was.TieringBucket = now.TieringBucket
+			if !proto.Equal(now, was) {
+				r.violate("surprise", "the policy %s had %v, and after its restore %v", policies[i].Name, was, now)
+			}
+		}
 		for t, was := range kept {
 			if now := t.Effective(); t.HasPolicy() && (now.Age != was.Age || now.Compacts != was.Compacts) {
 				r.violate("surprise", "%s kept %+v, and after its restore %+v", t.Name, was, now)
@@ -265,8 +296,7 @@ func (r *run) interruptRestore(args []string, how string) {
 	defer cancel()
 	r.cluster.RunCommand(ctx, args...)
 	if how == "power-loss" {
-		r.world.PowerLoss(r.cluster.Running()...)
-		r.heal(nil)
+		r.crash()
 	}
 }
 
@@ -295,6 +325,8 @@ func (r *run) prepareTarget(history string) (check func()) {
 	switch history {
 	case "used":
 		createTopic("default")
+		r.model.Registry.Delete("t0-value", false) // the source's versions yield to those of the target
+		r.register("t0-value", false)
 		return watchPolicy("default")
 	case "same-policies":
 		createPolicy("events", &v1.PolicySettings{Compaction: new(true), RetentionMaxAge: parseAge("15s")})
@@ -327,7 +359,7 @@ func (r *run) prepareTarget(history string) (check func()) {
 // less, and finds out which records have survived.
 func (r *run) checkSurvivors() {
 	r.checkSchemas()
-	r.checkEvolved()
+	r.checkFinalSubjects()
 	topics := call(r, r.admin.ListTopics, &v1.ListTopicsRequest{}).GetTopics()
 	if len(topics) != len(r.model.Topics) || slices.ContainsFunc(topics, func(got *v1.Topic) bool {
 		t := r.model.Topic(got.Name)

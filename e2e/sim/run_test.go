@@ -47,7 +47,7 @@ type run struct {
 	outOfReach     []string // parts of the names of files and objects that erasures leave (deletion.md)
 	cursors        map[*model.Topic]string
 	inFlight       []*model.Record // those of startWriter
-	evolved        []evolvedSubject
+	finalSubjects  map[string]subjectState
 	sources        []*source
 	checked        map[model.Reader]int // records
 	members        sync.Mutex           // guards the model and checked while a group has several members
@@ -77,7 +77,8 @@ var withoutWriter = []string{"restore", "recover", "recover-several", "day", "fi
 var disturbances = strings.Fields(`restore restore-as recover recover-several recover-early add-broker remove-broker
 	split-shard cancel-split late-commit move-bucket day power-loss kill restart interrupt-start blank-disk cut
 	reset-connections disk slow-disk corrupt-replica corrupt-objects lose-objects bucket bucket-outage hold
-	replay lose-quorum hang-disks fail-over flood-lanes fill-disks`)
+	replay lose-quorum hang-disks fail-over flood-lanes fill-disks table cut-history restore-damaged damage-indexes
+	damage-batch count-copies conditions replace-producer replace-member`)
 
 // withoutPolicy lists the kinds that a deleted policy stays deleted for.
 var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep restore split-shard
@@ -87,7 +88,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 	r := &run{
 		t: t, world: w, model: model.New(time.Now), rng: rand.New(rand.NewPCG(s.seed, 2)),
 		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{}, outOfReach: []string{salvageDir},
-		limits: s.limits, writers: map[string]*writer{},
+		limits: s.limits, writers: map[string]*writer{}, finalSubjects: map[string]subjectState{},
 	}
 	defer r.printLogs()
 	defer r.faults.Wait()

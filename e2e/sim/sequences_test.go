@@ -4,8 +4,13 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"hash/crc32"
+	"io"
+	"net/http"
 	"strings"
+	"sync"
+	"time"
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
@@ -21,29 +26,75 @@ import (
 // kafkaWindow is the number of batches that a Kafka producer can have in flight, and so can repeat.
 const kafkaWindow = 5
 
-// replay numbers its own requests, as a client library does. After an event, it repeats them, and
-// sends some that are out of order.
+// replay is an exercise that numbers its own requests, as a client library does. After some events,
+// it repeats them, and sends some that are out of order.
 func (r *run) replay(s step) string {
 	r.heal(nil)
-	t, remove := r.createOwn(1, &v1.PolicySettings{})
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(true)})
 	defer remove()
-	checkKafka, checkNative := r.sendKafkaSequences(t), r.sendNativeSequences(t)
-	for event := range strings.SplitSeq(s[1], "+") {
-		switch event {
-		case "seal":
-			r.roll(step{"", t.Name})
-		case "grow":
-			r.setPartitions(step{"", t.Name, "2", "native"})
-		case "crash":
-			r.world.PowerLoss(r.cluster.Running()...)
-			r.heal(nil)
-		}
-		r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+	// A broker that starts after keys have moved can store a retry twice (reference/kafka.md).
+	events := "seal seal flush reshape reshape crash fail-over"
+	if s[2] == "moves" {
+		events = "seal reshape rehash rehash"
 	}
-	checkKafka()
-	checkNative()
-	r.compare(t, r.readWithKafka(t))
+	r.causeEvent(t, events)
+	checks := []func(){r.sendKafkaSequences(t), r.sendNativeSequences(t, s[2] != "moves"), r.delayRetries(t)}
+	for range r.rng.IntN(5) {
+		r.causeEvent(t, events)
+		if !r.isOneIn(3) {
+			r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+		}
+	}
+	if s[2] == "crash" {
+		r.crash()
+	}
+	for _, check := range checks {
+		check()
+	}
+	r.consume(t)
+	if isPartitioned(t) {
+		r.compare(t, r.readWithKafka(t))
+	}
 	return ""
+}
+
+// delayRetries writes with an SDK that learns only in finish that its replies are lost.
+func (r *run) delayRetries(t *model.Topic) (finish func()) {
+	transport := &lossyTransport{r.world.HTTPClient(), make(chan struct{})}
+	sdk := r.newClientOf(adminUser,
+		client.Config{HTTPClient: &http.Client{Transport: transport}, Lanes: 1, DeliveryTimeout: time.Hour})
+	var records []*model.Record
+	for i := range 8 {
+		records = append(records, t.Write(fmt.Sprint("sdk", i), r.newValue(), model.Native))
+	}
+	var writer sync.WaitGroup
+	writer.Go(func() { r.must(sdk.Produce(r.t.Context(), t.Name, toNative(records...)...)) })
+	r.sleepUpTo(50 * time.Millisecond)
+	return func() {
+		close(transport.repaired)
+		writer.Wait()
+		r.must(sdk.Close(r.newContext()))
+	}
+}
+
+// lossyTransport delivers writes, but makes them wait and then fail until it is repaired.
+type lossyTransport struct {
+	client   *http.Client
+	repaired chan struct{}
+}
+
+func (t *lossyTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	res, err := closing{t.client}.Do(req)
+	select {
+	case <-t.repaired:
+	default:
+		if err == nil && strings.Contains(req.URL.Path, "/Produce") {
+			res.Body.Close()
+			<-t.repaired
+			return nil, io.ErrUnexpectedEOF
+		}
+	}
+	return res, err
 }
 
 func (r *run) sendKafkaSequences(t *model.Topic) (check func()) {
@@ -64,11 +115,11 @@ func (r *run) sendKafkaSequences(t *model.Topic) (check func()) {
 		})
 		if !errors.Is(err, want) {
 			r.violate("sequence", "sequence %d of epoch %d has returned %v, want %v", sequence, epoch, err, want)
-		} else if err == nil {
+		} else if err == nil && isPartitioned(t) {
 			r.must(t.CheckPlace(records[0], at))
 		}
 	}
-	write := func() *model.Record { return t.Write("kafka", r.newValue(), 0) }
+	write := func() *model.Record { return t.Write("kafka/"+pick(r.rng, keys), r.newValue(), 0) }
 	var batches [kafkaWindow + 1][]*model.Record
 	for i := range batches {
 		batches[i] = []*model.Record{write(), write()}
@@ -79,6 +130,9 @@ func (r *run) sendKafkaSequences(t *model.Topic) (check func()) {
 			send(0, 2*i, nil, batches[i]...)
 		}
 		next, refused := 2*len(batches), t.Stage("kafka", r.newValue(), 0)
+		if isElastic(t) { // each range has only some of the batches, so it can refuse none
+			return
+		}
 		send(0, next+1, kerr.OutOfOrderSequenceNumber, refused)
 		send(0, next, nil, write())
 		send(1, 0, nil, write())
@@ -108,7 +162,7 @@ func encodeBatch(b kmsg.RecordBatch, sequence int, records []*model.Record) []by
 	return data
 }
 
-func (r *run) sendNativeSequences(t *model.Topic) (check func()) {
+func (r *run) sendNativeSequences(t *model.Topic, keysStay bool) (check func()) {
 	producer := r.newValue()
 	produce := func(ctx context.Context, sequence uint64, records []*v1.Record) error {
 		all := r.cluster.Running()
@@ -137,11 +191,20 @@ func (r *run) sendNativeSequences(t *model.Topic) (check func()) {
 	produced, committed := write(), write()
 	send(produce, 5, produced, false)
 	send(transact, 1, committed, false)
+	var spread []*model.Record
+	for i := range 8 {
+		spread = append(spread, t.Write(pick(r.rng, []string{"", fmt.Sprint("spread", i)}), r.newValue(), model.Native))
+	}
+	sendSpread := r.prepareRequest(&writer{line: r.world.NewLine(), producer: r.newValue()}, t, spread)
+	sendSpread()
 	return func() {
+		sendSpread()
 		refused := t.Stage("native", r.newValue(), model.Native)
 		send(produce, 5, produced, false)
-		send(produce, 5, refused, true)
-		send(produce, 4, refused, true)
+		if keysStay {
+			send(produce, 5, refused, true)
+			send(produce, 4, refused, true)
+		}
 		send(produce, 6, write(), false)
 		send(transact, 1, committed, false)
 		send(transact, 3, refused, true)

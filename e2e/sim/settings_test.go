@@ -271,6 +271,8 @@ func setOverride(t *model.Topic, name, value string) {
 	switch name {
 	case "cleanup.policy":
 		t.Overrides.Cleanup = strings.TrimSuffix(value, "inherit")
+	case "min.compaction.lag.ms":
+		t.CompactionLag = time.Duration(number(value)) * time.Millisecond
 	case "retention.ms":
 		t.Overrides.Age = time.Duration(limit(int64(time.Millisecond)))
 	case "retention.bytes":

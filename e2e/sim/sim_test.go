@@ -29,7 +29,7 @@ var (
 const minSweepSteps = 3000
 
 // exactKinds are skipped on the normal toolchain.
-var exactKinds = []string{"slow-disk", "hang-disks", "hold"}
+var exactKinds = []string{"slow-disk", "hang-disks", "hold", "count-copies"}
 
 var stepLine = regexp.MustCompile(`(?m)^step +\d+ +\S+ +(\S+).*?(: skipped.*)?$`)
 

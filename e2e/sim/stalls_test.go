@@ -154,6 +154,14 @@ func (r *run) hold(s step) string {
 	}
 }
 
+// holdBriefly stops the next such operation at a random wait, if the toolchain can do that.
+func (r *run) holdBriefly(o operation, duration time.Duration) (release func()) {
+	if !world.IsExact() {
+		return func() {}
+	}
+	return r.world.Hold(regexp.MustCompile(o.functions), r.rng.IntN(o.waits), duration).Release
+}
+
 func (r *run) prepareNativeCommit(t *model.Topic) func() {
 	r.finishOwn("alice")
 	return func() { r.startWrite(step{"", "alice", t.Name, "transact", "replies"}) }
@@ -172,12 +180,14 @@ func (r *run) preparePosition(t *model.Topic) func() {
 
 func (r *run) prepareRoll(t *model.Topic) func() {
 	r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
-	return func() {
-		r.startCall("operator", "", func() {
-			_, err := try(r, r.admin.RollTopic, &v1.RollTopicRequest{Topic: t.Name})
-			r.must(ignoreNotFound(err))
-		}, func() {})
-	}
+	return func() { r.startRoll(t) }
+}
+
+func (r *run) startRoll(t *model.Topic) {
+	r.startCall("operator", "", func() {
+		_, err := try(r, r.admin.RollTopic, &v1.RollTopicRequest{Topic: t.Name})
+		r.must(ignoreNotFound(err))
+	}, func() {})
 }
 
 func (r *run) preparePass(t *model.Topic) func() {

@@ -30,6 +30,8 @@ func (r *run) flush(step) string {
 	return ""
 }
 
+func (r *run) flushTopic(t *model.Topic) { r.command(bucketTime, []string{"tiering", "flush", t.Name}) }
+
 func (r *run) evict(s step) string {
 	call(r, r.admin.UpdatePolicy,
 		&v1.UpdatePolicyRequest{Name: s[1], Settings: &v1.PolicySettings{LocalRetentionMaxAge: parseAge("0s")}})
@@ -48,14 +50,18 @@ func (r *run) readObjects(b *world.Bucket) map[string][]byte {
 	return objects
 }
 
+func (r *run) putObject(b *world.Bucket, key string, data []byte) {
+	_, err := b.Put(r.newContext(), key, objectstore.ContentOf(data), objectstore.PutOptions{})
+	r.must(err)
+}
+
 // moveBucket follows the manual, and then deletes the old bucket.
 func (r *run) moveBucket(step) string {
 	to := r.world.Bucket(r.uniqueName("moved"))
 	r.pauseTiering(true)
 	r.must(r.retry("move the bucket", commandTime, func(ctx context.Context) error {
 		for key, data := range r.readObjects(r.bucket) {
-			_, err := to.Put(r.newContext(), key, objectstore.ContentOf(data), objectstore.PutOptions{})
-			r.must(err)
+			r.putObject(to, key, data)
 		}
 		res, err := r.admin.MoveBucket(ctx, &v1.MoveBucketRequest{From: r.bucket.URL, To: to.URL})
 		if err == nil && !res.Moved {

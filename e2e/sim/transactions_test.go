@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"reflect"
 	"slices"
 	"time"
 
@@ -142,7 +143,9 @@ func (r *run) commitInTransactions(s step) string {
 	r.pollToEnd(t, k, kafkaTime+2*sessionTimeout, func(seen []model.Seen) {
 		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(func(context.Context) error {
 			member, generation := k.GroupMetadata()
-			if generation > 0 && r.endWithOffsets(t, member, generation-1, ends, false) == nil {
+			before := r.fetchOffsets(t)
+			if generation > 0 && r.endWithOffsets(t, member, generation-1, ends, true) == nil ||
+				r.isCalm() && !reflect.DeepEqual(before, r.fetchOffsets(t)) {
 				r.violate("fencing", "a transaction has accepted the offsets of an earlier generation")
 			}
 			return r.endWithOffsets(t, member, generation, k.UncommittedOffsets()[t.Name], true)
@@ -196,10 +199,12 @@ func (r *run) endWithOffsets(
 			r.violate("barrier", "an open transaction has an offset of %s, but OffsetFetch returns %+v", t.Name, p)
 		}
 	}
-	r.must(request(r, &kmsg.EndTxnRequest{
-		TransactionalID: id, ProducerID: who.ProducerID, ProducerEpoch: who.ProducerEpoch,
-		Commit: commit && refusal == nil,
-	}, func(res *kmsg.EndTxnResponse) []int16 { return whileBusy(res.ErrorCode) }))
+	p := &transactor{r: r, id: id, producer: who.ProducerID, epoch: who.ProducerEpoch}
+	err := p.end(commit)
+	if refusal != nil && err != nil {
+		err = p.end(false)
+	}
+	r.must(err)
 	return refusal
 }
 

@@ -51,9 +51,9 @@ func (r *run) registerOnce(subject string, schema schemaclient.Schema) (id int32
 	return id, err
 }
 
-func (r *run) deleteVersion(subject string, number int32) {
+func (r *run) deleteVersion(subject string, number int32, permanently bool) {
 	r.askRegistry("a deletion", func(ctx context.Context, c *schemaclient.Client) error {
-		_, err := c.Delete(ctx, subject, number, false)
+		_, err := c.Delete(ctx, subject, number, permanently)
 		return err // a retry fails, so the caller checks the effect instead
 	})
 }
@@ -72,7 +72,7 @@ func (r *run) validate(s step) string {
 	}
 	deleted, foreign := register(t.Name+"-value"), register(t.Name+"-key")
 	r.sendBy(s[2], t, t.Write("k0", deleted+sample.valid, model.Native))
-	r.deleteVersion(t.Name+"-value", 1)
+	r.deleteVersion(t.Name+"-value", 1, false)
 	own := register(t.Name + "-value")
 	r.world.Sleep(failoverTime / 4)
 	r.sendBy(s[2], t, t.Write("k0", own+sample.valid, model.Native), t.Write("k1", "", model.Native))
@@ -92,6 +92,7 @@ func (r *run) validate(s step) string {
 			r.violate("schema", "the write of the invalid value %q has returned %v", value, err)
 		}
 	}
+	r.validateKeys(t, s[2], foreign+sample.valid, own+sample.valid)
 	r.consume(t)
 	for record, err := range r.client.Search(r.newContext(), t.Name, client.SearchConfig{Decode: true}) {
 		if r.must(err); !record.Tombstone && string(record.Value) != sample.decoded {
@@ -99,6 +100,18 @@ func (r *run) validate(s step) string {
 		}
 	}
 	return ""
+}
+
+// validateKeys turns the validation of keys on. A value's schema is not one of the keys' subject.
+func (r *run) validateKeys(t *model.Topic, way, key, value string) {
+	r.override(step{"", t.Name, "confluent.key.schema.validation=true", "native"})
+	r.world.Sleep(failoverTime / 4)
+	r.sendBy(way, t, t.Write(key, value, model.Native), t.Write("", value, model.Native))
+	for _, invalid := range [][2]string{{value, value}, {model.Empty, value}, {key, key}, {"", key}} {
+		if r.sendInvalid(way, t, []*model.Record{t.Stage(invalid[0], invalid[1], model.Native)}) == nil {
+			r.violate("schema", "the invalid record %q was accepted", invalid)
+		}
+	}
 }
 
 func (r *run) sendInvalid(way string, t *model.Topic, records []*model.Record) error {
@@ -145,33 +158,16 @@ func (r *run) evolve(s step) string {
 		issued++
 		last, tried, live, numbers = next, append(tried, next), append(live, next), append(numbers, issued)
 		if i := r.rng.IntN(4 * len(live)); i < len(live) && len(live) > 1 {
-			r.deleteVersion(subject, numbers[i])
+			r.deleteVersion(subject, numbers[i], false)
 			live, numbers = slices.Delete(live, i, i+1), slices.Delete(numbers, i, i+1)
 		}
 	}
-	r.evolved = append(r.evolved, evolvedSubject{subject, level, numbers})
-	return ""
-}
-
-// evolvedSubject is what evolve has left.
-type evolvedSubject struct {
-	name, level string
-	versions    []int32
-}
-
-func (r *run) checkEvolved() {
-	for _, want := range r.evolved {
-		got := evolvedSubject{name: want.name}
-		r.must(r.askRegistry("a subject", func(ctx context.Context, c *schemaclient.Client) (err error) {
-			if got.versions, err = c.ListVersions(ctx, want.name, false); err == nil {
-				got.level, err = c.GetCompatibility(ctx, want.name, true)
-			}
-			return err
-		}))
-		if got.level != want.level || !slices.Equal(got.versions, want.versions) {
-			r.violate("schema", "a subject is %+v, want %+v", got, want)
-		}
+	got := r.readSubject(subject)
+	if got.level != level || !slices.Equal(got.live, numbers) {
+		r.violate("schema", "subject %s is %+v, want %s and the versions %v", subject, got, level, numbers)
 	}
+	r.finalSubjects[subject] = got
+	return ""
 }
 
 func formatShape(name string, shape model.Shape) string {

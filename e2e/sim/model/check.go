@@ -124,8 +124,10 @@ func (t *Topic) Check(read Read) error {
 	keys := map[string]bool{}
 	for _, r := range t.records {
 		_, earlier := t.positions[read.Reader][r.ID]
+		r.visible = r.visible || read.Reader == Consumer && returned[r.ID]
+		mayComeLater := r.pending && !(r.visible && read.Reader == Consumer)
 		switch r.atRisk, keys[r.Key] = false, true; {
-		case returned[r.ID] || earlier || r.marker || r.pending || !read.covers(r.Key, r.ID):
+		case returned[r.ID] || earlier || r.marker || mayComeLater || !read.covers(r.Key, r.ID):
 		case r.fate == must:
 			return Violate("lost", "the %s of %s lacks record %d (key %s), and nothing permits that: it keeps %+v",
 				read.Reader, t.Name, r.ID, r.Key, t.Keeps())
@@ -156,14 +158,25 @@ func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
 		return Violate("gap", "the cursor of %s has passed records that are lost, and gets no gap", t.Name)
 	}
 	for _, r := range t.records {
-		r.reported = r.reported || r.expires && (read.Gap || t.positions[Cursor] == nil)
+		r.reported = r.reported || r.fate != must && (read.Gap || t.positions[Cursor] == nil)
 		_, earlier := t.positions[Cursor][r.ID]
 		isSkipped := !earlier && !returned[r.ID] && !read.Partial && !r.pending
-		if isSkipped && r.expires && !r.cleaned && !r.marker && !r.reported {
+		if isSkipped && !r.marker && !r.reported && (r.expires && !r.cleaned || t.deletesCursorRow(r)) {
 			return Violate("gap", "the cursor of %s skips record %d without a gap", t.Name, r.ID)
 		}
 	}
 	return nil
+}
+
+// deletesCursorRow reports whether a record is the tombstone with which a key ends, directly after
+// a value that the cursor has received.
+func (t *Topic) deletesCursorRow(r *Record) bool {
+	all := t.listKey(r.Key)
+	if r.Value != "" || len(all) < 2 || all[len(all)-1] != r || !t.HasOnePlace(r.Key, Kafka) {
+		return false
+	}
+	previous := all[len(all)-2]
+	return previous.Value != "" && t.positions[Cursor][previous.ID]
 }
 
 // MayShrink reports whether the removal of any record was permitted.

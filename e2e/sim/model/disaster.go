@@ -14,6 +14,15 @@ func (c *Cluster) Flush() {
 	}
 }
 
+// MarkUploaded records that the bucket has the record.
+func (r *Record) MarkUploaded() { r.flushed = true }
+
+// Lose takes back a record of which no intact copy remains.
+func (t *Topic) Lose(r *Record) {
+	t.Refuse(r)
+	t.damaged = true
+}
+
 // LoseDisks permits the loss of the records since the last Flush. The next Consumer of each topic
 // decides which of them have survived. Those that a surviving disk holds must be there, or else be
 // passed to CheckSalvaged.

@@ -45,6 +45,8 @@ type Topic struct {
 	Name, Policy string
 	Overrides    Overrides
 	Protected    bool
+	// CompactionLag is the age from which a record supersedes others.
+	CompactionLag time.Duration
 	// Partitions is 0 for an elastic topic. Murmur2 means that it has the partitioner of the Kafka
 	// producers. Change both with SetLayout.
 	Partitions int
@@ -118,6 +120,7 @@ type Record struct {
 	atRisk   bool // a disaster may have lost it
 	rescued  bool // a disk that has survived the disaster has it
 	pending  bool // its write is in progress
+	visible  bool // a consumer has returned it
 	place    *Place
 	stamp    Stamp
 }
@@ -261,9 +264,14 @@ func (t *Topic) Renumber() {
 // place, which is nil if unknown, removes returns true.
 func (t *Topic) Trim(removes func(*Place) bool) {
 	for _, r := range t.records {
-		r.expire()
-		r.trimmed = r.trimmed || !r.pending && removes(r.place)
+		r.Trim(!r.pending && removes(r.place))
 	}
+}
+
+// Trim permits the removal of a record. If that is certain, CompleteTrims requires it.
+func (r *Record) Trim(certain bool) {
+	r.expire()
+	r.trimmed = r.trimmed || certain
 }
 
 // CompleteTrims requires the absence of the trimmed records, because all brokers know the trims.
@@ -279,8 +287,8 @@ func (t *Topic) CompleteTrims() {
 // all records.
 func (t *Topic) CompletePass() {
 	for _, r := range t.records {
-		isLater := func(o *Record) bool { return o.ID > r.ID && o.fate == must }
-		if r.Value != "" && slices.ContainsFunc(t.listKey(r.Key), isLater) && t.HasOnePlace(r.Key, Kafka) {
+		isLater := func(o *Record) bool { return o.ID > r.ID && o.fate == must && areOrdered(r, o, Kafka) }
+		if r.Value != "" && slices.ContainsFunc(t.listKey(r.Key), isLater) {
 			r.fate = gone
 		}
 	}

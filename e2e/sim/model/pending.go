@@ -10,7 +10,7 @@ func (t *Topic) Stage(key, value string, route Route) *Record {
 }
 
 // Send adds a staged record whose write or commit is in progress. Readers may or may not see it
-// until Acknowledge. Nobody else may write its key meanwhile.
+// until Acknowledge, but it stays once a consumer has. Nobody else may write its key meanwhile.
 func (t *Topic) Send(r *Record) {
 	r.written, r.pending = t.cluster.now(), true
 	t.records = append(t.records, r)
@@ -26,3 +26,19 @@ func (t *Topic) isPending(key string) bool {
 
 // Mark returns a value for Read.Through that stands for all records so far.
 func (c *Cluster) Mark() int { return c.written }
+
+// WatchGone returns a check that a reader that starts now gets no record that is gone already.
+func (t *Topic) WatchGone() (check func(Read) error) {
+	wasGone := map[int]bool{}
+	for _, r := range t.records {
+		wasGone[r.ID] = r.fate == gone
+	}
+	return func(read Read) error {
+		for _, s := range read.Records {
+			if wasGone[s.ID] {
+				return Violate("returned", "the %s of %s returns record %d, which was gone", read.Reader, t.Name, s.ID)
+			}
+		}
+		return nil
+	}
+}

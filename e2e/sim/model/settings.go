@@ -157,21 +157,37 @@ func (t *Topic) permitRemovals() {
 			size += int64(r.Size()) + recordOverhead
 		}
 	}
-	hasGroup := slices.Contains(slices.Collect(maps.Values(t.positions[Group])), true)
 	for _, r := range slices.Backward(t.records) {
-		supersedes := func(next *Record) bool { return !areApart(r, next) }
-		_, received := t.positions[Group][r.ID]
-		awaited := hasGroup && !received // a group holds tombstones back
+		supersedes := func(next *Record) bool {
+			return !areApart(r, next) && t.cluster.now().Sub(next.written) >= t.CompactionLag
+		}
 		age := t.cluster.now().Sub(r.written)
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		isPurged := r.Value == "" && ToBytes(r.Key) != nil && age >= keeps.TombstoneAge && !awaited && !r.lasting
-		if keeps.Compacts && isPurged {
+		if keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r) {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {
 			r.supersede()
 		}
 		later[r.Key] = append(later[r.Key], r)
 	}
+}
+
+// mayPurge reports whether a record is a tombstone that only its age keeps.
+func (t *Topic) mayPurge(r *Record) bool {
+	holdsBack := func(group Reader) bool {
+		_, received := t.positions[group][r.ID]
+		return !received && slices.Contains(slices.Collect(maps.Values(t.positions[group])), true)
+	}
+	return r.Value == "" && ToBytes(r.Key) != nil && !r.lasting && !holdsBack(Group) && !holdsBack(KafkaGroup)
+}
+
+// AwaitsPurge reports whether a compacted topic has tombstones that must still disappear. A group
+// or a moved key can keep them.
+func (t *Topic) AwaitsPurge() bool {
+	if t.Keeps().TombstoneAge == Unlimited || t.keysMoved || len(t.positions[Group])+len(t.positions[KafkaGroup]) > 0 {
+		return false
+	}
+	return slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate != gone && !r.marker && t.mayPurge(r) })
 }

@@ -1,0 +1,207 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// These exercises damage stored data. Exactly the records without an intact copy may be lost.
+
+// backup is some objects of a bucket, by key.
+type backup map[string][]byte
+
+// readBackup returns the objects with a text in their key, such as the UID of a topic.
+func (r *run) readBackup(text string) backup {
+	objects := r.readObjects(r.bucket)
+	maps.DeleteFunc(objects, func(key string, _ []byte) bool { return !strings.Contains(key, text) })
+	return objects
+}
+
+// list returns the sorted keys with a suffix.
+func (b backup) list(suffix string) []string {
+	return slices.DeleteFunc(
+		slices.Sorted(maps.Keys(b)),
+		func(key string) bool { return !strings.HasSuffix(key, suffix) },
+	)
+}
+
+func (b backup) remove(suffix string) {
+	for _, key := range b.list(suffix) {
+		delete(b, key)
+	}
+}
+
+// restoreDamaged deletes a topic, and restores it from a copy of the bucket that has some defects.
+func (r *run) restoreDamaged(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(r.isOneIn(2))})
+	defer remove()
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{
+		"min.compaction.lag.ms": "1000", "retention.bytes": "1000000000", "retention.ms": "3600000",
+	}})
+	r.sendBy(r.choose("native transact"), t, t.Write("first", r.newValue(), model.Native))
+	r.roll(step{"", t.Name})
+	rounds := r.writeRounds(t, 5, 0, "none none none none reshape reshape group group rehash")
+	r.awaitFolding(t)
+	before := r.describe(t).Topic
+	earlier := r.readBackup(before.Uid)
+	rounds = append(rounds, r.writeRounds(t, 3, 0, "none")...)
+	r.flush(nil)
+	objects := r.readBackup(before.Uid)
+	r.must(r.delete(t.Name))
+	r.must(errors.Join(r.bucket.Delete(r.newContext(), append(objects.list(".seg"), objects.list(".page")...))...))
+
+	var accepted []int
+	switch s[2] {
+	case "old-manifest":
+		objects.remove(".manifest")
+		maps.Copy(objects, earlier)
+	case "corrupt-manifest":
+		maps.Copy(objects, earlier)
+		newest := slices.Max(objects.list(".manifest"))
+		objects[newest] = objects[newest][1:]
+		accepted = []int{exitPartly}
+	case "no-pages":
+		objects.remove(".page")
+	}
+	if s[3] == "hole" {
+		accepted = []int{exitPartly}
+		removeRound(t, objects, rounds[r.rng.IntN(len(rounds))])
+	}
+	maps.Copy(objects, r.readBackup("/m1/cluster/")) // the policies
+	from := r.world.Bucket(r.uniqueName("backup"))
+	for _, key := range objects.list("") {
+		r.putObject(from, key, objects[key])
+	}
+	r.command(commandTime, []string{
+		"restore", "--yes", "--from", from.URL, "--cluster", r.client.Cluster(), "--topic", t.Name, "--as", t.Name,
+	}, accepted...)
+	from.Vanish()
+	t.Renumber()
+	if now := r.describe(t).Topic; !maps.Equal(now.Overrides, before.Overrides) || now.Policy != before.Policy ||
+		now.Partitioner != before.Partitioner || now.ActiveRanges != before.ActiveRanges {
+		r.violate("topics", "a restore has changed %v to %v", before, now)
+	}
+	if t.Transactional {
+		r.setPartitions(step{"", t.Name, "0", "native"}) // it must still be refused
+	}
+	r.writeRounds(t, 1, 0, "none reshape")
+	r.checkOwn(t)
+	return ""
+}
+
+func removeRound(t *model.Topic, objects backup, lost round) {
+	for _, record := range lost.records {
+		t.Lose(record)
+		maps.DeleteFunc(objects, func(_ string, data []byte) bool { return bytes.Contains(data, []byte(record.Value)) })
+	}
+}
+
+// damageIndexes damages the objects that describe records. The brokers must do without them.
+func (r *run) damageIndexes(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(true)})
+	defer remove()
+	r.writeRounds(t, 8, time.Millisecond, "none none none none none none reshape")
+	r.awaitFolding(t)
+	uid := r.describe(t).Topic.Uid
+	r.expectedErrors = append(r.expectedErrors, t.Name, uid)
+	objects := r.readBackup(uid)
+	for _, key := range objects.list("." + s[2]) {
+		data := objects[key]
+		data[len(data)-1-r.rng.IntN(16)]++
+		r.putObject(r.bucket, key, data)
+	}
+	r.crash()
+	r.await("the repair of pages", func(context.Context) error {
+		read, err := r.readAll(t.Name)
+		r.compare(t, read)
+		return err
+	})
+	r.checkTopic(t)
+	r.seek(step{"", t.Name})
+	return ""
+}
+
+// damageBatch corrupts one batch of a sealed segment, on some or all of its replicas.
+func (r *run) damageBatch(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(1, &v1.PolicySettings{Tiering: new(false)})
+	defer remove()
+	r.expectedErrors = append(r.expectedErrors, t.Name, r.describe(t).Topic.Uid)
+	records := r.newRecords(t, "k0", 4, model.Native)
+	for _, record := range records {
+		r.send(t, record)
+	}
+	r.writeRounds(t, 2, 0, "none seal")
+	victim := records[r.rng.IntN(len(records))]
+	r.awaitRedundancy()
+	holders := r.awaitHolders(victim, 3)
+	if s[1] != "all" {
+		holders = holders[:number(s[1])]
+	}
+	for _, b := range holders {
+		r.corruptText(b.Data, victim.Value)
+	}
+	r.crash()
+	if s[1] == "all" {
+		r.acceptLoss(t, victim)
+	}
+	r.checkTopic(t)
+	r.checkPositions(t)
+	return ""
+}
+
+// acceptLoss follows the manual for a record that is intact nowhere.
+func (r *run) acceptLoss(t *model.Topic, victim *model.Record) {
+	read, err := r.readAll(t.Name)
+	r.compare(t, read)
+	if err == nil {
+		return // a journal still had it
+	}
+	r.await("a loss that can be accepted", func(ctx context.Context) error {
+		for _, segment := range call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments() {
+			req := &v1.ResolveSegmentRequest{Topic: t.Name, Segment: segment.Id}
+			if res, err := r.admin.ResolveSegment(ctx, req); err == nil && res.CanLoseFrom != nil {
+				req.LostFrom = res.CanLoseFrom
+				call(r, r.admin.ResolveSegment, req)
+				return nil
+			}
+		}
+		return errNotYet
+	})
+	t.Lose(victim)
+	r.await("the rewrite of the segment", func(context.Context) error {
+		read, err = r.readAll(t.Name)
+		return err
+	})
+	if !read.Loss {
+		r.violate("gap", "a consumer of %s skips the lost record %d without a gap", t.Name, victim.ID)
+	}
+}
+
+// corruptText changes the first occurrence of a text in each replica on a disk.
+func (r *run) corruptText(disk *world.Disk, text string) (found bool) {
+	for path, data := range disk.Files() {
+		at := bytes.Index(data, []byte(text))
+		// A file that a recovery has set aside is not a replica.
+		if !strings.HasSuffix(path, ".seg") || !strings.Contains(path, "segments/") || at < 0 {
+			continue
+		}
+		if f, err := disk.FS().OpenWrite(path[strings.Index(path, "segments/"):]); err == nil { // or it was evicted
+			_, err = f.WriteAt([]byte("?"), int64(at))
+			r.must(errors.Join(err, f.Sync(), f.Close()))
+			found = true
+		}
+	}
+	return found
+}

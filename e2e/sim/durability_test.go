@@ -1,0 +1,107 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// countCopies is an exercise that cuts the power as soon as any client knows of a record. Enough
+// disks must have it then, and all replicas after the repair.
+func (r *run) countCopies(s step) string {
+	if !world.IsExact() {
+		return needsExact
+	}
+	r.finishOwn("alice")
+	r.heal(nil)
+	r.must(r.cluster.AwaitSettled())
+	brokers := r.cluster.Running()
+	factor := min(number(s[1]), len(brokers))
+	needed := map[string]int{"quorum": factor/2 + 1, "all": factor}[s[2]]
+	t, remove := r.createOwn(0,
+		&v1.PolicySettings{ReplicationFactor: new(int32(factor)), Acks: &s[2], Tiering: new(false)})
+	defer remove()
+	r.send(t, r.newRecords(t, "k0", 1, model.Native)...)
+	for i, n := range r.rng.Perm(len(brokers)) {
+		brokers[n].Data.SetDelay(time.Duration(i) * 40 * time.Millisecond)
+	}
+
+	record := t.Write("k1", r.newValue(), model.Native)
+	send := r.prepareRequest(r.openWriter("alice"), t, []*model.Record{record})
+	consumer, err := r.zoneClients[r.pickZone()].Consume(t.Name, client.ConsumeConfig{})
+	r.must(err)
+	read := func() {
+		for got, err := range consumer.Records(r.newContext()) {
+			r.must(err)
+			if toSeen(got).ID == record.ID {
+				return
+			}
+		}
+	}
+	var clients sync.WaitGroup
+	known := make(chan struct{}, 3)
+	for _, work := range []func(){read, send, send} { // one of the writes is a duplicate
+		clients.Go(func() {
+			work()
+			known <- struct{}{}
+		})
+	}
+	<-known
+	r.world.PowerLoss(brokers...)
+	if n := len(listHolders(brokers, record, "")); n < needed {
+		r.violate("durability", "a client knew of record %d when %d disks had it, want %d", record.ID, n, needed)
+	}
+	r.heal(nil)
+	clients.Wait()
+	r.roll(step{"", t.Name})
+	r.await("the spread of the replicas", func(context.Context) error {
+		if n := countZones(r.awaitHolders(record, factor)); n < min(factor, countZones(brokers)) {
+			return fmt.Errorf("they are in %d zones", n)
+		}
+		return nil
+	})
+	r.consume(t)
+	return ""
+}
+
+func countZones(brokers []*world.Broker) int {
+	zones := map[string]bool{}
+	for _, b := range brokers {
+		zones[b.Zone] = true
+	}
+	return len(zones)
+}
+
+// listHolders returns the brokers that have a record in a file with a suffix.
+func listHolders(brokers []*world.Broker, record *model.Record, suffix string) (holders []*world.Broker) {
+	for _, b := range brokers {
+		for name, data := range b.Data.Files() {
+			if strings.HasSuffix(name, suffix) && bytes.Contains(data, []byte(record.Value)) {
+				holders = append(holders, b)
+				break
+			}
+		}
+	}
+	return holders
+}
+
+// awaitHolders waits until some brokers have a record in a sealed segment.
+func (r *run) awaitHolders(record *model.Record, n int) (holders []*world.Broker) {
+	r.await(fmt.Sprint(n, " replicas of record ", record.ID), func(context.Context) error {
+		holders = listHolders(r.cluster.Running(), record, ".seg")
+		if len(holders) < n {
+			r.world.Sleep(2 * time.Second) // reading the disks is expensive
+			return fmt.Errorf("it has %d", len(holders))
+		}
+		return nil
+	})
+	return holders
+}

@@ -1,0 +1,211 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/model"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// These exercises check that compaction, retention and trims remove exactly the right records.
+
+// tableRows is more than a reduced key map holds.
+const tableRows = 12
+
+// maintainTable alternates writes and compaction passes. With "named", a key can be in several
+// partitions.
+func (r *run) maintainTable(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{
+		Compaction: new(true), KeyIndex: new(r.isOneIn(2)), TombstoneRetention: parseAge(s[3]),
+	})
+	defer remove()
+	if r.isOneIn(4) {
+		r.override(step{"", t.Name, "min.compaction.lag.ms=5000", "native"})
+	}
+	events := "none seal cursor " + r.choose("reshape reshape erase group") + " " + r.choose("reshape erase group seal")
+	for range 3 {
+		for range 1 + r.rng.IntN(3) {
+			r.writeRows(t, s[2] == "named")
+			r.causeEvent(t, events)
+		}
+		checkGrace := r.watchObjects(t)
+		r.compact(step{"", t.Name})
+		r.sleepUpTo(6 * time.Second)
+		r.consume(t)
+		r.awaitRewrites(t)
+		t.CompletePass()
+		r.sleepUpTo(4 * time.Second)
+		r.consume(t)
+		if !strings.Contains(events, "erase") {
+			checkGrace()
+		}
+		for n := range tableRows {
+			r.lookUp(t, fmt.Sprint("k", n))
+		}
+	}
+	r.await("the purge of tombstones", func(context.Context) error {
+		r.consume(t)
+		if t.AwaitsPurge() {
+			return errNotYet
+		}
+		return nil
+	})
+	r.checkOwn(t)
+	return ""
+}
+
+func (r *run) writeRows(t *model.Topic, namesPartitions bool) {
+	records := toNative(t.Write("", r.newValue(), model.Native))
+	for _, n := range r.rng.Perm(tableRows)[:1+r.rng.IntN(tableRows)] {
+		value, route := pick(
+			r.rng,
+			[]string{r.newValue(), r.newValue(), r.newValue(), model.Empty, "", ""},
+		), model.Native
+		if namesPartitions && isPartitioned(t) {
+			route = model.Route(r.rng.IntN(t.Partitions))
+		}
+		record := toNative(t.Write(fmt.Sprint("k", n), value, route))[0]
+		if route != model.Native {
+			record.ToPartition = new(int32(route))
+		}
+		records = append(records, record)
+	}
+	r.must(r.write(r.client, t.Name, records...))
+}
+
+// watchObjects returns a check that a topic's present objects stay for the deletion grace, in which
+// a restored cluster can still read them.
+func (r *run) watchObjects(t *model.Topic) (check func()) {
+	segments := call(r, r.admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.Name}).GetSegments()
+	return func() {
+		r.sweep(nil)
+		objects := r.readObjects(r.bucket)
+		for _, s := range segments {
+			if s.Object != nil && objects[s.Object.Key] == nil {
+				r.violate("grace", "the object %s was deleted before the end of its grace", s.Object.Key)
+			}
+		}
+	}
+}
+
+// checkOwn reads a topic in every way, and then from its backup.
+func (r *run) checkOwn(t *model.Topic) {
+	r.checkTopic(t)
+	r.checkPositions(t)
+	r.seek(step{"", t.Name})
+	r.restoreCopy(step{"", t.Name, "once"})
+}
+
+// cutHistory removes the older part of a history, up to a random point.
+func (r *run) cutHistory(s step) string {
+	const rounds = 8
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(r.isOneIn(2))})
+	defer remove()
+	interval := time.Millisecond
+	if s[2] == "age" {
+		interval = 3 * time.Second
+	}
+	all := r.writeRounds(t, rounds, interval, "none none none none none reshape cursor group")
+	r.awaitFolding(t)
+	defer r.watchObjects(t)()
+	cut := 1 + r.rng.IntN(rounds-2)
+	switch {
+	case s[2] == "age":
+		r.expireRounds(t, all[:cut])
+	case s[2] == "offset" && isPartitioned(t):
+		r.trimAtRecord(t, all[:cut+1])
+	default:
+		call(r, r.admin.TrimTopic, &v1.TrimTopicRequest{Topic: t.Name, Before: timestamppb.New(all[cut-1].ended)})
+		for _, older := range all[:cut] {
+			for _, record := range older.records {
+				record.Trim(true)
+			}
+		}
+	}
+	r.world.Sleep(time.Second) // for all brokers to learn of it
+	t.CompleteTrims()
+	r.causeEvent(t, "none none crash reshape")
+	r.send(t, r.newRecords(t, "k0", 1, model.Native)...)
+	r.checkOwn(t)
+	return ""
+}
+
+// expireRounds sets a retention that only some rounds have reached, until those are gone.
+func (r *run) expireRounds(t *model.Topic, old []round) {
+	last := old[len(old)-1]
+	r.updatePolicy(step{"retention", t.Policy, time.Since(last.ended).String(), "confirmed"})
+	r.await("the expiry of the oldest segments", func(context.Context) error {
+		read, err := r.readAll(t.Name)
+		r.must(err)
+		r.compare(t, read)
+		isOld := func(s model.Seen) bool { return s.ID <= last.records[len(last.records)-1].ID }
+		if slices.ContainsFunc(read.Records, isOld) {
+			return errNotYet
+		}
+		return nil
+	})
+	r.updatePolicy(step{"retention", t.Policy, "off", "confirmed"})
+}
+
+// trimAtRecord trims one partition at a record of the last round. Only whole segments must go.
+func (r *run) trimAtRecord(t *model.Topic, rounds []round) {
+	stored := map[int]client.Record{}
+	for _, record := range r.listRecords(t, client.ConsumeConfig{}) {
+		stored[toSeen(record).ID] = record
+	}
+	last := rounds[len(rounds)-1].records
+	pivot := stored[last[r.rng.IntN(len(last))].ID]
+	call(r, r.admin.TrimTopic,
+		&v1.TrimTopicRequest{Topic: t.Name, BeforeKafkaOffsets: map[int32]int64{*pivot.Partition: pivot.Offset}})
+	for i, next := range rounds {
+		for _, record := range next.records {
+			if at := stored[record.ID]; *at.Partition == *pivot.Partition && at.Offset < pivot.Offset {
+				// A partition that was split off keeps its records while its origin has older ones.
+				record.Trim(i < len(rounds)-1 && *pivot.Partition == 0)
+			}
+		}
+	}
+}
+
+// exceedSizeLimit gives a topic of equal segments a limit that only some of them fit. Exactly the
+// oldest ones must expire. The model knows no segments, so it cannot check this.
+func (r *run) exceedSizeLimit(s step) string {
+	const segments, valueBytes = 8, 32 << 10
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{})
+	defer remove()
+	var ids []int
+	for range segments {
+		record := t.Write(pick(r.rng, keys), r.newValue()+strings.Repeat(".", valueBytes), model.Native)
+		r.send(t, record)
+		r.flushTopic(t)
+		ids = append(ids, record.ID)
+	}
+	kept := number(s[2])
+	limit := &v1.PolicySettings{RetentionMaxBytes: parseBytes(fmt.Sprint(kept*valueBytes + valueBytes/2))}
+	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: t.Policy, Settings: limit})
+	var left []int
+	r.await("the expiry of the oldest segments", func(context.Context) error {
+		left = nil
+		for _, seen := range r.listSeen(t, client.ConsumeConfig{}) {
+			left = append(left, seen.ID)
+		}
+		if len(left) > kept {
+			return errNotYet
+		}
+		return nil
+	})
+	if slices.Sort(left); !slices.Equal(left, ids[segments-kept:]) {
+		r.violate("retention", "a limit of %d segments has left the records %v of %v", kept, left, ids)
+	}
+	return ""
+}
