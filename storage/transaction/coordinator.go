@@ -60,7 +60,9 @@ func (c Coordinator) change(ctx context.Context, id string, step func(Record) (R
 			if err = c.Put(ctx, seen.Stamp, next); !errors.Is(err, ErrOvertaken) && !errors.Is(err, ErrNoLane) {
 				return next, wait.explain(ctx, err, c.Now())
 			}
-			wait.refusal, wait.refused = err, c.Now()
+			if ctx.Err() == nil { // otherwise it may have waited behind commits that lack a quorum
+				wait.refusal, wait.refused = err, c.Now()
+			}
 			if serial = &seen.Serial; conflicts > 0 && c.Pause(ctx, conflicts-1) != nil {
 				return seen, fmt.Errorf("%s: %w", storage.Text(err), ErrBusy)
 			}

@@ -119,7 +119,7 @@ func (t *Table) CheckLaneShare(r *Record) error {
 	return nil
 }
 
-// laneWait has the start of a change, and its last refusal.
+// laneWait records when a change began, and when it was last refused.
 type laneWait struct {
 	began, refused storage.Time
 	refusal        error

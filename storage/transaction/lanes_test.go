@@ -164,3 +164,15 @@ func TestCommitThatTimesOutWithoutALaneNamesThatCause(t *testing.T) {
 		}
 	}
 }
+
+func TestCommitBehindUnansweredOnesReportsTheQuorum(t *testing.T) {
+	s, c := newShard()
+	who := initID(t, c, "a", Identity{})
+	begin(t, c, "a", who)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel() // so the refusal comes only with the deadline
+	c.Env = crowdedShard{s, "ReadTable", func() error { return fmt.Errorf("no quorum: %w", ctx.Err()) }}
+	if _, err := c.End(ctx, "a", who, true, false); err == nil || !strings.Contains(err.Error(), "no quorum") {
+		t.Errorf("got %v", err)
+	}
+}
