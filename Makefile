@@ -115,7 +115,7 @@ test-long: .tools/gotestsum precompile ## run only the tests that make test and 
 	  awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
 	  sed '/^..e2e.kafka /s/|/)$$ -run=^(/g' | \
 	  $(WITH_TOOLS) $(WITH_BROKER) $(GC_ENV) xargs -r -L 1 -P 4 sh -c 'status=0; for tests; do \
-	    $(GO_TEST) -timeout 40m -parallel 4 $${2:+-o .cache/tests/} "$$0" "$$tests" || status=1; done; exit $$status'
+	    $(GO_TEST) -timeout 40m -parallel 4 $${2:+-timeout 20m -o .cache/tests/} "$$0" "$$tests" || status=1; done; exit $$status'
 
 .PHONY: long-packages
 long-packages:
