@@ -55,7 +55,7 @@ func execute(s script, variables ...string) outcome {
 	cmd := exec.CommandContext(ctx, os.Args[0], "-test.run=^TestChild$", fmt.Sprint("-sim.logs=", *showLogs))
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGQUIT) } // which prints the stacks
 	cmd.Env = append(os.Environ(), scriptVariable+"="+s.String(), "GOMAXPROCS=1", "GOGC=300", "TMPDIR="+scratch)
-	cmd.Env = append(append(cmd.Env, s.limits.formatVariable()), variables...)
+	cmd.Env = append(append(cmd.Env, "GOMEMLIMIT=off", s.limits.formatVariable()), variables...)
 	if dir := flag.Lookup("test.gocoverdir").Value.String(); dir != "" {
 		cmd.Args = append(cmd.Args, "-test.gocoverdir="+scratch)
 		defer addCoverage(scratch, dir)

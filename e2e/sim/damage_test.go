@@ -42,6 +42,7 @@ func (b backup) remove(suffix string) {
 
 // restoreDamaged deletes a topic, and restores it from a copy of the bucket that has some defects.
 func (r *run) restoreDamaged(s step) string {
+	const listedRounds = 5 // every manifest names their segments
 	r.heal(nil)
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(r.isOneIn(2))})
 	defer remove()
@@ -50,7 +51,7 @@ func (r *run) restoreDamaged(s step) string {
 	}})
 	r.sendBy(r.choose("native transact"), t, t.Write("first", r.newValue(), model.Native))
 	r.roll(step{"", t.Name})
-	rounds := r.writeRounds(t, 5, 0, "none none none none reshape reshape group group rehash")
+	rounds := r.writeRounds(t, listedRounds, 0, "none none none none reshape reshape group group rehash")
 	r.awaitFolding(t)
 	before := r.describe(t).Topic
 	earlier := r.readBackup(before.Uid)
@@ -73,9 +74,10 @@ func (r *run) restoreDamaged(s step) string {
 	case "no-pages":
 		objects.remove(".page")
 	}
+	lost := r.rng.IntN(len(rounds))
 	if s[3] == "hole" {
 		accepted = []int{exitPartly}
-		removeRound(t, objects, rounds[r.rng.IntN(len(rounds))])
+		removeRound(t, objects, rounds[lost])
 	}
 	maps.Copy(objects, r.readBackup("/m1/cluster/")) // the policies
 	from := r.world.Bucket(r.uniqueName("backup"))
@@ -91,8 +93,14 @@ func (r *run) restoreDamaged(s step) string {
 		now.Partitioner != before.Partitioner || now.ActiveRanges != before.ActiveRanges {
 		r.violate("topics", "a restore has changed %v to %v", before, now)
 	}
-	if t.Transactional {
-		r.setPartitions(step{"", t.Name, "0", "native"}) // it must still be refused
+	if t.Transactional && isPartitioned(t) {
+		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
+		if !r.isRefused(err) {
+			r.violate("conversion", "the transactional topic %s has become elastic after its restore", t.Name)
+		}
+	}
+	if s[3] == "hole" && lost < listedRounds {
+		r.requireLoss(t)
 	}
 	r.writeRounds(t, 1, 0, "none reshape")
 	r.checkOwn(t)
@@ -116,7 +124,11 @@ func (r *run) damageIndexes(s step) string {
 	uid := r.describe(t).Topic.Uid
 	r.expectedErrors = append(r.expectedErrors, t.Name, uid)
 	objects := r.readBackup(uid)
-	for _, key := range objects.list("." + s[2]) {
+	damaged := objects.list("." + s[2])
+	if len(damaged) == 0 {
+		return "the topic has no such object"
+	}
+	for _, key := range damaged {
 		data := objects[key]
 		data[len(data)-1-r.rng.IntN(16)]++
 		r.putObject(r.bucket, key, data)
@@ -150,7 +162,9 @@ func (r *run) damageBatch(s step) string {
 		holders = holders[:number(s[1])]
 	}
 	for _, b := range holders {
-		r.corruptText(b.Data, victim.Value)
+		if !r.corruptText(b.Data, victim.Value) {
+			return "a replica has moved"
+		}
 	}
 	r.crash()
 	if s[1] == "all" {
@@ -181,11 +195,17 @@ func (r *run) acceptLoss(t *model.Topic, victim *model.Record) {
 	})
 	t.Lose(victim)
 	r.await("the rewrite of the segment", func(context.Context) error {
-		read, err = r.readAll(t.Name)
+		_, err := r.readAll(t.Name)
 		return err
 	})
+	r.requireLoss(t)
+}
+
+func (r *run) requireLoss(t *model.Topic) {
+	read, err := r.readAll(t.Name)
+	r.must(err)
 	if !read.Loss {
-		r.violate("gap", "a consumer of %s skips the lost record %d without a gap", t.Name, victim.ID)
+		r.violate("gap", "a consumer of %s skips lost records without a gap", t.Name)
 	}
 }
 

@@ -20,7 +20,6 @@ func (r *run) countCopies(s step) string {
 	if !world.IsExact() {
 		return needsExact
 	}
-	r.finishOwn("alice")
 	r.heal(nil)
 	r.must(r.cluster.AwaitSettled())
 	brokers := r.cluster.Running()
@@ -35,7 +34,8 @@ func (r *run) countCopies(s step) string {
 	}
 
 	record := t.Write("k1", r.newValue(), model.Native)
-	send := r.prepareRequest(r.openWriter("alice"), t, []*model.Record{record})
+	request := r.prepareRequest(r.newStranger(), t, []*model.Record{record})
+	send := func() { r.must(request()) }
 	consumer, err := r.zoneClients[r.pickZone()].Consume(t.Name, client.ConsumeConfig{})
 	r.must(err)
 	read := func() {
@@ -68,6 +68,49 @@ func (r *run) countCopies(s step) string {
 		}
 		return nil
 	})
+	r.consume(t)
+	return ""
+}
+
+// blockRange is an exercise whose writes span several ranges while the broker of one is down. None
+// may succeed before all its records are stored.
+func (r *run) blockRange(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{ReplicationFactor: new(int32(1))})
+	defer remove()
+	if isElastic(t) {
+		r.setRanges(step{"", t.Name, "4"})
+	}
+	spread := func(prefix string, route model.Route) (all []*model.Record) {
+		for range 16 {
+			all = append(all, t.Write(fmt.Sprint(prefix, r.rng.IntN(12)), r.newValue(), route))
+		}
+		return all
+	}
+	r.sendBy("transact", t, spread("first", model.Native)...)
+	k, sdk := r.newKafkaProducer(), r.newClientOf(adminUser, client.Config{Lanes: 1})
+	defer k.Close()
+	byKafka, request := toKafka(
+		t,
+		spread("kafka", model.Murmur2)...), r.prepareRequest(
+		r.newStranger(),
+		t,
+		spread("http", model.Native),
+	)
+	bySDK := toNative(spread("sdk", model.Native)...)
+	transaction := client.Write{Topic: t.Name, Records: toNative(spread("transact", model.Native)...)}
+	brokers := r.cluster.Running()
+	r.world.Kill(brokers[r.rng.IntN(len(brokers))])
+	var writers sync.WaitGroup
+	writers.Go(func() { r.must(request()) })
+	writers.Go(func() { r.produceAll(k, byKafka) })
+	writers.Go(func() { r.must(sdk.Produce(r.newContext(), t.Name, bySDK...)) })
+	writers.Go(func() { r.must(sdk.Transact(r.newContext(), transaction)) })
+	r.sleepUpTo(failoverTime)
+	r.heal(nil)
+	r.causeEvent(t, "none seal crash")
+	writers.Wait()
+	r.must(sdk.Close(r.newContext()))
 	r.consume(t)
 	return ""
 }

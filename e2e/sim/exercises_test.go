@@ -24,7 +24,9 @@ func (r *run) createNamed(name string, partitions int, own *v1.PolicySettings) (
 	proto.Merge(settings, own)
 	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: name})
 	r.model.Policies[name] = toModelPolicy(settings)
-	t := r.create(model.Topic{Name: name, Policy: name, Partitions: partitions})
+	t := r.create(
+		model.Topic{Name: name, Policy: name, Partitions: partitions, Murmur2: partitions > 1 && r.isOneIn(3)},
+	)
 	return t, func() {
 		r.must(r.delete(name))
 		r.model.Delete(name)

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
@@ -106,8 +107,13 @@ func (p *transactor) end(commits bool) error {
 func (p *transactor) checkFenced(t *model.Topic) {
 	_, send := p.prepareBatch(t)
 	_ = send() // a broker that has yet to learn of the new epoch stages them
-	if p.end(true) == nil {
-		p.r.violate("fencing", "%s has committed with the outdated epoch %d", p.id, p.epoch)
+	p.requireRefusal("a commit with an outdated epoch", p.end(true))
+}
+
+func (p *transactor) requireRefusal(what string, err error) {
+	if !errors.Is(err, kerr.ProducerFenced) && !errors.Is(err, kerr.InvalidProducerEpoch) &&
+		!errors.Is(err, kerr.InvalidTxnState) {
+		p.r.violate("fencing", "for %s, %s has returned %v", p.id, what, err)
 	}
 }
 
@@ -135,9 +141,8 @@ func (r *run) replaceProducer(s step) string {
 		}
 		if former.epoch != p.epoch {
 			former.checkFenced(staged[0].topic)
-			if former.end(false) == nil || former.start(time.Hour, true) == nil {
-				r.violate("fencing", "an outdated producer of %s has ended the transaction of its successor", p.id)
-			}
+			p.requireRefusal("an abort with an outdated epoch", former.end(false))
+			p.requireRefusal("a restart with an outdated epoch", former.start(time.Hour, true))
 		}
 		if r.isOneIn(6) { // its records must not reach the new topic
 			r.must(r.delete(second.Name))
@@ -166,9 +171,7 @@ func (r *run) endTransaction(p *transactor, t *model.Topic, how string) {
 	case "commit", "abort":
 		committed := how == "commit"
 		r.must(p.end(committed))
-		if former.clone().end(!committed) == nil {
-			r.violate("fencing", "a transaction of %s was both committed and aborted", p.id)
-		}
+		p.requireRefusal("a request for the opposite outcome", former.clone().end(!committed))
 		r.must(former.end(committed))
 		if former.epoch != p.epoch {
 			r.violate("fencing", "EndTxn has given %s the epoch %d, and its retry %d", p.id, p.epoch, former.epoch)

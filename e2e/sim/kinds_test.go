@@ -74,8 +74,9 @@ var kinds = []kind{
 	{"release", 3, (*run).release, ""},
 	{"trespass TOPIC produce|transact|read|fence|kafka", 2, (*run).trespass, "PutUser kafka/SASLAuthenticate"},
 
-	{"replay LAYOUT faults|crash|moves", 4, (*run).replay, ""},
+	{"replay LAYOUT faults|crash|moves|discard", 5, (*run).replay, ""},
 	{"conditions LAYOUT", 3, (*run).chainConditions, ""},
+	{"block-range 0|0|3|5", 3, (*run).blockRange, ""},
 	{"count-copies 1|2|3|3|3|5|5 quorum|quorum|all", 3, (*run).countCopies, ""},
 	{"replace-producer classic|kip890 LAYOUT", 3, (*run).replaceProducer, ""},
 	{"replace-member LAYOUT handler|staging|commit|position", 3, (*run).replaceMember, ""},
@@ -88,7 +89,7 @@ var kinds = []kind{
 
 	{"subjects", 2, (*run).editSubjects, ""},
 	{"widen", 4, (*run).widen, ""},
-	{"validate AVRO|PROTOBUF|JSON WAY", 1, (*run).validate, ""},
+	{"validate AVRO|PROTOBUF|JSON WAY", 2, (*run).validate, ""},
 	{"evolve NONE|BACKWARD|FORWARD|FULL|BACKWARD_TRANSITIVE|FORWARD_TRANSITIVE|FULL_TRANSITIVE", 1, (*run).evolve, ""},
 	{"schema TOPIC register|register|race|delete|purge", 4, (*run).changeSchemas, ""},
 

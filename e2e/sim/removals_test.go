@@ -3,6 +3,7 @@ package sim
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -16,8 +17,8 @@ import (
 
 // These exercises check that compaction, retention and trims remove exactly the right records.
 
-// tableRows is more than a reduced key map holds.
-const tableRows = 12
+// tableKeys are more than a reduced key map holds.
+var tableKeys = append(strings.Fields("k0 k1 k2 k3 k4 k5 k6 k7 k8 k9 k10"), model.Empty)
 
 // maintainTable alternates writes and compaction passes. With "named", a key can be in several
 // partitions.
@@ -31,9 +32,11 @@ func (r *run) maintainTable(s step) string {
 		r.override(step{"", t.Name, "min.compaction.lag.ms=5000", "native"})
 	}
 	events := "none seal cursor " + r.choose("reshape reshape erase group") + " " + r.choose("reshape erase group seal")
+	var replicas []func()
 	for range 3 {
 		for range 1 + r.rng.IntN(3) {
 			r.writeRows(t, s[2] == "named")
+			replicas = append(replicas, r.copyTable(t))
 			r.causeEvent(t, events)
 		}
 		checkGrace := r.watchObjects(t)
@@ -47,8 +50,8 @@ func (r *run) maintainTable(s step) string {
 		if !strings.Contains(events, "erase") {
 			checkGrace()
 		}
-		for n := range tableRows {
-			r.lookUp(t, fmt.Sprint("k", n))
+		for _, key := range tableKeys {
+			r.lookUp(t, key)
 		}
 	}
 	r.await("the purge of tombstones", func(context.Context) error {
@@ -58,13 +61,44 @@ func (r *run) maintainTable(s step) string {
 		}
 		return nil
 	})
+	for _, catchUp := range replicas {
+		catchUp()
+	}
 	r.checkOwn(t)
 	return ""
 }
 
+// copyTable reads a topic into a table. When its consumer catches up later, it must arrive at the
+// same rows as a new one, unless it gets a gap.
+func (r *run) copyTable(t *model.Topic) (catchUp func()) {
+	read := model.Read{Reader: model.Cursor}
+	cursor, err := r.readFrom(t.Name, &read, client.ConsumeConfig{}, 0)
+	r.must(err)
+	toRows := func(read model.Read) map[string]string {
+		rows := map[string]string{}
+		for _, s := range read.Records {
+			rows[s.Key] = s.Value
+		}
+		maps.DeleteFunc(
+			rows,
+			func(key, value string) bool { return value == "" || !t.HasOnePlace(key, model.Consumer) },
+		)
+		return rows
+	}
+	return func() {
+		_, err := r.readFrom(t.Name, &read, client.ConsumeConfig{From: client.Cursor(cursor)}, 0)
+		r.must(err)
+		fresh, err := r.readAll(t.Name)
+		r.must(err)
+		if got, want := toRows(read), toRows(fresh); !read.Gap && !maps.Equal(got, want) {
+			r.violate("gap", "a consumer of %s has had no gap, but has the rows %v, want %v", t.Name, got, want)
+		}
+	}
+}
+
 func (r *run) writeRows(t *model.Topic, namesPartitions bool) {
 	records := toNative(t.Write("", r.newValue(), model.Native))
-	for _, n := range r.rng.Perm(tableRows)[:1+r.rng.IntN(tableRows)] {
+	for _, n := range r.rng.Perm(len(tableKeys))[:1+r.rng.IntN(len(tableKeys))] {
 		value, route := pick(
 			r.rng,
 			[]string{r.newValue(), r.newValue(), r.newValue(), model.Empty, "", ""},
@@ -72,7 +106,7 @@ func (r *run) writeRows(t *model.Topic, namesPartitions bool) {
 		if namesPartitions && isPartitioned(t) {
 			route = model.Route(r.rng.IntN(t.Partitions))
 		}
-		record := toNative(t.Write(fmt.Sprint("k", n), value, route))[0]
+		record := toNative(t.Write(tableKeys[n], value, route))[0]
 		if route != model.Native {
 			record.ToPartition = new(int32(route))
 		}
@@ -142,6 +176,7 @@ func (r *run) cutHistory(s step) string {
 // expireRounds sets a retention that only some rounds have reached, until those are gone.
 func (r *run) expireRounds(t *model.Topic, old []round) {
 	last := old[len(old)-1]
+	r.world.Sleep(segmentMaxAge - time.Since(last.ended)) // a retention cannot be shorter
 	r.updatePolicy(step{"retention", t.Policy, time.Since(last.ended).String(), "confirmed"})
 	r.await("the expiry of the oldest segments", func(context.Context) error {
 		read, err := r.readAll(t.Name)
@@ -153,7 +188,23 @@ func (r *run) expireRounds(t *model.Topic, old []round) {
 		}
 		return nil
 	})
+	if r.isOneIn(2) {
+		r.checkAgeOfCopy(t)
+	}
 	r.updatePolicy(step{"retention", t.Policy, "off", "confirmed"})
+}
+
+// checkAgeOfCopy requires that the age of restored records counts from their restore.
+func (r *run) checkAgeOfCopy(t *model.Topic) {
+	args, check := r.prepareCopy(t, model.EarlierCopy)
+	began, copied := time.Now(), &model.Topic{Name: args[len(args)-1]}
+	r.command(commandTime, args)
+	before := len(r.listSeen(copied, client.ConsumeConfig{}))
+	r.world.Sleep(segmentMaxAge * 2 / 3)
+	if now := len(r.listSeen(copied, client.ConsumeConfig{})); now < before && time.Since(began) < t.Keeps().Age {
+		r.violate("retention", "%d records have expired %v after their restore", before-now, time.Since(began))
+	}
+	check()
 }
 
 // trimAtRecord trims one partition at a record of the last round. Only whole segments must go.

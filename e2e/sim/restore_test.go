@@ -30,6 +30,18 @@ type source struct {
 // segment, and 90 s for the manifest (disaster-recovery.md).
 const backupTime = segmentMaxAge + 90*time.Second + bucketTime
 
+// groupBackupTime is the interval of the backups of positions.
+const groupBackupTime = 30 * time.Second
+
+// moveGroups lets the groups of a partitioned topic commit new records.
+func (r *run) moveGroups() {
+	if t := r.pickTopic("t2", isPartitioned); t != nil && t.HasPolicy() {
+		r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+		r.roll(step{"", t.Name})
+		r.checkPositions(t)
+	}
+}
+
 func (r *run) backUp() {
 	r.faults.Wait()
 	r.flush(nil)
@@ -70,7 +82,11 @@ func (r *run) writeUnflushed() {
 // restore continues the run in a new cluster. A fault of the old one lasts until it is lost.
 func (r *run) restore(s step) string {
 	if s[2] == "unflushed" {
-		r.world.Sleep(backupTime)
+		for range 2 { // a backup of the first positions is outdated
+			r.moveGroups()
+			r.world.Sleep(groupBackupTime)
+		}
+		r.world.Sleep(backupTime - groupBackupTime)
 		r.model.Flush()
 	} else {
 		r.backUp()
@@ -376,7 +392,7 @@ func (r *run) checkSurvivors() {
 		}
 		for _, got := range topics {
 			t := r.model.Topic(got.Name)
-			t.Policy, t.Overrides = got.Policy, model.Overrides{}
+			t.Policy, t.Overrides, t.CompactionLag = got.Policy, model.Overrides{}, 0
 			for name, value := range got.Overrides {
 				setOverride(t, name, value)
 			}

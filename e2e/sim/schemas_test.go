@@ -48,7 +48,9 @@ func keepUnanswered(err error) error {
 func (r *run) changeSchemas(s step) string {
 	subject := s[1] + "-value"
 	if s[2] == "register" || s[2] == "race" {
-		r.register(subject, s[2] == "race")
+		for range 1 + r.rng.IntN(3) {
+			r.register(subject, s[2] == "race")
+		}
 		return ""
 	}
 	for _, permanently := range slices.Compact([]bool{false, s[2] == "purge"}) {

@@ -8,6 +8,7 @@ import (
 	"hash/crc32"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
+	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
@@ -34,19 +36,23 @@ func (r *run) replay(s step) string {
 	defer remove()
 	// A broker that starts after keys have moved can store a retry twice (reference/kafka.md).
 	events := "seal seal flush reshape reshape crash fail-over"
-	if s[2] == "moves" {
+	keysMove := s[2] == "moves" || t.Murmur2
+	if keysMove {
 		events = "seal reshape rehash rehash"
 	}
 	r.causeEvent(t, events)
-	checks := []func(){r.sendKafkaSequences(t), r.sendNativeSequences(t, s[2] != "moves"), r.delayRetries(t)}
+	checks := []func(){r.sendKafkaSequences(t), r.sendNativeSequences(t, !keysMove), r.delayRetries(t, nil)}
 	for range r.rng.IntN(5) {
 		r.causeEvent(t, events)
 		if !r.isOneIn(3) {
 			r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
 		}
 	}
-	if s[2] == "crash" {
+	if s[2] == "crash" && !keysMove {
 		r.crash()
+	}
+	if s[2] == "discard" && !keysMove {
+		r.discardWrite(t)
 	}
 	for _, check := range checks {
 		check()
@@ -58,14 +64,41 @@ func (r *run) replay(s step) string {
 	return ""
 }
 
-// delayRetries writes with an SDK that learns only in finish that its replies are lost.
-func (r *run) delayRetries(t *model.Topic) (finish func()) {
+// discardWrite seals a segment without its primary, which alone has the last write. The retry
+// arrives once that broker can be a primary again.
+func (r *run) discardWrite(t *model.Topic) {
+	r.send(t, r.newRecords(t, "k0", 4, model.Native)...)
+	replicas := r.listReplicas(t)
+	if len(replicas) < 3 {
+		return
+	}
+	for _, other := range r.cluster.Running() {
+		if other != replicas[0] {
+			r.world.Net.Cut(replicas[0].Host, other.Host)
+		}
+	}
+	finish := r.delayRetries(t, replicas[0])
+	r.roll(step{"", t.Name})
+	r.heal(nil)
+	for i := 0; i < 6 && slices.Index(r.listReplicas(t), replicas[0]) != 0; i++ {
+		r.sleepUpTo(4 * time.Second)
+		r.roll(step{"", t.Name})
+	}
+	finish()
+}
+
+// delayRetries writes with an SDK that learns only in finish that its replies are lost. It starts
+// at a broker, unless that is nil.
+func (r *run) delayRetries(t *model.Topic, at *world.Broker) (finish func()) {
 	transport := &lossyTransport{r.world.HTTPClient(), make(chan struct{})}
-	sdk := r.newClientOf(adminUser,
-		client.Config{HTTPClient: &http.Client{Transport: transport}, Lanes: 1, DeliveryTimeout: time.Hour})
+	cfg := client.Config{HTTPClient: &http.Client{Transport: transport}, Lanes: 1, DeliveryTimeout: time.Hour}
+	if at != nil {
+		cfg.Servers = []string{at.URL()}
+	}
+	sdk, prefix := r.newClientOf(adminUser, cfg), r.uniqueName("sdk")
 	var records []*model.Record
 	for i := range 8 {
-		records = append(records, t.Write(fmt.Sprint("sdk", i), r.newValue(), model.Native))
+		records = append(records, t.Write(fmt.Sprint(prefix, "/", i), r.newValue(), model.Native))
 	}
 	var writer sync.WaitGroup
 	writer.Go(func() { r.must(sdk.Produce(r.t.Context(), t.Name, toNative(records...)...)) })
@@ -77,7 +110,7 @@ func (r *run) delayRetries(t *model.Topic) (finish func()) {
 	}
 }
 
-// lossyTransport delivers writes, but makes them wait and then fail until it is repaired.
+// lossyTransport delivers writes, holds their replies until it is repaired, and then drops them.
 type lossyTransport struct {
 	client   *http.Client
 	repaired chan struct{}
@@ -195,10 +228,10 @@ func (r *run) sendNativeSequences(t *model.Topic, keysStay bool) (check func()) 
 	for i := range 8 {
 		spread = append(spread, t.Write(pick(r.rng, []string{"", fmt.Sprint("spread", i)}), r.newValue(), model.Native))
 	}
-	sendSpread := r.prepareRequest(&writer{line: r.world.NewLine(), producer: r.newValue()}, t, spread)
-	sendSpread()
+	sendSpread := r.prepareRequest(r.newStranger(), t, spread)
+	r.must(sendSpread())
 	return func() {
-		sendSpread()
+		r.must(sendSpread())
 		refused := t.Stage("native", r.newValue(), model.Native)
 		send(produce, 5, produced, false)
 		if keysStay {

@@ -38,6 +38,8 @@ type writer struct {
 	// producer and sequence identify its requests without the SDK.
 	producer string
 	sequence uint64
+	// uncompared is the error of a retry whose original was rewritten (producing.md), or nil.
+	uncompared error
 
 	plain, transactional kafkaProducer
 	staged               []write // by its open Kafka transaction
@@ -83,6 +85,9 @@ func (r *run) openWriter(name string) *writer {
 	}
 	return r.writers[name]
 }
+
+// newStranger returns a writer for prepareRequest that no other step uses.
+func (r *run) newStranger() *writer { return &writer{line: r.world.NewLine(), producer: r.newValue()} }
 
 func (r *run) closeWriters() {
 	for _, w := range r.writers {
@@ -148,6 +153,10 @@ func (r *run) startSending(w *writer, writes []write, conflicts string, losesRep
 		repair = w.line.LoseReplies(lostReplyTime)
 	}
 	a := r.startCall(w.name, conflicts, send, func() {
+		if w.uncompared != nil && writes[0].topic.IsComplete() {
+			r.must(w.uncompared)
+		}
+		w.uncompared = nil
 		for _, next := range writes {
 			next.record.Acknowledge()
 			if sent := next.sent; sent != nil {
@@ -193,9 +202,10 @@ func (r *run) startWrite(s step) string {
 	var send func()
 	switch s[3] {
 	case "sdk":
-		send = func() { r.must(w.sdk.Produce(r.t.Context(), t.Name, toNative(records...)...)) }
+		send = func() { r.must(w.setAsideUncompared(w.sdk.Produce(r.t.Context(), t.Name, toNative(records...)...))) }
 	case "http":
-		send = r.prepareRequest(w, t, records)
+		request := r.prepareRequest(w, t, records)
+		send = func() { r.must(w.setAsideUncompared(request())) }
 	case "kafka":
 		r.openKafka(w, &w.plain, t)
 		all := toKafka(t, records...)
@@ -219,22 +229,31 @@ func (r *run) startWrite(s step) string {
 		condition := client.IfLast(r.lookUp(t, key))
 		send = func() {
 			_, err := w.sdk.ProduceIf(r.newContext(), t.Name, condition, toNative(records...)...)
-			r.must(err)
+			r.must(w.setAsideUncompared(err))
 		}
 	}
 	r.startSending(w, writes, conflicts, losesReplies, send)
 	return ""
 }
 
+// setAsideUncompared returns all other errors. Only the script's goroutine can judge that one.
+func (w *writer) setAsideUncompared(err error) error {
+	if err != nil && strings.Contains(err.Error(), "no longer available for comparison") {
+		w.uncompared = err
+		return nil
+	}
+	return err
+}
+
 // prepareRequest returns an idempotent Produce call, which tries the brokers in turn.
-func (r *run) prepareRequest(w *writer, t *model.Topic, records []*model.Record) (send func()) {
+func (r *run) prepareRequest(w *writer, t *model.Topic, records []*model.Record) (send func() error) {
 	w.sequence++
 	req := &v1.ProduceRequest{
 		Topic: t.Name, Records: toMessages(records...), Producer: w.producer, Sequence: w.sequence,
 	}
 	next := r.rng.IntN(maxBrokers)
-	return func() {
-		r.must(r.retry("a write without an SDK", commandTime, func(ctx context.Context) error {
+	return func() error {
+		return r.retry("a write without an SDK", commandTime, func(ctx context.Context) error {
 			ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
 			next++
@@ -242,7 +261,7 @@ func (r *run) prepareRequest(w *writer, t *model.Topic, records []*model.Record)
 			transport := connecthttp.NewTransport(closing{w.line.HTTPClient()}, all[next%len(all)].URL())
 			_, err := malachiv1connect.NewProduceServiceClient(connect.NewClient(transport)).Produce(ctx, req)
 			return err
-		}))
+		})
 	}
 }
 

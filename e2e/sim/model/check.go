@@ -278,6 +278,13 @@ func (t *Topic) CheckPlace(r *Record, at Place) error {
 	if r.route >= 0 && r.layout == t.layout && at.Partition != int32(r.route) {
 		return Violate("partition", "record %d of %s is at %v, but belongs in partition %d", r.ID, t.Name, at, r.route)
 	}
+	isElsewhere := func(o *Record) bool {
+		return o.Key == r.Key && o.Value != "" && o.place != nil && o.place.Partition != at.Partition &&
+			areOrdered(o, r, Kafka)
+	}
+	if r.place == nil && r.Value != "" && slices.ContainsFunc(t.records, isElsewhere) {
+		return Violate("partition", "record %d of %s is at %v, apart from the others of its key", r.ID, t.Name, at)
+	}
 	r.place, t.offsets[at] = &at, r.ID
 	return nil
 }
