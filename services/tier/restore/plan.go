@@ -311,9 +311,11 @@ func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End
 		}
 		if missing {
 			p.addHole(end.Next(), storage.EndBefore(o.Name.Base), "segments between were not uploaded")
+			// A seek by time stops at a hole that was sealed at or after that time. The hole must
+			// therefore end before the records of o, or the seek would return earlier records.
 			r.Segments = append(r.Segments, manifest.Segment{
 				Seq: seq - 1, State: manifest.SegmentSealed, Base: end.Next(), End: storage.EndBefore(o.Name.Base),
-				SealTime: o.Sealed, Loss: &manifest.Loss{From: end.Next()},
+				SealTime: min(o.Created, o.Sealed), Loss: &manifest.Loss{From: end.Next()},
 			})
 		}
 		s := manifest.Segment{

@@ -67,7 +67,7 @@ func uploaded(seq uint32, base storage.Offset, attempt uint32) rebuild.Object {
 	return rebuild.Object{
 		Name:   tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt},
 		Bucket: bucket, Size: 1100, End: storage.EndAfter(base, 10), Bytes: 1000, Digest: storage.Digest(seq) + 7,
-		Sealed: 55,
+		Created: 52, Sealed: 55,
 	}
 }
 
@@ -142,6 +142,14 @@ func TestPlan(t *testing.T) {
 		if !slices.Equal(got, c.want) || len(out.Holes) != c.holes {
 			t.Errorf("%s: %q, holes %+v; want %q and %d", name, got, out.Holes, c.want, c.holes)
 		}
+	}
+}
+
+func TestHoleIsSealedBeforeTheRecordsThatFollowIt(t *testing.T) {
+	next := uploaded(2, 20, 1)
+	out := plan(t, input(topic(active(rangeID(0, 0), storage.Slice{}, sealed(0, 0, 1), open(1, 10))), next))
+	if hole := out.State.Ranges[0].Segments[1]; hole.Loss == nil || hole.SealTime != next.Created {
+		t.Errorf("got %+v, want a hole that was sealed at %d", hole, next.Created)
 	}
 }
 

@@ -345,6 +345,8 @@ var errRefused = errors.New("refused")
 // already used by this cluster.
 func (s *Service) secondaryOpener(want Options) func(context.Context, string) (objectstore.Bucket, string, error) {
 	return func(ctx context.Context, named string) (objectstore.Bucket, string, error) {
+		// A manifest keeps the URL that a bucket had before this cluster moved it.
+		named = s.topics.Place(named).URL
 		url, err := bucketurl.ReadOnly(named) // it belongs to the other cluster
 		if err != nil {
 			return nil, url, err
