@@ -103,6 +103,11 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 			Topic: topic, Before: reader.end, Encoding: malachiv1.Encoding_DATA, Filter: encodeFilter(reader.filter),
 			Count: int32(min(cmp.Or(cfg.Limit, maxLastPage), maxLastPage)), Decode: cfg.Decode,
 		}
+		if req.Filter == nil && !cfg.From.IsZero() {
+			// Only a filtered read reports how far all ranges were scanned. The oldest record of a
+			// page does not show that, because a compacted range can be read ahead of the others.
+			req.Filter = &malachiv1.Filter{}
+		}
 		if cfg.Decode { // a broker that decodes also filters, and the stored keys are not returned
 			reader.filter = nil
 		}

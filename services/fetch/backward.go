@@ -59,6 +59,8 @@ type rangeTail struct {
 	// found holds the matches of the last batch that are not on the page yet. Those of a sparse
 	// batch differ in append time, so they alternate with the records of other ranges.
 	found filter.Suffix
+	// matchTime, if not 0, is the append time of the next match, which was not kept in found.
+	matchTime storage.Time
 	// What has been read so far predicts the size of the next read.
 	readRecords, readBytes int
 }
@@ -72,7 +74,7 @@ func (t *rangeTail) nextTime() storage.Time {
 	if m := t.found.Last(); m != nil {
 		return m.AppendTime
 	}
-	return t.last().Header.AppendTime
+	return cmp.Or(t.matchTime, t.last().Header.AppendTime)
 }
 
 // latestTime bounds the append times before the offset, from the metadata alone.
@@ -242,7 +244,7 @@ func (b *backwardReader) enterParents() (moved bool) {
 func (b *backwardReader) moveTo(t *rangeTail, offset storage.Offset) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	t.offset = offset
+	t.offset, t.matchTime = offset, 0
 	for len(t.batches) > 0 && t.last().Header.Base >= offset {
 		b.heldBytes -= len(t.last().Data)
 		t.batches = slices.Delete(t.batches, len(t.batches)-1, len(t.batches))

@@ -164,7 +164,7 @@ func (p *lastPage) fill(
 		if err := p.addNewest(ctx, walk, newest); err != nil {
 			return nil, err
 		}
-		if p.filter != nil {
+		if p.filter != nil && newest.matchTime == 0 {
 			if out.ScannedTo == nil { // there is now progress to return, so do not wait long for more
 				overdue.Reset(2 * maxScanTime)
 			}
@@ -225,6 +225,16 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 			if t.found, err = p.scanner.ScanLast(h, data, t.found.From, t.offset, p.count-len(p.records)); err != nil {
 				return fmt.Errorf("read topic %s, range %s: %w", walk.topic.Name, t.r.ID, err)
 			}
+		}
+		m := t.found.Last()
+		isOlderThanBatch := m != nil && 0 < m.AppendTime && m.AppendTime < oldest
+		if isOlderThanBatch && walk.key != nil && len(p.records) == 0 {
+			// Another partition can have a later record of the key. This scan must not end the
+			// page, or the next page would repeat it. It happens at most once for each range.
+			walk.moveTo(t, t.found.End())
+			t.matchTime, t.found = m.AppendTime, filter.Suffix{}
+			p.ticket.ChargeWork(scanCost(p.scanner, h))
+			return nil
 		}
 		if h.Kind == batch.KindSparse {
 			p.held += t.found.Detach()
