@@ -56,8 +56,14 @@ func (r *run) restoreDamaged(s step) string {
 	before := r.describe(t).Topic
 	earlier := r.readBackup(before.Uid)
 	rounds = append(rounds, r.writeRounds(t, 3, 0, "none")...)
+	r.send(t, t.Write("last", r.newValue(), model.Native))
+	if replicas := r.listReplicas(t); len(replicas) > 0 && r.isOneIn(2) {
+		r.world.Kill(replicas[0]) // the flush must wait for the failover
+	}
 	r.flush(nil)
 	objects := r.readBackup(before.Uid)
+	r.heal(nil)
+	r.expectedErrors = append(r.expectedErrors, before.Uid) // a broker can still be reading its pages
 	r.must(r.delete(t.Name))
 	r.must(errors.Join(r.bucket.Delete(r.newContext(), append(objects.list(".seg"), objects.list(".page")...))...))
 

@@ -93,6 +93,44 @@ func (p *transactor) prepareBatch(t *model.Topic) (_ []write, send func() error)
 	}
 }
 
+// addOffset adds an offset in partition 0 for the group with the producer's ID.
+func (p *transactor) addOffset(t *model.Topic, offset int64) {
+	p.r.must(request(p.r, &kmsg.AddOffsetsToTxnRequest{
+		TransactionalID: p.id, ProducerID: p.producer, ProducerEpoch: p.epoch, Group: p.id,
+	}, func(res *kmsg.AddOffsetsToTxnResponse) []int16 { return whileBusy(res.ErrorCode) }))
+	partitions := []kmsg.TxnOffsetCommitRequestTopicPartition{{Offset: offset, LeaderEpoch: -1}}
+	p.r.must(request(p.r, &kmsg.TxnOffsetCommitRequest{
+		TransactionalID: p.id, ProducerID: p.producer, ProducerEpoch: p.epoch, Group: p.id, Generation: -1,
+		Topics: []kmsg.TxnOffsetCommitRequestTopic{{Topic: t.Name, Partitions: partitions}},
+	}, func(res *kmsg.TxnOffsetCommitResponse) []int16 {
+		return whileBusy(res.Topics[0].Partitions[0].ErrorCode)
+	}))
+}
+
+// addOffsets returns a check that the offsets in some topics have moved only after a commit.
+func (p *transactor) addOffsets(topics ...*model.Topic) (check func(committed bool)) {
+	topics = slices.DeleteFunc(topics, isElastic)
+	var before, added []int64
+	for i, t := range topics {
+		before, added = append(
+			before,
+			p.r.fetchOffsetsOf(p.id, t)[0].Offset,
+		), append(
+			added,
+			p.r.listOffsets(t, latest)[0],
+		)
+		p.addOffset(t, added[i])
+	}
+	return func(committed bool) {
+		want := map[bool][]int64{false: before, true: added}[committed]
+		for i, t := range topics {
+			if got := p.r.fetchOffsetsOf(p.id, t)[0]; got.Offset != want[i] {
+				p.r.violate("offset", "a transaction has left %+v in %s, want the offset %d", got, t.Name, want[i])
+			}
+		}
+	}
+}
+
 func (p *transactor) end(commits bool) error {
 	req := &kmsg.EndTxnRequest{TransactionalID: p.id, ProducerID: p.producer, ProducerEpoch: p.epoch, Commit: commits}
 	return requestWith(p.r, p.listVersions(), req, func(res *kmsg.EndTxnResponse) []int16 {
@@ -148,15 +186,21 @@ func (r *run) replaceProducer(s step) string {
 			r.must(r.delete(second.Name))
 			second = r.createLike(second)
 		}
+		checkOffsets := func(bool) {}
+		if r.isOneIn(2) {
+			checkOffsets = p.addOffsets(first, second)
+		}
 		former = p.clone()
 		how := r.choose("commit commit abort restart timeout restart-in-commit")
-		if strings.HasSuffix(how, "commit") {
+		commits := strings.HasSuffix(how, "commit")
+		if commits {
 			for _, next := range staged {
 				next.topic.Send(next.record)
 				next.record.Acknowledge()
 			}
 		}
 		r.endTransaction(p, first, how)
+		checkOffsets(commits)
 		r.consume(first)
 		r.consume(second)
 	}

@@ -311,12 +311,16 @@ func (r *run) deleteKafkaOffsets(t *model.Topic, group string) {
 
 // fetchOffsets returns the stable offsets of a topic's Kafka group, by partition.
 func (r *run) fetchOffsets(t *model.Topic) map[int32]kmsg.OffsetFetchResponseTopicPartition {
+	return r.fetchOffsetsOf(kafkaGroup(t), t)
+}
+
+func (r *run) fetchOffsetsOf(group string, t *model.Topic) map[int32]kmsg.OffsetFetchResponseTopicPartition {
 	topic := kmsg.OffsetFetchRequestTopic{Topic: t.Name}
 	for n := range int32(t.Partitions) {
 		topic.Partitions = append(topic.Partitions, n)
 	}
 	req := &kmsg.OffsetFetchRequest{
-		Group: kafkaGroup(t), Topics: []kmsg.OffsetFetchRequestTopic{topic}, RequireStable: true,
+		Group: group, Topics: []kmsg.OffsetFetchRequestTopic{topic}, RequireStable: true,
 	}
 	found := map[int32]kmsg.OffsetFetchResponseTopicPartition{}
 	r.must(request(r, req, func(res *kmsg.OffsetFetchResponse) []int16 {

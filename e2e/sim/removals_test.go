@@ -32,6 +32,10 @@ func (r *run) maintainTable(s step) string {
 		r.override(step{"", t.Name, "min.compaction.lag.ms=5000", "native"})
 	}
 	events := "none seal cursor " + r.choose("reshape reshape erase group") + " " + r.choose("reshape erase group seal")
+	if isPartitioned(t) && r.isOneIn(3) { // this group holds all later tombstones back
+		r.writeRows(t, s[2] == "named")
+		r.catchUpKafkaGroup(t)
+	}
 	var replicas []func()
 	for range 3 {
 		for range 1 + r.rng.IntN(3) {

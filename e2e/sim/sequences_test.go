@@ -240,6 +240,7 @@ func (r *run) sendNativeSequences(t *model.Topic, keysStay bool) (check func()) 
 		}
 		send(produce, 6, write(), false)
 		send(transact, 1, committed, false)
+		send(transact, 1, refused, true)
 		send(transact, 3, refused, true)
 		send(transact, 2, write(), false)
 		send(transact, 1, refused, true)

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"reflect"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/internal/schemaclient"
@@ -150,12 +151,31 @@ func (r *run) widen(step) string {
 		if !widens {
 			first, second = second, first
 		}
-		_, err := r.registerOnce(subject, schemaclient.Schema{Type: pair.of, Text: first})
+		toSchema := func(text string) schemaclient.Schema { return schemaclient.Schema{Type: pair.of, Text: text} }
+		if strings.Contains(first, `"name":"E"`) && r.isOneIn(2) {
+			toSchema = r.referToEnum
+		}
+		_, err := r.registerOnce(subject, toSchema(first))
 		r.must(err)
-		_, err = r.registerOnce(subject, schemaclient.Schema{Type: pair.of, Text: second})
+		_, err = r.registerOnce(subject, toSchema(second))
 		if widens && err != nil || !widens && !schemaclient.HasCode(err, http.StatusConflict) {
 			r.violate("schema", "the registration of %s after %s has returned %v", second, first, err)
 		}
 	}
 	return ""
+}
+
+// referToEnum returns a schema whose own text is the same for every enum with the name E.
+func (r *run) referToEnum(text string) schemaclient.Schema {
+	subject := r.uniqueName("Enum")
+	_, err := r.registerOnce(subject, schemaclient.Schema{Text: text})
+	r.must(err)
+	return schemaclient.Schema{
+		Text: formatOptional(
+			"R",
+			"e",
+			"E",
+		),
+		References: []schemaclient.Reference{{Name: "E", Subject: subject, Version: 1}},
+	}
 }
