@@ -215,6 +215,7 @@ func (s *Service) resolveLastEnd(
 // fit. It moves the tail back over them.
 func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *rangeTail) error {
 	oldest, exhausted := t.nextTime(), false
+	sharesKey := walk.key != nil && t.r.KeySlice() != t.r.Slice // with other partitions
 	if h := &t.last().Header; t.found.Last() == nil {
 		t.found = filter.Suffix{From: max(h.Base, t.r.Start)}
 		if p.scanner.MayMatch(h) {
@@ -228,7 +229,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		}
 		m := t.found.Last()
 		isOlderThanBatch := m != nil && 0 < m.AppendTime && m.AppendTime < oldest
-		if isOlderThanBatch && walk.key != nil && len(p.records) == 0 {
+		if isOlderThanBatch && sharesKey && len(p.records) == 0 {
 			// Another partition can have a later record of the key. This scan must not end the
 			// page, or the next page would repeat it. It happens at most once for each range.
 			walk.moveTo(t, t.found.End())
@@ -243,7 +244,8 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		p.scanned += cost
 		exhausted = p.filter != nil && (p.budget.spend(cost) || p.decoding.isSpent())
 	}
-	if (exhausted || p.full()) && len(p.records) == 0 {
+	advancesInOrder := sharesKey && t.nextTime() >= oldest
+	if (exhausted || p.full()) && len(p.records) == 0 && !advancesInOrder {
 		oldest = math.MinInt64 // paging must advance, even at the cost of the order between ranges
 	}
 	for m := t.found.Last(); m != nil && m.AppendTime >= oldest && len(p.records) < p.count; m = t.found.Last() {
