@@ -1,4 +1,4 @@
-// Package arch enforces the repository's import rules and size limits.
+// Package arch enforces the repository's rules for imports, comments, pages and checks.
 package arch
 
 import (
