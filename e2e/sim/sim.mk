@@ -19,7 +19,7 @@ SIM_PROFILE := .cache/sim-coverage.out
 sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true STOCK=1
 	@mkdir -p .cache
 	$(SIM_TEST) -coverpkg="$$(echo $(SIM_COVERED:%=./%) | tr ' ' ,)" -coverprofile=$(SIM_PROFILE) \
-	  -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|SeedRepeatsExactly),Seeds))$$' ./e2e/sim -args \
+	  -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|.*RepeatsExactly),Seeds))$$' ./e2e/sim -args \
 	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),1) -sim.steps=$(STEPS) -sim.scripts='$(abspath $(SCRIPT))' \
 	  -sim.shrink=$(or $(SHRINK),5m) -sim.logs=$(or $(LOGS),false)
 	$(if $(SEEDS),awk -f e2e/sim/coverage.awk $(SIM_PROFILE))

@@ -29,7 +29,7 @@ var (
 const minSweepSteps = 3000
 
 // exactKinds are skipped on the normal toolchain.
-var exactKinds = []string{"slow-disk", "hang-disks", "hold", "count-copies"}
+var exactKinds = []string{"slow-disk", "hang-disks", "hold", "count-copies", "overtake"}
 
 var stepLine = regexp.MustCompile(`(?m)^step +\d+ +\S+ +(\S+).*?(: skipped.*)?$`)
 
@@ -90,16 +90,6 @@ func TestSeeds(t *testing.T) {
 	}
 	runs.Wait()
 	summarize(t, outcomes)
-}
-
-func TestSeedRepeatsExactly(t *testing.T) {
-	if !world.IsExact() {
-		t.Skip("it needs the toolchain of e2e/sim/exactgo")
-	}
-	s := generate(chooseFirstSeed(), *stepCount)
-	if first, second := execute(s), execute(s); first.digest == "" || first.digest != second.digest {
-		t.Errorf("seed %d gives different runs:\n%s\n%s", s.seed, first.output, second.output)
-	}
 }
 
 func printShrunk(t *testing.T, s script, o outcome) {

@@ -58,6 +58,7 @@ var edits = []edit{
 	{"runtime/rand.go", "bootstrapRand", "", "return exactNext(&exact.bootstrap);"},
 	{"runtime/rand.go", "rand", "", "if state := exactState(); state != nil { return exactNext(state) };"},
 	{"runtime/select.go", "selectgo", "j := cheaprand", "; j = randn(uint32(norder) + 1)"},
+	{"runtime/select.go", "selectgo", "nextp = &gp.waiting", "; exactAddTimers(scases)"},
 	{"runtime/time.go", "maybeAdd", "t.rand =", "; t.rand = uint32(rand())"},
 
 	{"runtime/alg.go", "nilinterhash", "", "if exactHoldsAddress((*eface)(p)) { return h };"},

@@ -70,6 +70,20 @@ func exactDequeue(pp *p) *g {
 	return next
 }
 
+// exactAddTimers adds the timers of a select to their heap in the order of its cases. The select
+// itself would add them in the order of their addresses.
+func exactAddTimers(cases []scase) {
+	if !exact.on {
+		return
+	}
+	for i := range cases {
+		if c := cases[i].c; c != nil && c.timer != nil && c.timer.isFake {
+			blockTimerChan(c)
+			c.timer.blocked-- // the select counts itself
+		}
+	}
+}
+
 // exactState returns the generator of the caller, or nil on a system stack.
 //
 //go:nosplit
