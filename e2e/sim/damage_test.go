@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 // These exercises damage stored data. Exactly the records without an intact copy may be lost.
@@ -118,6 +120,39 @@ func removeRound(t *model.Topic, objects backup, lost round) {
 		t.Lose(record)
 		maps.DeleteFunc(objects, func(_ string, data []byte) bool { return bytes.Contains(data, []byte(record.Value)) })
 	}
+}
+
+// blockUpload seals a segment that the bucket refuses. The plan of a restore must list it as a hole
+// until its upload succeeds.
+func (r *run) blockUpload(s step) string {
+	r.heal(nil)
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{})
+	defer remove()
+	r.writeRounds(t, 1, 0, "none")
+	r.flush(nil)
+	uid := r.describe(t).Topic.Uid
+	r.expectedErrors = append(r.expectedErrors, uid)
+	prefix := path.Dir(r.readBackup(uid).list(".seg")[0])
+	for _, op := range []memstore.Op{memstore.Put, memstore.Start} {
+		r.bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: op, Prefix: prefix})
+	}
+	r.writeRounds(t, 1, 0, "none")
+	r.reshape(t) // a new layout is backed up at once
+	req := &v1.PlanRestoreRequest{
+		From:    r.bucket.URL,
+		Cluster: r.client.Cluster(),
+		Topic:   t.Name,
+		As:      r.uniqueName("copy"),
+	}
+	r.await("a hole in the plan of a restore", func(context.Context) error {
+		if len(call(r, r.admin.PlanRestore, req).Topics[0].Holes) == 0 {
+			return errNotYet
+		}
+		return nil
+	})
+	r.heal(nil)
+	r.restoreCopy(step{"", t.Name, "once"})
+	return ""
 }
 
 // damageIndexes damages the objects that describe records. The brokers must do without them.

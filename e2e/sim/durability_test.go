@@ -8,10 +8,14 @@ import (
 	"sync"
 	"time"
 
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
 // countCopies is an exercise that cuts the power as soon as any client knows of a record. Enough
@@ -76,7 +80,10 @@ func (r *run) countCopies(s step) string {
 // may succeed before all its records are stored.
 func (r *run) blockRange(s step) string {
 	r.heal(nil)
-	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{ReplicationFactor: new(int32(1))})
+	t, remove := r.createOwn(
+		number(s[1]),
+		&v1.PolicySettings{ReplicationFactor: new(int32(1)), Tiering: new(r.isOneIn(2))},
+	)
 	defer remove()
 	if isElastic(t) {
 		r.setRanges(step{"", t.Name, "4"})
@@ -88,20 +95,20 @@ func (r *run) blockRange(s step) string {
 		return all
 	}
 	r.sendBy("transact", t, spread("first", model.Native)...)
+	earlier := r.prepareRequest(r.newStranger(), t, spread("earlier", model.Native))
+	r.must(earlier())
+	r.causeEvent(t, "none seal") // the next primary then needs another broker to recognize a retry
 	k, sdk := r.newKafkaProducer(), r.newClientOf(adminUser, client.Config{Lanes: 1})
 	defer k.Close()
-	byKafka, request := toKafka(
-		t,
-		spread("kafka", model.Murmur2)...), r.prepareRequest(
-		r.newStranger(),
-		t,
-		spread("http", model.Native),
-	)
+	byKafka := toKafka(t, spread("kafka", model.Murmur2)...)
+	request := r.prepareRequest(r.newStranger(), t, spread("http", model.Native))
 	bySDK := toNative(spread("sdk", model.Native)...)
 	transaction := client.Write{Topic: t.Name, Records: toNative(spread("transact", model.Native)...)}
 	brokers := r.cluster.Running()
 	r.world.Kill(brokers[r.rng.IntN(len(brokers))])
 	var writers sync.WaitGroup
+	writers.Go(r.prepareSingleAttempt(t))
+	writers.Go(func() { r.must(earlier()) })
 	writers.Go(func() { r.must(request()) })
 	writers.Go(func() { r.produceAll(k, byKafka) })
 	writers.Go(func() { r.must(sdk.Produce(r.newContext(), t.Name, bySDK...)) })
@@ -113,6 +120,30 @@ func (r *run) blockRange(s step) string {
 	r.must(sdk.Close(r.newContext()))
 	r.consume(t)
 	return ""
+}
+
+// prepareSingleAttempt returns a write to many keys that is not repeated. If the broker refuses it
+// without reporting an unknown outcome, it must have stored nothing.
+func (r *run) prepareSingleAttempt(t *model.Topic) (send func()) {
+	var records []*model.Record
+	for i := range 16 {
+		records = append(records, t.Stage(fmt.Sprint("once", i), r.newValue(), model.Native))
+		t.Send(records[i])
+	}
+	transport := connecthttp.NewTransport(closing{r.world.HTTPClient()}, r.cluster.Running()[0].URL())
+	return func() {
+		ctx, cancel := context.WithTimeout(r.t.Context(), 3*time.Second) // it often ends during the fault
+		defer cancel()
+		_, err := malachiv1connect.NewProduceServiceClient(connect.NewClient(transport)).Produce(ctx,
+			&v1.ProduceRequest{Topic: t.Name, Records: toMessages(records...)})
+		for _, record := range records {
+			if err == nil {
+				record.Acknowledge()
+			} else if refusal := client.AsError("", err); refusal.Reason != 0 && !refusal.OutcomeUnknown {
+				t.Refuse(record)
+			}
+		}
+	}
 }
 
 func countZones(brokers []*world.Broker) int {

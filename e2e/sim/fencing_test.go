@@ -112,13 +112,8 @@ func (p *transactor) addOffsets(topics ...*model.Topic) (check func(committed bo
 	topics = slices.DeleteFunc(topics, isElastic)
 	var before, added []int64
 	for i, t := range topics {
-		before, added = append(
-			before,
-			p.r.fetchOffsetsOf(p.id, t)[0].Offset,
-		), append(
-			added,
-			p.r.listOffsets(t, latest)[0],
-		)
+		before = append(before, p.r.fetchOffsetsOf(p.id, t)[0].Offset)
+		added = append(added, p.r.listOffsets(t, latest)[0])
 		p.addOffset(t, added[i])
 	}
 	return func(committed bool) {

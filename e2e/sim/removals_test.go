@@ -103,10 +103,8 @@ func (r *run) copyTable(t *model.Topic) (catchUp func()) {
 func (r *run) writeRows(t *model.Topic, namesPartitions bool) {
 	records := toNative(t.Write("", r.newValue(), model.Native))
 	for _, n := range r.rng.Perm(len(tableKeys))[:1+r.rng.IntN(len(tableKeys))] {
-		value, route := pick(
-			r.rng,
-			[]string{r.newValue(), r.newValue(), r.newValue(), model.Empty, "", ""},
-		), model.Native
+		value := pick(r.rng, []string{r.newValue(), r.newValue(), r.newValue(), model.Empty, "", ""})
+		route := model.Native
 		if namesPartitions && isPartitioned(t) {
 			route = model.Route(r.rng.IntN(t.Partitions))
 		}
@@ -117,6 +115,9 @@ func (r *run) writeRows(t *model.Topic, namesPartitions bool) {
 		records = append(records, record)
 	}
 	r.must(r.write(r.client, t.Name, records...))
+	if key := pick(r.rng, keys); r.isOneIn(3) { // a value and its tombstone share a batch
+		r.send(t, t.Write(key, r.newValue(), model.Native), t.Write(key, "", model.Native))
+	}
 }
 
 // watchObjects returns a check that a topic's present objects stay for the deletion grace, in which

@@ -72,11 +72,7 @@ func (r *run) discardWrite(t *model.Topic) {
 	if len(replicas) < 3 {
 		return
 	}
-	for _, other := range r.cluster.Running() {
-		if other != replicas[0] {
-			r.world.Net.Cut(replicas[0].Host, other.Host)
-		}
-	}
+	r.isolate(replicas[0])
 	finish := r.delayRetries(t, replicas[0])
 	r.roll(step{"", t.Name})
 	r.heal(nil)
