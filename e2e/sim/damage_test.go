@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"path"
 	"slices"
@@ -65,7 +66,8 @@ func (r *run) restoreDamaged(s step) string {
 	r.flush(nil)
 	objects := r.readBackup(before.Uid)
 	r.heal(nil)
-	r.expectedErrors = append(r.expectedErrors, before.Uid) // a broker can still be reading its pages
+	// A broker can still be reading the pages of the deleted topic.
+	r.expectedErrors = append(r.expectedErrors, "a page is missing or corrupt segment="+before.Uid)
 	r.must(r.delete(t.Name))
 	r.must(errors.Join(r.bucket.Delete(r.newContext(), append(objects.list(".seg"), objects.list(".page")...))...))
 
@@ -130,28 +132,25 @@ func (r *run) blockUpload(s step) string {
 	defer remove()
 	r.writeRounds(t, 1, 0, "none")
 	r.flush(nil)
-	uid := r.describe(t).Topic.Uid
-	r.expectedErrors = append(r.expectedErrors, uid)
-	prefix := path.Dir(r.readBackup(uid).list(".seg")[0])
+	req := &v1.PlanRestoreRequest{From: r.bucket.URL, Cluster: r.client.Cluster(), Topic: t.Name, As: t.Name + "-copy"}
+	checkHoles := func(want int) error {
+		if holes := call(r, r.admin.PlanRestore, req).Topics[0].Holes; len(holes) != want {
+			return fmt.Errorf("the plan for %s has the holes %v, want %d", t.Name, holes, want)
+		}
+		return nil
+	}
+	r.must(checkHoles(0))
+	prefix := path.Dir(r.readBackup(r.describe(t).Topic.Uid).list(".seg")[0])
 	for _, op := range []memstore.Op{memstore.Put, memstore.Start} {
 		r.bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: op, Prefix: prefix})
 	}
-	r.writeRounds(t, 1, 0, "none")
-	r.reshape(t) // a new layout is backed up at once
-	req := &v1.PlanRestoreRequest{
-		From:    r.bucket.URL,
-		Cluster: r.client.Cluster(),
-		Topic:   t.Name,
-		As:      r.uniqueName("copy"),
-	}
-	r.await("a hole in the plan of a restore", func(context.Context) error {
-		if len(call(r, r.admin.PlanRestore, req).Topics[0].Holes) == 0 {
-			return errNotYet
-		}
-		return nil
-	})
+	r.send(t, t.Write("k0", r.newValue(), model.Native))
+	r.reshape(t) // it seals the segment, and causes a new manifest
+	r.await("a hole in the plan of a restore", func(context.Context) error { return checkHoles(1) })
 	r.heal(nil)
+	r.world.Sleep(uploadBackoff)
 	r.restoreCopy(step{"", t.Name, "once"})
+	r.must(checkHoles(0))
 	return ""
 }
 

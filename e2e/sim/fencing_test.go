@@ -114,6 +114,9 @@ func (p *transactor) addOffsets(topics ...*model.Topic) (check func(committed bo
 	for i, t := range topics {
 		before = append(before, p.r.fetchOffsetsOf(p.id, t)[0].Offset)
 		added = append(added, p.r.listOffsets(t, latest)[0])
+		if added[i] == before[i] { // a commit would look like an abort
+			added[i] = 0
+		}
 		p.addOffset(t, added[i])
 	}
 	return func(committed bool) {
@@ -143,9 +146,11 @@ func (p *transactor) checkFenced(t *model.Topic) {
 	p.requireRefusal("a commit with an outdated epoch", p.end(true))
 }
 
+// requireRefusal requires the error of a fenced producer. With KIP-890, the previous epoch can also
+// count as a retry that asks for another outcome.
 func (p *transactor) requireRefusal(what string, err error) {
-	if !errors.Is(err, kerr.ProducerFenced) && !errors.Is(err, kerr.InvalidProducerEpoch) &&
-		!errors.Is(err, kerr.InvalidTxnState) {
+	contradicts := p.kip890 && errors.Is(err, kerr.InvalidTxnState)
+	if !errors.Is(err, kerr.ProducerFenced) && !errors.Is(err, kerr.InvalidProducerEpoch) && !contradicts {
 		p.r.violate("fencing", "for %s, %s has returned %v", p.id, what, err)
 	}
 }
@@ -210,7 +215,11 @@ func (r *run) endTransaction(p *transactor, t *model.Topic, how string) {
 	case "commit", "abort":
 		committed := how == "commit"
 		r.must(p.end(committed))
-		p.requireRefusal("a request for the opposite outcome", former.clone().end(!committed))
+		if err := former.clone().end(!committed); p.kip890 { // its epoch is outdated too
+			p.requireRefusal("a request for the opposite outcome", err)
+		} else if !errors.Is(err, kerr.InvalidTxnState) {
+			r.violate("fencing", "for %s, a request for the opposite outcome has returned %v", p.id, err)
+		}
 		r.must(former.end(committed))
 		if former.epoch != p.epoch {
 			r.violate("fencing", "EndTxn has given %s the epoch %d, and its retry %d", p.id, p.epoch, former.epoch)

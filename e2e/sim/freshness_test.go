@@ -15,8 +15,8 @@ import (
 
 // These exercises require that a read reflects every write that was acknowledged before it.
 
-// deposePrimary asks a primary that is cut off, after its successor has acknowledged a write. It
-// may fail or wait for the end of the cut, but must not answer from its own replica.
+// deposePrimary asks a primary that is cut off, after its successor has acknowledged a write. The
+// call may have to wait for the end of the cut, but must not get a stale result.
 func (r *run) deposePrimary(s step) string {
 	r.heal(nil)
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(true)})
@@ -97,7 +97,7 @@ func (r *run) overtakeWrites(s step) string {
 	for range 4 {
 		replicas := r.listReplicas(t)
 		if len(replicas) == 0 {
-			break
+			return "the topic has no open segment"
 		}
 		for _, follower := range replicas[1:] {
 			follower.Data.SetDelay(diskDelay)

@@ -38,6 +38,7 @@ func (r *run) replay(s step) string {
 	events := "seal seal flush reshape reshape crash fail-over"
 	keysMove := s[2] == "moves" || t.Murmur2
 	if keysMove {
+		fmt.Print(" (keys move)")
 		events = "seal reshape rehash rehash"
 	}
 	r.causeEvent(t, events)

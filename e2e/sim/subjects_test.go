@@ -171,11 +171,7 @@ func (r *run) referToEnum(text string) schemaclient.Schema {
 	_, err := r.registerOnce(subject, schemaclient.Schema{Text: text})
 	r.must(err)
 	return schemaclient.Schema{
-		Text: formatOptional(
-			"R",
-			"e",
-			"E",
-		),
+		Text:       formatOptional("R", "e", "E"),
 		References: []schemaclient.Reference{{Name: "E", Subject: subject, Version: 1}},
 	}
 }

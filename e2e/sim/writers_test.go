@@ -236,9 +236,14 @@ func (r *run) startWrite(s step) string {
 	return ""
 }
 
-// setAsideUncompared returns all other errors. Only the script's goroutine can judge that one.
+// setAsideUncompared saves the error of a retry whose original is gone, because only the script's
+// goroutine can judge it. It returns any other error.
 func (w *writer) setAsideUncompared(err error) error {
-	if err != nil && strings.Contains(err.Error(), "no longer available for comparison") {
+	if err == nil {
+		return nil
+	}
+	if e := client.AsError("", err); e.Reason == v1.Reason_STALE_SEQUENCE && e.OutcomeUnknown &&
+		strings.Contains(err.Error(), "no longer available for comparison") {
 		w.uncompared = err
 		return nil
 	}
