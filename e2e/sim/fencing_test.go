@@ -115,7 +115,7 @@ func (p *transactor) addOffsets(topics ...*model.Topic) (check func(committed bo
 		before = append(before, p.r.fetchOffsetsOf(p.id, t)[0].Offset)
 		added = append(added, p.r.listOffsets(t, latest)[0])
 		if added[i] == before[i] { // a commit would look like an abort
-			added[i] = 0
+			added[i] = p.r.listOffsets(t, earliest)[0]
 		}
 		p.addOffset(t, added[i])
 	}
