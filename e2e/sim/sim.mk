@@ -1,8 +1,11 @@
 # The targets of the simulated cluster.
 
 # The simulated cluster repeats exactly with this copy of the toolchain. STOCK=1 does without it.
+# Make keeps the directory of an interrupted rule, so the copy gets its name once it is complete.
 .tools/exactgo: .tools/versions/exactgo/$(GOTOOLCHAIN) $(wildcard e2e/sim/exactgo/main.go e2e/sim/exactgo/testdata/*)
-	rm -rf $@ && go run ./e2e/sim/exactgo $@ || { rm -rf $@; exit 1; }
+	rm -rf $@.new $@.old && go run ./e2e/sim/exactgo $@.new
+	[ ! -e $@ ] || mv $@ $@.old
+	mv $@.new $@ && rm -rf $@.old
 
 SIM_TOOLS := $(if $(STOCK),,.tools/exactgo)
 SIM_TEST := $(if $(STOCK),go,GOROOT= GOTOOLCHAIN=local .tools/exactgo/bin/go) test -count=1 -vet=off -timeout 0 -v
