@@ -19,7 +19,7 @@ var themes = map[string]theme{
 	"none": {"t0 t1 t2", ""},
 	"replication": {"t0 t1 t2", `produce, produce, produce-large, produce-burst, produce-if, kafka-produce, roll,
 		ranges, split, check, power-loss, power-loss, power-loss, kill, restart, cut, cut, reset-connections, disk,
-		slow-disk, hang-disks, fail-over, fail-over, send, follow, hold seal|open TOPIC POINT DURATION`},
+		slow-disk, blank-disk, hang-disks, fail-over, fail-over, send, follow, hold seal|open TOPIC POINT DURATION`},
 	"holds": {"t0 t1 t2", `produce, produce, protect, protect TOPIC on, bind, bind, retention, retention, size-limit,
 		compaction, compaction, tombstone-retention, override, override, delete-policy, flush, compact, wait 20s,
 		check`},
