@@ -26,7 +26,7 @@ const (
 )
 
 // window decides how many batches may be in flight. It closes on a slow link, where they would time
-// out together, and for ever longer behind a load balancer that separates them.
+// out together. Behind a load balancer that separates them, it stays closed longer each time.
 type window struct{ credit, penalty int }
 
 func (w *window) size() int { return min(max(1+w.credit, 1), maxInFlight) }
