@@ -26,6 +26,12 @@ func (f partitionFloor) allows(partition int32, bytes uint64) bool {
 	return f.least == 0 || !f.reached[partition] && f.left[partition] >= f.least+bytes
 }
 
+// allowsPartOf reports whether a partition can give up an average segment of a folded entry. A full
+// partition is always a little above its floor, so an exact answer would cost every plan a page.
+func (f partitionFloor) allowsPartOf(partition int32, s *Segment) bool {
+	return s.Folded.Segments > 0 && f.allows(partition, s.Bytes/uint64(s.Folded.Segments))
+}
+
 func (f partitionFloor) subtract(partition int32, bytes uint64) {
 	if f.least > 0 {
 		f.left[partition] -= min(bytes, f.left[partition])

@@ -22,3 +22,15 @@ func TestBusyPartitionDoesNotDisplaceAQuietOne(t *testing.T) {
 	in.Policy.RetentionAge = Max(19 * time.Hour)
 	check(t, "the age still applies", in, to(0, 10), to(1, 30))
 }
+
+func TestFullPartitionNeedsNoPage(t *testing.T) {
+	folded := func(_ int, s *Segment) { s.Folded = Folded{Segments: 10, NewestSeal: s.SealTime} }
+	for floor, want := range map[uint64]bool{191: false, 190: true} {
+		in, read := one(Policy{RetentionBytes: Max(floor)}, 20*hour, sealed(2, folded)), false
+		in.PartitionBytes = floor
+		in.ReadPage = func(storage.SegmentID) []Segment { read = true; return nil }
+		if Make(in); read != want {
+			t.Errorf("with a floor of %d bytes, a page was read: %v", floor, read)
+		}
+	}
+}

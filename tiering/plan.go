@@ -280,7 +280,7 @@ func (p *planner) planExpiry() {
 		}
 		partition := p.in.Ranges[r].Partition
 		tooMuch = tooMuch && floor.allows(partition, s.Bytes)
-		if !p.isTooOld(s) && !tooMuch && (s.Folded.Segments == 0 || !floor.allows(partition, 1)) {
+		if !p.isTooOld(s) && !tooMuch && !floor.allowsPartOf(partition, s) {
 			floor.reached[partition], front[r] = true, len(p.in.Ranges[r].Segments)
 			continue
 		}
