@@ -237,7 +237,7 @@ func (s *State) MarkFlushed() {
 	s.flushed = s.processed.clone()
 	s.serial++
 	s.unflushed = false
-	s.blocking = false
+	s.blocking = s.blocking && s.pending // the others still wait for the delivered item
 }
 
 // Acknowledge is MarkFlushed for an explicit commit, by which the application

@@ -40,6 +40,17 @@ func TestEitherClockEndsLease(t *testing.T) {
 	expectStep(t, s, Clock{Monotonic: 31 * second, Wall: second}, Heartbeat)
 }
 
+func TestCommitsThatLagByOneRecordDoNotDelayARebalance(t *testing.T) {
+	s := startPage(Config{Manual: true})
+	s.Renew(Clock{}, 60*second, Assignment{Version: 2, Generation: 2, Revoked: true, CommitWanted: true})
+	expectStep(t, s, atSecond(1), Deliver)
+	s.MarkDelivered(Item{End: 2})
+	s.MarkFlushed()
+	s.EndCommit(atSecond(31), s.BuildRequest(), nil)
+	s.EndDelivery(Finished)
+	expectStep(t, s, atSecond(32), Abandon)
+}
+
 func TestFlushOnlyWhenDue(t *testing.T) {
 	s := startPage(Config{CanFlush: true})
 	s.FinishPage()
