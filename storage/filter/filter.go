@@ -18,6 +18,10 @@ import (
 type Filter struct {
 	// Key and KeyPrefix never match a record without a key, even if they are empty.
 	Key, KeyPrefix []byte
+	// DecodedKey is a key in any encoding. It needs MatchKey, which reports whether a record has
+	// that key, and is called like Decode.
+	DecodedKey []byte
+	MatchKey   func(*batch.Record) bool
 	// Headers must each be present. A nil Value matches any value.
 	Headers []batch.RecordHeader
 	// Contains is a substring of the value. With UnescapeJSON, it may instead be a substring of the
@@ -27,7 +31,7 @@ type Filter struct {
 	// Decode, if not nil, returns the text in which Contains is looked for, instead of the value.
 	// The Filter is then only as safe for concurrent use as Decode is.
 	Decode func(*batch.Record) []byte
-	// IsSpent, if not nil, reports that a Scanner should call Decode no more.
+	// IsSpent, if not nil, reports that a Scanner should call Decode and MatchKey no more.
 	IsSpent func() bool
 	// From (inclusive) and Until (exclusive) bound the producer's timestamp.
 	From, Until *storage.Time
@@ -35,7 +39,7 @@ type Filter struct {
 
 // Check validates a filter. Errors: *storage.LimitError, storage.ErrInvalid.
 func (f *Filter) Check() error {
-	size := len(f.Key) + len(f.KeyPrefix) + len(f.Contains)
+	size := len(f.Key) + len(f.KeyPrefix) + len(f.DecodedKey) + len(f.Contains)
 	for _, h := range f.Headers {
 		size += len(h.Key) + len(h.Value)
 	}
@@ -67,6 +71,9 @@ func (f *Filter) Match(r *batch.Record) bool {
 		}) {
 			return false
 		}
+	}
+	if f.DecodedKey != nil && !f.MatchKey(r) {
+		return false
 	}
 	text := r.Value
 	if f.Decode != nil && len(f.Contains) > 0 {

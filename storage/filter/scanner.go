@@ -127,10 +127,10 @@ type Suffix struct {
 // ScanLast returns the last n matches of a batch among the offsets from (inclusive) to to
 // (exclusive), which must be within the batch. n must be positive. Errors: those of Scan.
 func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset, n int) (Suffix, error) {
-	first, decodes := s.filter, s.filter != nil && s.filter.Decode != nil
+	first, decodes := s.filter, s.filter != nil && (s.filter.Decode != nil || s.filter.DecodedKey != nil)
 	if decodes {
 		first = new(*s.filter)
-		first.Contains, first.IsSpent = nil, nil
+		first.Contains, first.DecodedKey, first.IsSpent = nil, nil, nil
 	}
 	indexes, err := s.scan(first, data, uint32(from-h.Base), uint32(to-h.Base))
 	if err != nil {

@@ -28,6 +28,20 @@ type Compiled struct {
 	Type Type
 	// Weight is a measure of its memory, or 0.
 	Weight int
+	// TypeName is set by Decoder.AppendJSON. See TypeNamer.
+	TypeName string
+}
+
+// lookupError is an error of Decoder.Find.
+type lookupError struct{ error }
+
+func (e lookupError) Unwrap() error { return e.error }
+
+// IsPending reports whether an error of a Decoder is no fault of the record, so that a later
+// attempt, or another user, may decode it.
+func IsPending(err error) bool {
+	_, isLookup := errors.AsType[lookupError](err)
+	return isLookup || errors.Is(err, storage.ErrOverloaded)
 }
 
 // Decoder turns keys and values into JSON. It is for one goroutine.
@@ -58,7 +72,7 @@ func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header stri
 	found, ok := d.known[frame.Name]
 	if !ok {
 		if found.Compiled, found.err = d.Find(frame.Name); found.err != nil {
-			found = lookup{Compiled{ID: frame.ID}, fmt.Errorf("%s: %w", frame.Name, found.err)}
+			found = lookup{Compiled{ID: frame.ID}, lookupError{fmt.Errorf("%s: %w", frame.Name, found.err)}}
 		}
 		if d.weight += found.Weight; d.known == nil || len(d.known) == maxNames || d.weight > maxWeight {
 			d.known, d.weight = map[Name]lookup{}, found.Weight
@@ -78,6 +92,9 @@ func (d *Decoder) AppendJSON(dst, data []byte, headers []batch.RecordHeader, hea
 	payload, s, err := d.Resolve(data, headers, header)
 	if err != nil {
 		return dst, s, err
+	}
+	if namer, ok := s.Schema.(TypeNamer); ok {
+		s.TypeName = namer.NameType(payload)
 	}
 	var b Budget
 	dst, err = s.AppendJSON(dst, payload, &b)

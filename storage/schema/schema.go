@@ -87,6 +87,13 @@ type Schema interface {
 	CheckReads(writer Schema, b *Budget) error
 }
 
+// TypeNamer is a compiled schema that can hold several types of record.
+type TypeNamer interface {
+	// NameType returns the full name of a payload's Protobuf message, or of its branch in an Avro
+	// union of records. It returns "" for the only top-level type of a schema.
+	NameType(payload []byte) string
+}
+
 // Warner is a compiled schema that can say what some clients or topics cannot do with it.
 type Warner interface {
 	// ListWarnings returns at most MaxWarnings sentences.

@@ -4,9 +4,10 @@
 // exponential time. The tests compare it with two.
 //
 // The JSON is plain: a union is its value, bytes are base64, a decimal is a number, and dates,
-// times and UUIDs are text. AppendPayload also takes the underlying numbers of dates and times, and
-// a union as {"branch": value}, which chooses among branches that look alike. A map takes that
-// form as one of its entries.
+// times and UUIDs are text. A union is {"branch": value} where its value could be taken for another
+// branch. AppendPayload also takes that form elsewhere, and the numbers of dates and times.
+//
+// If the whole schema is bytes, the payload has no length, as in Confluent's serializers.
 //
 // A map that repeats a key has a repeated name in its JSON, in the stored order, so parsers keep
 // the last value as Avro's libraries do. Finding repetitions would need a table for every map.
@@ -57,6 +58,16 @@ type node struct {
 	index map[string]int
 	// hasDefault is set for an enum with a default symbol.
 	hasDefault bool
+
+	// ambiguous has the names of the branches of a union whose values may need a wrapper.
+	ambiguous map[string]bool
+	records   int // among the branches
+	// isOneColumn means that the branches share a typed column, in which typeField, unless it is
+	// empty, tells the records apart.
+	isOneColumn bool
+	typeField   string
+	// needsFlattening is set in the root if Flatten can differ from AppendJSON.
+	needsFlattening bool
 }
 
 type field struct {

@@ -32,13 +32,16 @@ func (n *node) AppendJSON(dst, payload []byte, b *schema.Budget) ([]byte, error)
 type decoder struct {
 	in     []byte
 	budget *schema.Budget
+	isRaw  bool // the whole schema is bytes
 
-	prints bool
-	out    []byte
-	start  int // of this record in out
+	prints   bool
+	flattens bool
+	out      []byte
+	start    int // of this record in out
 }
 
 func (d *decoder) readWhole(n *node) error {
+	d.isRaw = n.kind == kindBytes
 	err := d.read(n)
 	if err == nil && len(d.in) > 0 {
 		err = schema.Mismatchf("%d bytes follow the record", len(d.in))
@@ -68,11 +71,8 @@ func (d *decoder) read(n *node) (err error) {
 		if i, err = d.takeIndex(len(n.symbols), "symbols"); err == nil && d.prints {
 			d.out, _ = jsontext.AppendQuote(d.out, n.symbols[i]) // the source is UTF-8
 		}
-	case kindUnion: // a branch is never a union, so it is not a level
-		var i int
-		if i, err = d.takeIndex(len(n.branches), "branches"); err == nil {
-			err = d.read(n.branches[i])
-		}
+	case kindUnion:
+		err = d.readUnion(n)
 	case kindRecord, kindArray, kindMap:
 		err = d.readNested(n)
 	}
@@ -250,9 +250,12 @@ func (d *decoder) readString(isUUID bool) error {
 
 func (d *decoder) readBytes(n *node) (err error) {
 	var b []byte
-	if n.kind == kindFixed {
+	switch {
+	case d.isRaw:
+		b, d.in = d.in, nil
+	case n.kind == kindFixed:
 		b, err = d.take(int64(n.size))
-	} else {
+	default:
 		b, err = d.takeSized()
 	}
 	if t, isDecimal := n.logical.(decimalType); isDecimal && err == nil && !d.prints {

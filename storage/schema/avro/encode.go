@@ -28,7 +28,7 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 	if err != nil { // it can quote the record
 		return dst, schema.Mismatchf("want one JSON value, in UTF-8 and without repeated names")
 	}
-	e := encoder{out: dst, end: len(dst) + storage.LimitRecord.Max, budget: b}
+	e := encoder{out: dst, end: len(dst) + storage.LimitRecord.Max, budget: b, isRaw: n.kind == kindBytes}
 	if err := e.write(n, value); err != nil {
 		return dst, err
 	}
@@ -42,6 +42,7 @@ type encoder struct {
 	budget *schema.Budget
 	// inDefault means that bytes are text, with one character for each.
 	inDefault bool
+	isRaw     bool // the whole schema is bytes
 }
 
 func (e *encoder) write(n *node, value any) error {
@@ -173,6 +174,7 @@ func (e *encoder) writeBytes(n *node, value any) error {
 	switch {
 	case err != nil:
 		return err
+	case e.isRaw:
 	case n.kind == kindBytes:
 		e.writeLong(len(b))
 	case len(b) != n.size:
@@ -209,17 +211,24 @@ func (e *encoder) parseBytes(n *node, value any) ([]byte, error) {
 // The branches of a union are tried by rank, so that a value goes where it stays unchanged: text is
 // not taken for base64, and a number is not rounded.
 const (
-	rankExact = iota
+	rankAmbiguous = iota // the value names a branch that the decoder wraps
+	rankExact
+	rankDefaults // a record with more fields than the value
 	rankText
 	rankDouble
 	rankLossy
-	rankSimplified // 1.0 for an integer
+	rankSimplified // 1.0 for an integer, or text for a decimal
 	rankWrapped    // the value names the branch
 )
 
-func (n *node) rank(isFloat bool) int {
+func (n *node) rank(value any, isFloat bool) int {
+	object, _ := value.(map[string]any)
+	_, isText := value.(string)
+	_, isDecimal := n.logical.(decimalType)
 	switch {
-	case isFloat && (n.kind == kindInt || n.kind == kindLong):
+	case n.kind == kindRecord && len(object) != len(n.fields):
+		return rankDefaults
+	case isFloat && (n.kind == kindInt || n.kind == kindLong), isText && isDecimal:
 		return rankSimplified
 	case n.kind == kindString:
 		return rankText
@@ -241,8 +250,9 @@ func (e *encoder) writeUnion(n *node, value any) error {
 	isFloat := hasFloatSyntax(value)
 	for rank := range rankWrapped + 1 {
 		for i, branch := range n.branches {
-			v, fits := value, branch.rank(isFloat) == rank && !e.inDefault || rank == rankExact && e.inDefault
-			if rank == rankWrapped && len(wrapper) == 1 {
+			v, fits := value, branch.rank(value, isFloat) == rank && !e.inDefault || rank == rankExact && e.inDefault
+			isNamed := rank == rankWrapped || (rank == rankAmbiguous && !e.inDefault && n.ambiguous[branch.name])
+			if isNamed && len(wrapper) == 1 {
 				v, fits = wrapper[branch.name]
 			}
 			if !fits {
@@ -250,7 +260,7 @@ func (e *encoder) writeUnion(n *node, value any) error {
 			}
 			e.out = binary.AppendVarint(e.out[:start], int64(i))
 			err := e.write(branch, v)
-			if err == nil || errors.Is(err, storage.ErrTooLarge) || rank == rankWrapped {
+			if err == nil || errors.Is(err, storage.ErrTooLarge) || isNamed {
 				return err
 			}
 			if len(n.branches) == 2 && n.branches[1-i].kind == kindNull { // the usual optional value

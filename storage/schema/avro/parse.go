@@ -22,10 +22,11 @@ var LimitName = storage.Limit{Name: "avro_name_bytes", Subject: "Avro name or na
 // that is used, because registries have many schemas that a strict parser refuses. Errors:
 // storage.ErrInvalid, *storage.LimitError.
 func Compile(source *schema.Source) (schema.Schema, error) {
-	_, root, err := parseSource(source)
+	p, root, err := parseSource(source)
 	if err != nil {
 		return nil, err
 	}
+	markUnions(root, p.unions)
 	return root, nil
 }
 
@@ -53,6 +54,7 @@ type parser struct {
 	definitions map[*node]any
 	// expected has the types that were used before their definition.
 	expected []*node
+	unions   []*node
 	tree     any // of the last text
 }
 
@@ -263,6 +265,7 @@ func (p *parser) parseUnion(list []any, namespace string) (*node, error) {
 		}
 		seen[k], n.branches = true, append(n.branches, branch)
 	}
+	p.unions = append(p.unions, n)
 	return n, nil
 }
 

@@ -3,6 +3,7 @@ package avro
 import (
 	"time"
 
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
@@ -11,6 +12,16 @@ func (*node) NameMessage([]byte) string { return "" }
 
 // Describe implements shape.Describer.
 func (n *node) Describe(string) *shape.Type { return n.describe(map[*node]*shape.Type{}) }
+
+// Flatten implements shape.Flattener.
+func (n *node) Flatten(payload, decoded []byte) ([]byte, error) {
+	if !n.needsFlattening {
+		return decoded, nil
+	}
+	d := decoder{in: payload, budget: new(schema.Budget), prints: true, flattens: true}
+	err := d.readWhole(n)
+	return d.out, err
+}
 
 var shapeKinds = map[kind]shape.Kind{
 	kindNull: shape.Null, kindBoolean: shape.Boolean, kindInt: shape.Integer, kindLong: shape.Integer,
@@ -24,12 +35,9 @@ var timeKinds = map[string]shape.Kind{
 	localTime: shape.LocalTimestamp,
 }
 
-func (n *node) describe(known map[*node]*shape.Type) *shape.Type {
-	if known[n] != nil {
-		return known[n]
-	}
+// describeKind leaves out the types within n.
+func (n *node) describeKind() *shape.Type {
 	t := &shape.Type{Kind: shapeKinds[n.kind]}
-	known[n] = t
 	switch logical := n.logical.(type) {
 	case timeType:
 		t.Kind = timeKinds[logical.layout]
@@ -38,11 +46,24 @@ func (n *node) describe(known map[*node]*shape.Type) *shape.Type {
 	case uuidType:
 		t.Kind = shape.String
 	}
+	return t
+}
+
+func (n *node) describe(known map[*node]*shape.Type) *shape.Type {
+	if known[n] != nil {
+		return known[n]
+	}
+	t := n.describeKind()
+	known[n] = t
 	for _, f := range n.fields {
 		t.Fields = append(t.Fields, shape.Field{Name: f.name, Type: f.describe(known)})
 	}
 	for _, branch := range n.branches {
 		t.Branches = append(t.Branches, branch.describe(known))
+	}
+	if n.typeField != "" {
+		name := shape.Field{Name: n.typeField, Type: &shape.Type{Kind: shape.String}}
+		t.Branches = append(t.Branches, &shape.Type{Kind: shape.Record, Fields: []shape.Field{name}})
 	}
 	if n.items != nil {
 		t.Items = n.items.describe(known)

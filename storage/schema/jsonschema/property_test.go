@@ -10,6 +10,7 @@ import (
 
 	library "github.com/santhosh-tekuri/jsonschema/v6"
 
+	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage/schema"
 )
 
@@ -269,6 +270,29 @@ func TestReaderAcceptsEveryValueOfAWriterThatItReads(t *testing.T) {
 	}
 	if proved < 250 {
 		t.Errorf("only %d pairs were compatible", proved)
+	}
+}
+
+func TestEncodingADecodedRecordGivesTheSameValue(t *testing.T) {
+	checked := 0
+	for round := range 200 {
+		g := newGenerator(testseed.For(t, round))
+		s := compileDrawn(t, g.format(g.drawRoot()))
+		for i := 0; s != nil && i < 50; i++ {
+			value := pick[any](g, g.drawValue(3), g.drawValue(3), json.Number("9007199254740993.10"), "<é\u2028")
+			payload, _ := json.MarshalIndent(value, "", " ")
+			if s.Validate(payload, new(schema.Budget)) != nil {
+				continue
+			}
+			text, _ := s.AppendJSON(nil, payload, new(schema.Budget))
+			if again, err := s.AppendPayload(nil, text, "", new(schema.Budget)); string(again) != marshal(value) {
+				t.Fatalf("%s became %s, and then %s, %v", payload, text, again, err)
+			}
+			checked++
+		}
+	}
+	if checked < 1000 {
+		t.Errorf("only %d records were valid", checked)
 	}
 }
 

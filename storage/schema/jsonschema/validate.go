@@ -283,7 +283,7 @@ func (e *evaluator) checkString(n *node, text string) error {
 		if err := e.budget.Spend(4 + len(text)/4); err != nil { // some formats split the text
 			return err
 		}
-		if n.format.Validate(text) != nil {
+		if !hasFormat(n.format, text) {
 			return e.refuse("format", "is not a valid %s", n.format.Name)
 		}
 	}

@@ -2,6 +2,7 @@ package protobuf
 
 import (
 	"cmp"
+	"slices"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -22,7 +23,43 @@ func (f *file) Describe(name string) *shape.Type {
 	if f.messages[name] == nil {
 		return &shape.Type{Kind: shape.JSON}
 	}
-	return describer{}.describeMessage(f.messages[name])
+	t := describer{}.describeMessage(f.messages[name])
+	if field := f.nameTypeField(f.messages[name]); field != "" {
+		// A message that is nested in itself becomes JSON text, so only the outermost gets the column.
+		t.Fields = append(t.Fields, shape.Field{Name: field, Type: &shape.Type{Kind: shape.String}})
+	}
+	return t
+}
+
+func (f *file) isOnlyType(m *message) bool { return len(f.top) == 1 && m == f.top[0] }
+
+// NameType implements schema.TypeNamer.
+func (f *file) NameType(payload []byte) string {
+	m, _, err := f.readIndexes(payload)
+	if err != nil || f.isOnlyType(m) {
+		return ""
+	}
+	return m.name
+}
+
+// nameTypeField returns "" if the records of a message get no field for their type.
+func (f *file) nameTypeField(m *message) string {
+	if f.isOnlyType(m) || m.form != formPlain {
+		return ""
+	}
+	return shape.NameTypeField(func(name string) bool { return m.byName[name] != nil })
+}
+
+// Flatten implements shape.Flattener.
+func (f *file) Flatten(payload, decoded []byte) ([]byte, error) {
+	m, _, err := f.readIndexes(payload)
+	if err != nil {
+		return nil, err
+	}
+	if field := f.nameTypeField(m); field != "" {
+		return shape.AddTypeField(slices.Clone(decoded), field, m.name), nil
+	}
+	return decoded, nil
 }
 
 type describer map[*message]*shape.Type
@@ -40,7 +77,7 @@ func (known describer) describeMessage(m *message) *shape.Type {
 	case m.form != formPlain:
 		return &shape.Type{Kind: shape.JSON}
 	}
-	t := &shape.Type{Kind: shape.Record}
+	t := &shape.Type{Kind: shape.Record, IsDecimal: m.name == "confluent.type.Decimal"}
 	known[m] = t
 	for _, f := range m.fields {
 		t.Fields = append(t.Fields, known.describeField(f))

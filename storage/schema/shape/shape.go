@@ -2,7 +2,10 @@
 // formats, so that an export can give each field a typed column. It does no I/O.
 package shape
 
-import "slices"
+import (
+	"encoding/json/jsontext"
+	"slices"
+)
 
 // Describer is implemented by the schemas of all formats.
 type Describer interface {
@@ -10,6 +13,31 @@ type Describer interface {
 	NameMessage(payload []byte) string
 	// Describe returns the type of that message's records, in time linear in the schema.
 	Describe(message string) *Type
+}
+
+// Flattener is a Describer whose types describe other JSON than the decoded value. In that JSON,
+// alternatives that share a column are not wrapped, and such records have a field for their type.
+type Flattener interface {
+	// Flatten returns that JSON, which can be decoded itself. Errors: *storage.LimitError.
+	Flatten(payload, decoded []byte) ([]byte, error)
+}
+
+// NameTypeField returns a free name for the field that holds the type of a record.
+func NameTypeField(isTaken func(string) bool) string {
+	name := "_type"
+	for isTaken(name) {
+		name += "_"
+	}
+	return name
+}
+
+// AddTypeField adds a member to the compact object with which text ends.
+func AddTypeField(text []byte, field, typeName string) []byte {
+	if text = text[:len(text)-1]; text[len(text)-1] != '{' {
+		text = append(text, ',')
+	}
+	text, _ = jsontext.AppendQuote(append(text, `"`+field+`":`...), typeName) // schemas are UTF-8
+	return append(text, '}')
 }
 
 // Kind is a class of values. Exports store these names.
@@ -47,6 +75,8 @@ type Type struct {
 	Precision, Scale int
 	// Fields are those of a Record.
 	Fields []Field
+	// IsDecimal marks a Record whose fields value and scale are those of confluent.type.Decimal.
+	IsDecimal bool
 	// Items is the type of the values in a List or a Map.
 	Items *Type
 	// Branches are those of a Union.

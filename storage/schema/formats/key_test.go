@@ -1,0 +1,64 @@
+package formats
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema"
+)
+
+func TestKeyMatchesOnlyItsDecodedValue(t *testing.T) {
+	const evolved = `{"type":"record","name":"K","fields":[{"name":"id","type":"int"},
+		{"name":"shop","type":"string","default":"a"}]}`
+	const messages = `syntax = "proto3"; message User { string name = 1; } message Key { int64 user_id = 1; }`
+	for _, c := range []struct {
+		kind                     schema.Type
+		source, indexes, payload string
+		same, other              []string
+	}{
+		{schema.Avro, `"long"`, "", "2", []string{"25"}, []string{"2", `"25"`, ""}},
+		{schema.Avro, `"string"`, "", "\x0442", []string{"42", `"42"`}, []string{"42.0", " 42"}},
+		{schema.Avro, `["long","string"]`, "", "\x02\x0442", []string{`"42"`}, []string{"42"}},
+		{
+			schema.Avro, evolved, "", "\x02\x02a", []string{`{"id":1}`, `{"shop":"a", "id":1}`},
+			[]string{`{"id":1,"shop":"b"}`},
+		},
+		{schema.Avro, `{"type":"map","values":"int"}`, "", "\x04\x02b\x02\x02a\x02\x00", []string{`{"a":1,"b":1}`}, nil},
+		{
+			schema.Protobuf, messages, "\x02\x02", "\x08\x2a", []string{`{"userId":42}`, `{"user_id":"42"}`},
+			[]string{"{}"},
+		},
+		{schema.JSON, `{}`, "", `{"b": "\u00e9", "a": 1}`, []string{`{"a":1,"b":"é"}`}, []string{`{"a":1}`}},
+		{schema.JSON, `{}`, "", "9007199254740993", []string{"9007199254740993"}, []string{"9007199254740992"}},
+		{schema.JSON, `{"maxLength":1}`, "", `"anna"`, []string{"anna", `"anna"`}, []string{"\xff"}},
+	} {
+		s, err := Compile(&schema.Source{Type: c.kind, Text: c.source})
+		d := &schema.Decoder{Find: func(schema.Name) (schema.Compiled, error) {
+			return schema.Compiled{Schema: s, ID: 1, Type: c.kind}, err
+		}}
+		prefix := string(schema.AppendPrefix(nil, 1)) + c.indexes
+		headers := []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: []byte(prefix)}}
+		for want, texts := range map[bool][]string{true: c.same, false: c.other} {
+			for _, text := range texts {
+				key := schema.Key{Text: []byte(text)}
+				prefixed, err := key.Match(d, []byte(prefix+c.payload), nil)
+				if bare, _ := key.Match(d, []byte(c.payload), headers); prefixed != want || bare != want || err != nil {
+					t.Errorf("%s: %q against %q: %v, with a header %v, %v",
+						c.source, text, c.payload, prefixed, bare, err)
+				}
+			}
+		}
+	}
+}
+
+func TestKeyWithoutItsSchemaIsUndecided(t *testing.T) {
+	d := &schema.Decoder{Find: func(schema.Name) (schema.Compiled, error) {
+		return schema.Compiled{}, errors.New("down")
+	}}
+	headers := []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: schema.AppendPrefix(nil, 1)}}
+	key := schema.Key{Text: []byte("2")}
+	if isMatch, err := key.Match(d, key.Text, headers); isMatch || !schema.IsPending(err) {
+		t.Errorf("got %v, %v", isMatch, err)
+	}
+}
