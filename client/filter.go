@@ -19,6 +19,11 @@ type Filter struct {
 	// Key and KeyPrefix apply unless they are nil, and never match a record without a key. With
 	// Key, the broker reads only the ranges that can hold it.
 	Key, KeyPrefix []byte
+	// DecodedKey selects a key in every encoding of a schema registry, and reads all ranges. It is
+	// JSON, or a string without its quotes. It needs MatchKey, which repeats the comparison for a
+	// stored record on the loop's goroutine, because brokers can send other records too.
+	DecodedKey []byte
+	MatchKey   func(*Record) bool `json:"-"`
 	// Headers must each be present, and are limited to 16. A nil Value matches any value.
 	Headers []Header
 	// Contains is a substring of the value.
@@ -32,7 +37,7 @@ type Filter struct {
 // IsZero reports whether the filter has no condition.
 func (f *Filter) IsZero() bool {
 	return f.Key == nil && f.KeyPrefix == nil && len(f.Headers) == 0 && len(f.Contains) == 0 &&
-		f.TimeFrom.IsZero() && f.TimeUntil.IsZero()
+		f.DecodedKey == nil && f.TimeFrom.IsZero() && f.TimeUntil.IsZero()
 }
 
 // Matcher returns a function that applies the filter in this process, for example to the records
@@ -47,7 +52,7 @@ func (f *Filter) Matcher() (func(*Record) bool, error) {
 
 func matchRecord(f *filter.Filter, r *Record) bool {
 	stored := batch.Record{Key: r.Key, Value: r.Value, Time: storage.Time(r.Time.UnixNano())}
-	if f != nil && len(f.Headers) > 0 {
+	if f != nil && (len(f.Headers) > 0 || f.DecodedKey != nil) {
 		stored.Headers = toStoredHeaders(r.Headers)
 	}
 	return f.Match(&stored)
@@ -81,6 +86,13 @@ func (f *Filter) compile() (*filter.Filter, error) {
 		Key: f.Key, KeyPrefix: f.KeyPrefix, Headers: toStoredHeaders(f.Headers), Contains: f.Contains,
 		UnescapeJSON: f.UnescapeJSON, From: bound(f.TimeFrom), Until: bound(f.TimeUntil),
 	}
+	if match := f.MatchKey; f.DecodedKey != nil {
+		if match == nil {
+			return nil, fmt.Errorf("the filter has a DecodedKey, but no MatchKey: %w", ErrInvalid)
+		}
+		out.DecodedKey = f.DecodedKey
+		out.MatchKey = func(r *batch.Record) bool { return match(new(toRecord(r, time.Time{}))) }
+	}
 	return out, out.Check()
 }
 
@@ -97,6 +109,7 @@ func encodeFilter(f *filter.Filter) *malachiv1.Filter {
 	m := &malachiv1.Filter{
 		Key: encodePayload(f.Key), KeyPrefix: encodePayload(f.KeyPrefix), Contains: encodePayload(f.Contains),
 		UnescapeJson: f.UnescapeJSON, TimeFrom: timestamp(f.From), TimeUntil: timestamp(f.Until),
+		DecodedKey: encodePayload(f.DecodedKey),
 	}
 	for _, h := range f.Headers {
 		m.Headers = append(m.Headers, &malachiv1.Header{Key: string(h.Key), Value: encodePayload(h.Value)})

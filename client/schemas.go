@@ -57,6 +57,9 @@ type SchemaUse struct {
 	Type string
 	// Error is why the record has the stored bytes instead of JSON, or empty.
 	Error string
+	// Message is the full name of the Protobuf message, or of the branch of an Avro union of
+	// records. It is empty for the only top-level type of a schema.
+	Message string
 }
 
 // IsJSON reports whether the key or value was replaced by JSON. u may be nil.
@@ -70,7 +73,7 @@ func toDecoded(m *malachiv1.FetchedRecord) *Decoded {
 		if u == nil {
 			return nil
 		}
-		return &SchemaUse{u.GetId(), u.GetType(), u.GetError()}
+		return &SchemaUse{u.GetId(), u.GetType(), u.GetError(), u.GetMessage()}
 	}
 	return &Decoded{convert(m.GetKeySchema()), convert(m.GetValueSchema())}
 }

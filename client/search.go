@@ -115,7 +115,9 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 			page, err := c.readLast(ctx, "search", req)
 			if err != nil {
 				return err
-			} else if cfg.Decode && page.GetDecoding() == nil {
+			}
+			ignoresKey := cfg.Filter.DecodedKey != nil && !page.GetDecoding().GetMatchedKeys()
+			if cfg.Decode && (page.GetDecoding() == nil || ignoresKey) {
 				return errNoDecoding("search")
 			}
 			reportUndecoded(page.GetDecoding(), cfg.OnUndecoded)

@@ -123,3 +123,18 @@ func TestKcatProduces(t *testing.T) {
 	}
 	c.wantNumbered("t", n)
 }
+
+func TestRefusedBatchNamesItsInvalidRecord(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1), "t")
+	testcluster.Call(t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: "t", Overrides: map[string]string{"confluent.key.schema.validation": "true"},
+	})
+	keyless, plain := kmsg.Record{Value: []byte("v")}, kmsg.Record{Key: []byte("k"), Value: []byte("v")}
+	req := request("t", 0, 0, keyless, plain, keyless)
+	req.Version = 8 // the first with errors of records
+	got := c.dial(0).call(req).(*kmsg.ProduceResponse).Topics[0].Partitions[0]
+	if len(got.ErrorRecords) != 1 || got.ErrorRecords[0].RelativeOffset != 1 {
+		t.Errorf("got %+v", got)
+	}
+}

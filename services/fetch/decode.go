@@ -20,6 +20,8 @@ const maxDecodeSteps = 8 << 20
 type decoding struct {
 	newDecoder func() *schema.Decoder
 	decoder    *schema.Decoder
+	key        schema.Key
+	replaces   bool // the records are returned as JSON
 	searches   bool // the filter decodes the values, and has counted them
 	steps      int
 	decoded    int
@@ -29,19 +31,50 @@ type decoding struct {
 
 // startDecoding returns nil unless the request asks for it. It replaces the request's filter.
 func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
-	if !r.decode {
+	hasKey := r.Filter != nil && r.Filter.DecodedKey != nil
+	if !r.decode && !hasKey {
 		return nil
 	}
-	d := &decoding{newDecoder: func() *schema.Decoder { return s.deps.NewDecoder(ctx) }}
-	if d.renew(); r.Filter != nil && len(r.Filter.Contains) > 0 {
-		f := *r.Filter
+	d := &decoding{newDecoder: func() *schema.Decoder { return s.deps.NewDecoder(ctx) }, replaces: r.decode}
+	d.renew()
+	d.searches = r.decode && r.Filter != nil && len(r.Filter.Contains) > 0
+	if !d.searches && !hasKey {
+		return d
+	}
+	// A reader of whole batches repeats the search. It also gets the records whose schema is not
+	// available, so that it can wait for the schema instead of passing them.
+	f, defers := *r.Filter, r.encoding == v1.Encoding_RAW
+	if d.searches {
 		f.Decode = func(r *batch.Record) []byte {
-			text, _, _ := d.decode(r.Value, r.Headers, schema.ValueHeader, true)
+			text, _, err := d.decode(r.Value, r.Headers, schema.ValueHeader, true)
+			if defers && schema.IsPending(err) {
+				return f.Contains
+			}
 			return text
 		}
-		f.IsSpent, r.Filter, d.searches = d.isSpent, &f, true
 	}
+	if d.report.MatchedKeys = hasKey; hasKey {
+		d.key.Text = f.DecodedKey
+		f.MatchKey = func(r *batch.Record) bool { return d.matchKey(r, defers) }
+	}
+	f.IsSpent, r.Filter = d.isSpent, &f
 	return d
+}
+
+func (d *decoding) matchKey(r *batch.Record, defers bool) bool {
+	d.decoder.Steps = 0
+	isMatch, err := d.key.Match(d.decoder, r.Key, r.Headers)
+	d.steps += d.decoder.Steps
+	if err != nil && !defers {
+		d.countFailure(err)
+	}
+	return isMatch || (err != nil && defers)
+}
+
+func (d *decoding) countFailure(err error) {
+	if d.report.Failed++; d.report.Failed == 1 {
+		d.report.Reason = storage.Text(err)
+	}
 }
 
 // renew forgets which schemas were missing, because a long poll can outlast their registration. It
@@ -49,6 +82,7 @@ func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
 func (d *decoding) renew() {
 	if d != nil {
 		d.decoder, d.text = d.newDecoder(), nil
+		d.key = schema.Key{Text: d.key.Text}
 	}
 }
 
@@ -71,11 +105,8 @@ func (d *decoding) decode(
 	case !counts || errors.Is(err, schema.ErrNoFrame):
 	case err == nil:
 		d.decoded++
-	case d.report.Failed == 0:
-		d.report.Reason = storage.Text(err)
-		fallthrough
 	default:
-		d.report.Failed++
+		d.countFailure(err)
 	}
 	return data, s, err
 }
@@ -87,7 +118,7 @@ func (u schemaUses) label(r *v1.FetchedRecord) { r.KeySchema, r.ValueSchema = u.
 
 // apply replaces the key and the value of m by JSON, and returns the bytes that it has allocated.
 func (d *decoding) apply(m *filter.Match) (uses schemaUses, allocated int) {
-	if d == nil {
+	if d == nil || !d.replaces {
 		return uses, 0
 	}
 	replace := func(data *[]byte, header string, counts bool) *v1.SchemaUse {
@@ -99,7 +130,7 @@ func (d *decoding) apply(m *filter.Match) (uses schemaUses, allocated int) {
 			return &v1.SchemaUse{Id: int32(s.ID), Type: string(s.Type), Error: storage.Text(err)}
 		}
 		*data, allocated = bytes.Clone(text), allocated+len(text)
-		return &v1.SchemaUse{Id: int32(s.ID), Type: string(s.Type)}
+		return &v1.SchemaUse{Id: int32(s.ID), Type: string(s.Type), Message: s.TypeName}
 	}
 	if m.Key != nil {
 		uses.key = replace(&m.Key, schema.KeyHeader, true)

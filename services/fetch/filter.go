@@ -56,7 +56,8 @@ func parseFilter(m *v1.Filter) (_ *filter.Filter, err error) {
 	}
 	f := &filter.Filter{
 		Key: parseBytes("key", m.GetKey()), KeyPrefix: parseBytes("key_prefix", m.GetKeyPrefix()),
-		Contains: parseBytes("contains", m.GetContains()), UnescapeJSON: m.GetUnescapeJson(),
+		DecodedKey: parseBytes("decoded_key", m.GetDecodedKey()),
+		Contains:   parseBytes("contains", m.GetContains()), UnescapeJSON: m.GetUnescapeJson(),
 		From: parseTime("time_from", m.GetTimeFrom()), Until: parseTime("time_until", m.GetTimeUntil()),
 	}
 	for _, h := range m.GetHeaders() {

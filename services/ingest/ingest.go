@@ -47,6 +47,7 @@ const (
 type Appender interface {
 	Append(ctx context.Context, ticket *admission.Ticket, topic string, req produce.Request) ([]produce.Result, error)
 	CheckTopic(ctx context.Context, topic string) error
+	NewEncoder(ctx context.Context, topic string) (func(*batch.Record) error, error)
 	ChooseSequence(topic, zone, producer string, last uint64) uint64
 }
 

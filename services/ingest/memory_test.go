@@ -24,12 +24,17 @@ import (
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 // hookProducer calls a function in place of storing records.
 type hookProducer struct {
 	ingest.Appender
 	hook func()
+}
+
+func (*hookProducer) NewEncoder(context.Context, string) (func(*batch.Record) error, error) {
+	return nil, nil
 }
 
 func (*hookProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }

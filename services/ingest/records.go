@@ -234,9 +234,14 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	if err != nil {
 		return err
 	}
+	encode, err := s.appender.NewEncoder(r.Context(), r.PathValue("topic"))
+	if err != nil {
+		return wrapProduceError(err, false)
+	}
 	var res recordsResponse
 	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
 		skipped = unreadable // the text may be read twice
+		emit = encodeBefore(emit, encode)
 		each := func(value []byte) error {
 			if err := decoded.Check(value); err != nil {
 				return err
@@ -263,6 +268,29 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(res) // the sender retries without a response
 	return nil
+}
+
+// encodeBefore makes emit encode each record first, unless encode is nil. It bounds how much the
+// defaults of a schema add to a request.
+func encodeBefore(emit func(batch.Record) error, encode func(*batch.Record) error) func(batch.Record) error {
+	if encode == nil {
+		return emit
+	}
+	added := 0
+	return func(r batch.Record) error {
+		before := r.Bytes()
+		if err := encode(&r); err != nil {
+			return err
+		}
+		if added += r.Bytes() - before; added > storage.LimitBody.Max {
+			return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, nil,
+				"the schema adds more than %d MiB to the records: send fewer at a time", storage.LimitBody.Max>>20)
+		}
+		if err := batch.CheckRecord(&r); err != nil { // so that both readings of a body skip the same lines
+			return err
+		}
+		return emit(r)
+	}
 }
 
 var errNotJSONLine = errors.New("it is not one JSON value: " +

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 // scriptedProducer returns its results in turn, and then repeats the last.
@@ -30,6 +31,10 @@ type scriptedProducer struct {
 	results   []error
 	sequences []uint64
 	names     []string
+}
+
+func (*scriptedProducer) NewEncoder(context.Context, string) (func(*batch.Record) error, error) {
+	return nil, nil
 }
 
 func (*scriptedProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }

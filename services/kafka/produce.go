@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -18,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -218,8 +220,23 @@ func (p *produceCall) addResponses(ctx context.Context, res *kmsg.ProduceRespons
 		for _, w := range topic.writes {
 			if w.err != nil {
 				p.reportFailure(ctx, w)
+				w.nameInvalidRecord()
 			}
 			entry.Partitions = append(entry.Partitions, w.response)
+		}
+	}
+}
+
+// nameInvalidRecord lets a producer tell the record that validation has refused from the others of
+// its batch, which it can send again.
+func (w *write) nameInvalidRecord() {
+	if w.response.ErrorCode != kerr.InvalidRecord.Code {
+		return
+	}
+	_, _, detail, _ := rpc.Describe(w.err)
+	if index, err := strconv.ParseInt(detail.GetMetadata()["record_index"], 10, 32); err == nil {
+		w.response.ErrorRecords = []kmsg.ProduceResponseTopicPartitionErrorRecord{
+			{RelativeOffset: int32(index), ErrorMessage: w.response.ErrorMessage},
 		}
 	}
 }

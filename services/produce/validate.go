@@ -3,6 +3,7 @@ package produce
 import (
 	"context"
 	"fmt"
+	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -13,12 +14,36 @@ import (
 	"github.com/malachilog/malachi/storage/schema"
 )
 
+// policyTimeout bounds the lookups of NewEncoder, whose context lasts for a whole request.
+const policyTimeout = 10 * time.Second
+
 // recordCheck refuses a record that does not fit the schemas of its topic.
 type recordCheck = func(*batch.Record) error
 
 // Schemas validates records. See schemas.Service.
 type Schemas interface {
 	NewValidator(ctx context.Context, topic string, keys, values bool) recordCheck
+	NewEncoder(ctx context.Context, topic string, keys, values bool) (func(*batch.Record) error, error)
+}
+
+// NewEncoder returns a function that gives JSON the schemas that a topic requires, or nil if it
+// requires none. See schemas.Service.NewEncoder.
+func (s *Service) NewEncoder(ctx context.Context, topic string) (func(*batch.Record) error, error) {
+	lookup, cancel := context.WithTimeout(ctx, policyTimeout)
+	defer cancel()
+	t, err := s.findTopic(lookup, topic)
+	if err != nil || !s.isValidated(t) {
+		return nil, err
+	}
+	p, isKnown := s.findValidation(t)
+	if !isKnown {
+		state, err := s.deps.Cluster.ReadState(lookup)
+		if err != nil {
+			return nil, err
+		}
+		p, _ = state.PolicyOf(t)
+	}
+	return s.deps.Schemas.NewEncoder(ctx, t.Name, p.ValidateKeys, p.ValidateValues)
 }
 
 // validate calls visit with the check that a topic's records must pass, if there is one (INV-Y4).

@@ -29,6 +29,10 @@ func (v validating) ReadState(context.Context) (*root.State, error) { return v.C
 
 func (v validating) NewValidator(context.Context, string, bool, bool) recordCheck { return v }
 
+func (validating) NewEncoder(context.Context, string, bool, bool) (recordCheck, error) {
+	return nil, nil
+}
+
 // behind has not yet learned of any policy.
 type behind struct{ validating }
 

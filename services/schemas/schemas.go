@@ -5,6 +5,7 @@
 //   - slots.go bounds how many compilations, changes and large records are in progress.
 //   - decode.go decodes for readers, who see only the schemas of subjects that they may see.
 //   - validate.go checks what is written to a topic that requires it.
+//   - encode.go gives such a topic's schemas to JSON that arrives over plain HTTP.
 //   - api.go is SchemaService.
 //
 // Package rest is the built-in registry's own API. Run owns the only goroutine, which is idle

@@ -103,6 +103,14 @@ func (g *gated) run(input []byte, b *schema.Budget, work func() error) (err erro
 	return work()
 }
 
+// NameType implements schema.TypeNamer.
+func (g *gated) NameType(payload []byte) string {
+	if namer, ok := g.Schema.(schema.TypeNamer); ok {
+		return namer.NameType(payload)
+	}
+	return ""
+}
+
 // Validate implements schema.Schema.
 func (g *gated) Validate(payload []byte, b *schema.Budget) error {
 	return g.run(payload, b, func() error { return g.Schema.Validate(payload, b) })

@@ -21,10 +21,29 @@ const stepsPerByte = 320
 
 // validator checks the records of one write.
 type validator struct {
-	ticket     *admission.Ticket
+	work       workMeter
 	key, value *part // nil if it is not checked
-	steps      int
-	bytes      int
+}
+
+// workMeter charges and bounds the work for the records of one write.
+type workMeter struct {
+	ticket       *admission.Ticket
+	steps, bytes int
+}
+
+func (w *workMeter) add(ctx context.Context, steps, bytes int) error {
+	w.steps, w.bytes = w.steps+steps, w.bytes+bytes
+	if excess := steps*schema.StepBytes - bytes; excess > admission.MinCharge {
+		w.ticket.ChargeWork(excess)
+		if ctx.Err() != nil { // one request can hold many writes
+			return ctx.Err()
+		}
+	}
+	if w.steps > schema.LimitSteps.Max+w.bytes*stepsPerByte {
+		return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, nil,
+			"the records take more than %d steps per byte to validate: send fewer at a time", stepsPerByte)
+	}
+	return nil
 }
 
 // part is the key or the value.
@@ -39,7 +58,7 @@ type part struct {
 // storage.ErrOverloaded. It accepts tombstones, so that keys from before the validation can be
 // deleted. It charges the caller of ctx, because the ticket of a write can be an internal one.
 func (s *Service) NewValidator(ctx context.Context, topic string, keys, values bool) func(*batch.Record) error {
-	v, since := &validator{ticket: admission.From(ctx)}, time.Now()
+	v, since := &validator{work: workMeter{ticket: admission.From(ctx)}}, time.Now()
 	newPart := func(name, header string) *part {
 		p := &part{service: s, name: name, header: header, subject: topic + "-" + name}
 		p.decoder.Find = func(name schema.Name) (schema.Compiled, error) {
@@ -83,16 +102,8 @@ func (v *validator) check(ctx context.Context, p *part, data []byte, headers []b
 	if err == nil {
 		var b schema.Budget
 		err = s.Validate(payload, &b)
-		v.steps, v.bytes = v.steps+b.Steps(), v.bytes+len(data)
-		if excess := b.Steps()*schema.StepBytes - len(data); excess > admission.MinCharge {
-			v.ticket.ChargeWork(excess)
-			if ctx.Err() != nil { // one request can hold many writes
-				return ctx.Err()
-			}
-		}
-		if v.steps > schema.LimitSteps.Max+v.bytes*stepsPerByte {
-			return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, nil,
-				"the records take more than %d steps per byte to validate: send fewer at a time", stepsPerByte)
+		if excess := v.work.add(ctx, b.Steps(), len(data)); excess != nil {
+			return excess
 		}
 	}
 	if err == nil || errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOverloaded) {

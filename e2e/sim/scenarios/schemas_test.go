@@ -308,7 +308,7 @@ func TestValidationCoversEveryRoute(t *testing.T) {
 			stored = append(stored, len(stored))
 		}
 		if status, body := f.request(http.MethodPost, "/v1/topics/t/records", []byte("a line\n")); status != 400 ||
-			!bytes.Contains(body, []byte("has no schema ID")) {
+			!bytes.Contains(body, []byte("line 1: the value does not fit schema")) {
 			f.t.Errorf("a line of text gives %d %s", status, body)
 		}
 		f.requireOrders(stored...)
@@ -326,6 +326,52 @@ func TestValidationCoversEveryRoute(t *testing.T) {
 			f.t.Errorf("a plain key gives %v", err)
 		}
 		f.must(f.Client.Produce(f.ctx, topic, client.Record{Value: []byte("without a key")}))
+	})
+}
+
+func TestIngestedJSONGetsTheSchemaThatItsTopicRequires(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		f.setDefaults(&v1.PolicySettings{ValidateKeys: new(true), ValidateValues: new(true)})
+		f.createTopic(topic, 1, "")
+		f.register(topic+"-key", schemaclient.Schema{Text: `"string"`})
+		f.register(valueSubject, schemaclient.Schema{Type: "JSON", Text: `{"required":["id"]}`})
+		f.Sleep(callTimeout)
+		const path = "/v1/topics/t/records?key=anna"
+		lines := []byte(orderJSON(1) + "\n{}\n" + orderJSON(2))
+		if status, body := f.request(http.MethodPost, path, lines); status != 400 ||
+			!bytes.Contains(body, []byte("line 2")) {
+			f.t.Errorf("an invalid line gives %d %s", status, body)
+		}
+		_, body := f.request(http.MethodPost, path+"&on_error=skip", lines)
+		if !bytes.Contains(body, []byte(`"stored":2,"skipped":1`)) {
+			f.t.Errorf("with on_error=skip: %s", body)
+		}
+		f.requireTexts(f.readLastDecoded(&v1.Filter{DecodedKey: text(`"anna"`)}, 1), orderJSON(1), orderJSON(2))
+	})
+}
+
+func TestCopyStopsBeforeARecordThatTheDestinationWouldMisread(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		other := f.newCluster(setup{})
+		for _, c := range []*fixture{f, other} {
+			c.createTopic(topic, 1, "")
+			c.importSchema("same", 1, orderSchema(""))
+		}
+		f.importSchema("missing", 2, orderSchema("missing"))
+		f.importSchema("differs", 3, orderSchema("differs"))
+		other.importSchema("differs", 3, schemaclient.Schema{Text: `"bytes"`})
+		f.writeBytes(order(1, 1), order(2, 2), order(3, 3))
+		command := []string{"copy", topic, topic, "--to-server", other.Running()[0].URL()}
+		got := f.RunCommand(f.within(world.Patience), command...)
+		if text := fmt.Sprint(got); !strings.Contains(text, "schema 2 is missing") ||
+			!strings.Contains(text, "schema 3 is another schema") {
+			f.t.Errorf("got %+v", got)
+		}
+		other.requireTexts(other.readLastDecoded(nil, 10), orderJSON(1), string(order(2, 2)))
+		got = f.RunCommand(f.within(world.Patience), append(command, "--ignore-schemas")...)
+		if !strings.Contains(fmt.Sprint(got), "copied 3 records") {
+			f.t.Errorf("with --ignore-schemas: %+v", got)
+		}
 	})
 }
 

@@ -34,16 +34,20 @@ func TimeField(object []byte, path string) (time.Time, error) {
 	return parseTime(text, path)
 }
 
-// parseTime parses the text of the named field or column.
-func parseTime(text []byte, name string) (t time.Time, _ error) {
-	ok := false
-	if text = bytes.TrimSpace(text); len(text) <= maxTimeBytes {
-		if bytes.ContainsAny(text, "-/:") {
-			t, ok = parseCalendarTime(string(text))
-		} else {
-			t, ok = parseUnixTime(string(text))
-		}
+// RecognizeTime accepts the formats of TimeField, in any year.
+func RecognizeTime(text []byte) (_ time.Time, ok bool) {
+	switch text = bytes.TrimSpace(text); {
+	case len(text) > maxTimeBytes:
+		return time.Time{}, false
+	case bytes.ContainsAny(text, "-/:"):
+		return parseCalendarTime(string(text))
 	}
+	return parseUnixTime(string(text))
+}
+
+// parseTime parses the text of the named field or column.
+func parseTime(text []byte, name string) (time.Time, error) {
+	t, ok := RecognizeTime(text)
 	if !ok {
 		return time.Time{}, invalid("its field %s is not a time: use RFC 3339, such as 2026-01-31T12:00:00Z, or a "+
 			"Unix time from 2002 to %d in seconds, milliseconds, microseconds or nanoseconds", name, lastYear)

@@ -1,16 +1,12 @@
 package admin
 
 import (
-	"bytes"
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -34,9 +30,10 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 tombstone, which holds the key. This cannot be undone, and needs confirmation or
 --yes. The topic needs a bucket, but not compaction.
 
-A key that is stored with a schema needs --key-base64. With --key, the command
-then erases nothing, and prints the arguments to use. Each version of the schema
-gives the key other bytes, and a warning names those that also have records.
+--key takes the key as consume --decode shows it, and a string needs no quotes.
+If the topic's keys have schemas, or no record has the plain key, the command
+scans the topic, and starts an erasure for each encoding of the key.
+--key-base64 erases exactly the given bytes, without a scan.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
 shows when it is complete, and which copies it cannot reach.`,
@@ -47,6 +44,7 @@ shows when it is complete, and which copies it cannot reach.`,
 	fl := cmd.Flags()
 	text := fl.String("key", "", "the key to erase")
 	encoded := fl.String("key-base64", "", "the key in base64, for a binary or empty key")
+	acceptUndecoded := fl.Bool("accept-undecoded", false, "erase even if the schemas of some keys are not available")
 	wait := fl.Bool("wait", false, "wait until the erasure is complete")
 	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
@@ -68,143 +66,150 @@ shows when it is complete, and which copies it cannot reach.`,
 			return err
 		}
 		defer s.Quit()
-		if *text == "" {
-			warnOfOtherForms(cmd.Context(), s, std, args[0], key)
-		} else if err := checkNotEncoded(cmd.Context(), s, std, args[0], key); err != nil {
-			return err
-		}
-		started, err := startErasure(cmd.Context(), s, std, *yes, args[0], key)
+		e := &eraser{session: s, std: std, topic: args[0], key: key, acceptUndecoded: *acceptUndecoded}
+		forms, err := e.findForms(cmd.Context(), *text == "")
 		if err != nil {
 			return err
 		}
-		name := fmt.Sprintf("erasure %d of topic %s", started.GetErasureId(), args[0])
-		terminal.Say(std.Err, "started %s", name)
-		st, err := awaitCompaction(cmd.Context(), s, std,
-			&v1.GetCompactionRequest{Topic: args[0], Uid: started.GetUid(), ErasureId: started.GetErasureId()},
-			func(st *v1.GetCompactionResponse) bool { return !*wait || isErased(st) })
-		switch {
-		case err != nil:
+		started, err := e.start(cmd.Context(), forms, *yes)
+		if err != nil {
 			return err
-		case isErased(st):
-			terminal.Say(std.Err, "%s is complete", name)
-		default:
-			terminal.Say(std.Err, "the records are not erased yet: see `malachi topic describe %s`", args[0])
 		}
-		terminal.Say(std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
-		if out.Value == "none" {
-			return nil
+		st, err := e.await(cmd.Context(), started, *wait)
+		if err != nil || out.Value == "none" {
+			return err
 		}
 		return terminal.Show(std.Out, out.Value, st, nil)
 	}
 	return cmd
 }
 
-// checkNotEncoded refuses a key that the topic may store with a schema. An erasure matches bytes,
-// so that of the text would complete and leave the records.
-func checkNotEncoded(ctx context.Context, s *session.Session, std terminal.Streams, topic string, text []byte) error {
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	forms, err := codec.EncodeKeys(ctx, s, topic, text)
-	if e, ok := errors.AsType[*client.Error](err); err != nil && (!ok || e.Code != connect.CodeUnimplemented) {
-		terminal.Say(std.Err, "warning: if the topic's keys have a schema, they need --key-base64: %s",
-			exit.Message(err))
-	}
-	if forms.IsPartial {
-		codec.WarnOfUnknownKeyForms(std.Err, topic)
-	}
-	if len(forms.Prefixed) == 0 {
-		return nil
-	}
-	var options []string
-	isEncoded := false
-	for _, key := range slices.Concat(forms.Prefixed, forms.Bare) {
-		if _, found, err := s.Get(ctx, topic, key); found || err != nil { // the caller may lack the grant to read
-			options = append(options, formatKeyFlag(key))
-			isEncoded = isEncoded || !bytes.Equal(key, text)
-		}
-	}
-	if !isEncoded {
-		return nil
-	}
-	return exit.Usage("nothing was erased, because the subject %s-key gives this key other bytes: "+
-		"instead of --key, pass %s", topic, strings.Join(options, ", and then "))
+// eraser erases one key.
+type eraser struct {
+	session         *session.Session
+	std             terminal.Streams
+	topic           string
+	key             []byte
+	acceptUndecoded bool
 }
 
-func formatKeyFlag(key []byte) string {
-	return "--key-base64=" + base64.StdEncoding.EncodeToString(key)
-}
-
-// warnOfOtherForms names the other bytes under which the topic has records of a stored key.
-func warnOfOtherForms(ctx context.Context, s *session.Session, std terminal.Streams, topic string, key []byte) {
-	if !codec.HasKeySubject(ctx, s, topic) {
-		return
+// findForms returns at least one form to erase. isStored means that the key is given as its bytes.
+func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, error) {
+	hasSchemas := codec.HasEncodedKeys(ctx, e.session, e.topic)
+	if hasSchemas && !isStored {
+		return e.resolveKey(ctx)
+	} else if hasSchemas {
+		terminal.Say(e.std.Err, "warning: --key-base64 leaves any other encodings of the key: --key erases them all")
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	stored, _, unread := findValue(ctx, s, topic, key)                    // a header can name its schema
-	if stored.Key = key; unread != nil && !codec.HasEncodedKey(&stored) { // it can be text or a payload
-		codec.WarnOfUnknownKeyForms(std.Err, topic)
-		return
-	}
-	forms, err := codec.ReencodeKey(ctx, s, topic, stored)
-	var options []string
-	verb := "has"
-	for _, other := range slices.Concat(forms.Prefixed, forms.Bare) {
-		if bytes.Equal(other, key) {
-			continue
-		}
-		_, found, err := findValue(ctx, s, topic, other)
-		if err != nil { // the caller may lack the grant to read
-			verb = "may have"
-		}
-		if found || err != nil {
-			options = append(options, formatKeyFlag(other))
-		}
-	}
-	if len(options) > 0 {
-		terminal.Say(std.Err, "warning: this key also %s records in other encodings, which this erasure leaves: "+
-			"erase those with %s", verb, strings.Join(options, ", and then "))
-	}
-	if err != nil || forms.IsPartial {
-		codec.WarnOfUnknownKeyForms(std.Err, topic)
-	}
-}
-
-// findValue returns a key's first record that is not a tombstone, because an erasure leaves one.
-func findValue(
-	ctx context.Context,
-	s *session.Session,
-	topic string,
-	key []byte,
-) (_ client.Record, found bool, _ error) {
-	for r, err := range s.History(ctx, topic, key, client.HistoryConfig{OnGap: func(client.Gap) {}}) {
-		if err != nil || !r.Tombstone {
-			return r, err == nil, err
-		}
-	}
-	return client.Record{}, false, nil
-}
-
-// startErasure asks only after a dry run, whose UID protects a topic that takes over the name.
-func startErasure(
-	ctx context.Context, s *session.Session, std terminal.Streams, yes bool, topic string, key []byte,
-) (*v1.EraseKeyResponse, error) {
 	lookup, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	if _, found, err := s.Get(lookup, topic, key); err == nil && !found { // expired records can still need it
-		terminal.Say(std.Err, "warning: topic %s has no record with this key: check its spelling", topic)
+	switch last, found, err := e.session.Get(lookup, e.topic, e.key); {
+	case err != nil: // the caller may lack the grant to read, and the erasure reports a missing topic
+		if !isStored && exit.Code(err) != exit.NotFound {
+			terminal.Say(e.std.Err, "warning: topic %s cannot be read, so the key is taken to have no schema", e.topic)
+		}
+	case !isStored && (!found || codec.HasEncodedKey(&last)):
+		return e.resolveKey(ctx)
+	case !found:
+		e.warnOfAbsence()
 	}
-	req := &v1.EraseKeyRequest{Topic: topic, Key: &v1.Payload{Form: &v1.Payload_Data{Data: key}}, DryRun: !yes}
-	resp, err := session.Invoke(ctx, s, sealTimeout, "erase key", s.Compaction().EraseKey, req)
-	if err != nil || yes {
+	return []codec.Form{{Key: e.key}}, nil
+}
+
+// warnOfAbsence is no refusal, because expired records can still need the erasure.
+func (e *eraser) warnOfAbsence() {
+	terminal.Say(e.std.Err, "warning: topic %s has no record with this key: check its spelling", e.topic)
+}
+
+// resolveKey fails unless the forms hold all records of the key, and no others.
+func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
+	resolver := codec.NewResolver(ctx, e.session, e.topic, e.key)
+	stop := showElapsed(e.std, func() string { return "searching for the encodings of the key" })
+	forms, err := resolver.FindForms(ctx, false)
+	stop()
+	if err == nil && len(forms) == 0 {
+		e.warnOfAbsence()
+		guess, _ := resolver.GuessForm(ctx) // the text of a misfit is a plain key
+		forms = append(forms, guess)
+	}
+	if err == nil {
+		err = resolver.CheckExclusive(ctx, forms)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("nothing was erased (--key-base64 erases stored bytes without a scan): %w", err)
+	}
+	if err := resolver.CheckComplete(); err != nil && !e.acceptUndecoded {
+		return nil, fmt.Errorf("nothing was erased, because %w: make the schema available, or pass "+
+			"--accept-undecoded to leave those records", err)
+	} else if err != nil {
+		terminal.Say(e.std.Err, "warning: %v", err)
+	}
+	return forms, nil
+}
+
+// start asks only after a dry run, whose UID protects a topic that takes over the name.
+func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (started []*v1.EraseKeyResponse, _ error) {
+	uid := ""
+	erase := func(key []byte, dryRun bool) (*v1.EraseKeyResponse, error) {
+		resp, err := session.Invoke(ctx, e.session, sealTimeout, "erase key", e.session.Compaction().EraseKey,
+			&v1.EraseKeyRequest{
+				Topic: e.topic, Uid: uid, Key: &v1.Payload{Form: &v1.Payload_Data{Data: key}}, DryRun: dryRun,
+			})
+		uid = resp.GetUid()
 		return resp, err
 	}
-	question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.", key, topic)
-	if err := flags.Confirm(ctx, std, false, question); err != nil {
-		return nil, err
+	if len(forms) > 1 {
+		terminal.Say(e.std.Err, "the key is stored in %d encodings, and each needs an erasure", len(forms))
 	}
-	req.Uid, req.DryRun = resp.GetUid(), false
-	return session.Invoke(ctx, s, sealTimeout, "erase key", s.Compaction().EraseKey, req)
+	if !yes {
+		if _, err := erase(forms[0].Key, true); err != nil {
+			return nil, err
+		}
+		question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.",
+			e.key, e.topic)
+		if err := flags.Confirm(ctx, e.std, false, question); err != nil {
+			return nil, err
+		}
+	}
+	for _, f := range forms {
+		resp, err := erase(f.Key, false)
+		if err != nil && len(started) > 0 {
+			return nil, fmt.Errorf("repeat the command for the other encodings: %w: %w", exit.ErrPartly, err)
+		} else if err != nil {
+			return nil, err
+		}
+		terminal.Say(e.std.Err, "started erasure %d of topic %s", resp.GetErasureId(), e.topic)
+		started = append(started, resp)
+	}
+	return started, nil
+}
+
+// await reports the state of the erasures, and returns the topic's status with all of them.
+func (e *eraser) await(
+	ctx context.Context, started []*v1.EraseKeyResponse, wait bool,
+) (st *v1.GetCompactionResponse, err error) {
+	var all []*v1.Erasure
+	isComplete := true
+	for _, one := range started {
+		st, err = awaitCompaction(ctx, e.session, e.std,
+			&v1.GetCompactionRequest{Topic: e.topic, Uid: one.GetUid(), ErasureId: one.GetErasureId()},
+			func(st *v1.GetCompactionResponse) bool { return !wait || isErased(st) })
+		if err != nil {
+			return nil, err
+		}
+		if isErased(st) {
+			terminal.Say(e.std.Err, "erasure %d of topic %s is complete", one.GetErasureId(), e.topic)
+		} else {
+			isComplete = false
+		}
+		all = append(all, st.GetErasures()...)
+	}
+	if !isComplete {
+		terminal.Say(e.std.Err, "the records are not erased yet: see `malachi topic describe %s`", e.topic)
+	}
+	terminal.Say(e.std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
+	st.Erasures = all
+	return st, nil
 }
 
 func isErased(st *v1.GetCompactionResponse) bool {

@@ -33,18 +33,35 @@ func ParseSubject(text string) (subject string, version int32, _ error) {
 	return subject, version, nil
 }
 
-// fetchSchema also returns the version, if a subject names the schema.
-func fetchSchema(ctx context.Context, s *session.Session, name *v1.SchemaName) (schema.Compiled, int32, error) {
+func toSchemaName(name schema.Name) *v1.SchemaName {
+	if name.ID == 0 {
+		return &v1.SchemaName{Guid: name.GUID[:]}
+	}
+	return &v1.SchemaName{Id: int32(name.ID)}
+}
+
+func fetchSource(
+	ctx context.Context, s *session.Session, name *v1.SchemaName,
+) (*schema.Source, *v1.GetSchemaResponse, error) {
 	res, err := session.Invoke(ctx, s, session.CallTimeout, "get schema", s.Schemas().GetSchema,
 		&v1.GetSchemaRequest{Schema: name})
 	if err != nil {
-		return schema.Compiled{}, 0, err
+		return nil, nil, err
 	}
-	source := schema.Source{Type: schema.Type(res.GetType()), Text: res.GetText()}
+	source := &schema.Source{Type: schema.Type(res.GetType()), Text: res.GetText()}
 	for _, r := range res.GetReferences() {
 		source.References = append(source.References, schema.Reference{Name: r.GetName(), Text: r.GetText()})
 	}
-	compiled, err := formats.Compile(&source)
+	return source, res, nil
+}
+
+// fetchSchema also returns the version, if a subject names the schema.
+func fetchSchema(ctx context.Context, s *session.Session, name *v1.SchemaName) (schema.Compiled, int32, error) {
+	source, res, err := fetchSource(ctx, s, name)
+	if err != nil {
+		return schema.Compiled{}, 0, err
+	}
+	compiled, err := formats.Compile(source)
 	if err != nil {
 		return schema.Compiled{}, 0, fmt.Errorf("compile the schema: %w", err)
 	}

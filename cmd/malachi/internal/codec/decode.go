@@ -3,6 +3,7 @@ package codec
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -25,11 +26,19 @@ const (
 	retryDelay       = 500 * time.Millisecond
 )
 
+// ErrNoSchema stops a Decoder that has NeedsSchemas.
+var ErrNoSchema = errors.New("a record names a schema that is not available")
+
 // Decoder turns keys and values into JSON. It is for one goroutine. The methods Decode and Err do
 // nothing if it is nil.
 type Decoder struct {
 	// Patience is how long a lookup is repeated while no broker responds.
 	Patience time.Duration
+	// OnOutage, if not nil, makes an outage of the registry count like an outage of the brokers. It
+	// is called once for each lookup that has to wait.
+	OnOutage func(error)
+	// NeedsSchemas stops the decoder at a schema that is not registered, or needs a grant.
+	NeedsSchemas bool
 
 	inner  schema.Decoder
 	report *Report
@@ -47,11 +56,7 @@ type Decoder struct {
 // NewDecoder returns a decoder that asks the session's brokers for schemas, until ctx ends.
 func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decoder {
 	return NewDecoderWith(ctx, report, func(name schema.Name) (schema.Compiled, error) {
-		wanted := &v1.SchemaName{Id: int32(name.ID)}
-		if name.ID == 0 {
-			wanted.Guid = name.GUID[:]
-		}
-		compiled, _, err := fetchSchema(ctx, s, wanted)
+		compiled, _, err := fetchSchema(ctx, s, toSchemaName(name))
 		return compiled, err
 	})
 }
@@ -60,7 +65,7 @@ func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decode
 func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name) (schema.Compiled, error)) *Decoder {
 	d := &Decoder{Patience: 2 * time.Minute, report: report, now: time.Now}
 	d.inner.Find = func(name schema.Name) (schema.Compiled, error) {
-		for began := d.now(); d.err == nil; {
+		for began, isFirst := d.now(), true; d.err == nil; isFirst = false {
 			compiled, err := fetch(name)
 			if err == nil {
 				return compiled, nil
@@ -70,6 +75,9 @@ func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name)
 					d.failedAt = d.now()
 				}
 				return schema.Compiled{}, reason
+			}
+			if isFirst && d.OnOutage != nil {
+				d.OnOutage(err)
 			}
 			_ = pause.For(ctx, retryDelay) // the next call reports a cancellation
 		}
@@ -89,10 +97,13 @@ func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Durat
 		return err
 	case e.Code == connect.CodeUnimplemented, e.Is(client.ErrUnauthenticated):
 		d.err = err
-	case e.Reason == v1.Reason_REASON_UNSPECIFIED, e.Reason == v1.Reason_SHUTTING_DOWN, e.Is(client.ErrOverloaded):
+	case e.Reason == v1.Reason_REASON_UNSPECIFIED, e.Reason == v1.Reason_SHUTTING_DOWN, e.Is(client.ErrOverloaded),
+		e.Temporary() && d.OnOutage != nil:
 		if !e.Temporary() || waited >= d.Patience {
 			d.err = err
 		}
+	case !e.Temporary() && d.NeedsSchemas:
+		d.err = fmt.Errorf("%w (%s)", ErrNoSchema, e.Message)
 	case !e.Temporary():
 		return errors.New(e.Message)
 	case d.isRegistryDown || waited >= registryPatience: // INV-Y5
@@ -151,7 +162,7 @@ func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, head
 	if *buffer = text; errors.Is(err, schema.ErrNoFrame) {
 		return data, nil
 	}
-	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type)}
+	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type), Message: s.TypeName}
 	if err != nil {
 		text, use.Error = data, exit.Message(err)
 	}
@@ -163,11 +174,19 @@ func (d *Decoder) prepare(r *client.Record, header string) []batch.RecordHeader 
 	if !d.failedAt.IsZero() && d.now().Sub(d.failedAt) > failureTTL {
 		d.inner, d.failedAt, d.isRegistryDown = schema.Decoder{Find: d.inner.Find}, time.Time{}, false
 	}
-	d.headers = d.headers[:0]
+	d.headers = appendHeaders(d.headers[:0], r, header)
+	return d.headers
+}
+
+func appendHeaders(dst []batch.RecordHeader, r *client.Record, name string) []batch.RecordHeader {
 	for _, h := range r.Headers {
-		if h.Key == header {
-			d.headers = append(d.headers, batch.RecordHeader{Key: []byte(header), Value: h.Value})
+		if h.Key == name {
+			dst = append(dst, batch.RecordHeader{Key: []byte(name), Value: h.Value})
 		}
 	}
-	return d.headers
+	return dst
+}
+
+func parseFrame(data []byte, r *client.Record, header string) (schema.Frame, bool) {
+	return schema.ParseFrame(data, appendHeaders(nil, r, header), header)
 }

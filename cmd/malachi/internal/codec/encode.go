@@ -3,7 +3,6 @@ package codec
 import (
 	"context"
 	"encoding/json"
-	"encoding/json/jsontext"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -39,18 +38,18 @@ func (e *Encoder) Encode(text []byte) ([]byte, error) {
 	if malformed := json.Unmarshal(text, new(json.RawMessage)); malformed != nil {
 		return nil, exit.Usage("is not JSON: %w", malformed)
 	}
-	return nil, exit.Usage("does not fit schema %d (%s@%d): %w", e.ID, e.subject, e.version, err)
+	return nil, e.describeMisfit(err)
 }
 
 // EncodeKey is like Encode, but also takes a string without its quotes.
 func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
-	data, err := e.Encode(text)
-	if err == nil {
-		return data, nil
+	data, err := schema.AppendKey(schema.AppendPrefix(nil, e.ID), e.Schema, text, e.Message, new(schema.Budget))
+	if err != nil {
+		return nil, e.describeMisfit(err)
 	}
-	quoted, notUTF8 := jsontext.AppendQuote(nil, text)
-	if data, stringErr := e.Encode(quoted); notUTF8 == nil && (stringErr == nil || !jsontext.Value(text).IsValid()) {
-		return data, stringErr
-	}
-	return nil, err
+	return data, nil
+}
+
+func (e *Encoder) describeMisfit(err error) error {
+	return exit.Usage("does not fit schema %d (%s@%d): %w", e.ID, e.subject, e.version, err)
 }

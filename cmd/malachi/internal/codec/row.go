@@ -8,14 +8,19 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
 // RowEncoder encodes the rows of a table, whose cells are all text. It is for one goroutine.
 type RowEncoder struct {
+	// RawTimes takes a number for a date or time in the unit of its field.
+	RawTimes bool
+
 	encoder *Encoder
 	record  *shape.Type
 	columns map[string]*column
@@ -29,6 +34,8 @@ type column struct {
 	takesText, takesLiteral bool
 	takesEmpty, isBoolean   bool
 	isInteger               bool
+	kind                    shape.Kind
+	rawTimes                bool
 }
 
 // cell has the JSON that its text can stand for, the likeliest first. "" omits the field.
@@ -58,6 +65,10 @@ func (r *RowEncoder) Encode(row []byte) ([]byte, error) {
 		return nil, fmt.Errorf("is not a row: %w", err)
 	}
 	for _, c := range cells {
+		if len(c.readings) == 0 {
+			return nil, exit.Usage("has a number of unknown unit in the %s field %s: write it as in RFC 3339, or pass "+
+				"--raw-times if it has the field's own unit", c.kind, c.field)
+		}
 		if c.isInteger && ambiguous.MatchString(c.readings[0]) && !strings.HasSuffix(c.readings[0], ".0") {
 			return nil, exit.Usage("has %.40s in the integer field %s, which may be rounded or have a thousands "+
 				"separator: write only its digits", c.readings[0], c.field)
@@ -125,6 +136,7 @@ func (r *RowEncoder) findColumn(name string) *column {
 	}
 	kind := shape.Merge(f.Type.ListAlternatives()).Kind
 	c.isBoolean, c.isInteger = kind == shape.Boolean, kind == shape.Integer || kind == shape.Unsigned
+	c.kind, c.rawTimes = kind, r.RawTimes
 	r.columns[name] = c
 	return c
 }
@@ -146,11 +158,15 @@ func (r *RowEncoder) findField(name string) shape.Field {
 }
 
 func (c *column) listReadings(text string) []string {
+	isTime := c.kind == shape.Date || c.kind == shape.Time || c.kind == shape.Timestamp ||
+		c.kind == shape.LocalTimestamp
 	switch literal := c.parseLiteral(strings.TrimSpace(text)); {
 	case text == "" && c.takesEmpty:
 		return []string{`""`, "null", ""}
 	case strings.TrimSpace(text) == "" && !c.takesEmpty:
 		return []string{"null", ""}
+	case isTime && literal != "null" && (literal == "" || !c.rawTimes):
+		return c.listTimes(text, jsontext.Value(literal).Kind() == '0')
 	case literal == "":
 		return []string{quote(text)}
 	case c.takesText:
@@ -158,6 +174,27 @@ func (c *column) listReadings(text string) []string {
 	default:
 		return []string{literal}
 	}
+}
+
+// listTimes reads a cell as --time-field does. It returns nothing for a number that is not clearly
+// a Unix time, because spreadsheets count days from 1900, and Avro counts them from 1970.
+func (c *column) listTimes(text string, isNumber bool) (readings []string) {
+	if !isNumber {
+		readings = append(readings, quote(text))
+	}
+	at, ok := textinput.RecognizeTime([]byte(text))
+	_, offset := at.Zone()
+	switch {
+	case !ok:
+	case c.kind == shape.Timestamp:
+		readings = append(readings, quote(at.Format(time.RFC3339Nano)))
+	case offset != 0: // the other types would lose it
+	case c.kind == shape.LocalTimestamp:
+		readings = append(readings, quote(at.Format("2006-01-02T15:04:05.999999999")))
+	case c.kind == shape.Date && !isNumber && at.Equal(at.Truncate(24*time.Hour)):
+		readings = append(readings, quote(at.Format(time.DateOnly)))
+	}
+	return readings
 }
 
 // ambiguous matches numbers such as 1.000 and 1.23457E+15.

@@ -22,11 +22,22 @@ func TestCellsGetTheTypesOfTheirFields(t *testing.T) {
 			{"name":"t","type":["null",{"type":"int","logicalType":"date"}]}]}`, "", map[string]string{
 			`{"n":"9007199254740993","s":"007","b":"TRUE","d":" -01.5","e":"A","t":"1970-01-02"}`: `{"n":9007199254740993,"s":"007","b":true,"d":-1.5,"e":"A","t":"1970-01-02"}`,
 			`{"n":"+007.0","s":"","b":"","d":"","e":"","t":""}`:                                   `{"n":7,"s":"","b":null,"d":2,"e":null,"t":null}`,
-			`{"n":"0","s":"true","b":"0","d":"NaN","t":"1"}`:                                      `{"n":0,"s":"true","b":false,"d":"NaN","e":null,"t":"1970-01-02"}`,
+			`{"n":"0","s":"true","b":"0","d":"NaN","t":"1970/01/02"}`:                             `{"n":0,"s":"true","b":false,"d":"NaN","e":null,"t":"1970-01-02"}`,
+			`{"n":"1","t":"46085"}`: "unknown unit in the date field t",
 			`{"n":""}`:              "field n: it is missing",
 			`{"n":"1,\"s\":\"x\""}`: "field n: want a value of type long",
 			`{"n":"1.000"}`:         "has 1.000 in the integer field n",
 			`{"n":"1","x":""}`:      `has no field "x"`,
+		}},
+		{schema.Avro, `{"type":"record","name":"R","fields":[
+			{"name":"at","type":["null",{"type":"long","logicalType":"timestamp-millis"}]},
+			{"name":"local","type":["null",{"type":"long","logicalType":"local-timestamp-micros"}]}]}`, "", map[string]string{
+			`{"at":"1772618400"}`:                      `"2026-03-04T10:00:00Z"`,
+			`{"at":"1772618400001"}`:                   `"2026-03-04T10:00:00.001Z"`,
+			`{"at":"2026-03-04 11:00:00+01"}`:          `"2026-03-04T10:00:00Z"`,
+			`{"at":"20260304"}`:                        "--raw-times",
+			`{"at":"null","local":"2026-03-04 10:00"}`: `{"at":null,"local":"2026-03-04T10:00:00"}`,
+			`{"local":"2026-03-04 11:00:00+01"}`:       "field local: ",
 		}},
 		{schema.Protobuf, `syntax = "proto3"; package shop; message First {}
 			message R { int32 n = 1; string s = 2; bool is_paid = 3; repeated int32 all = 4; E e = 5; }

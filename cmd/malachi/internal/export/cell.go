@@ -3,6 +3,7 @@ package export
 import (
 	"bytes"
 	"encoding/base64"
+	"encoding/json"
 	"encoding/json/jsontext"
 	"math"
 	"math/big"
@@ -38,6 +39,9 @@ type cellReader struct {
 	size int // of the cells, in memory or as JSON Lines
 	// isIncomplete means that a part of the value has no column, or does not fit its column.
 	isIncomplete bool
+	// isRounded means that a cell has fewer digits than its value.
+	isRounded  bool
+	keepsNanos bool // of times, in this file format
 }
 
 func newJSONDecoder(text []byte) *jsontext.Decoder {
@@ -55,6 +59,11 @@ func (r *cellReader) read(b *binding) any {
 		return r.readRecord(b)
 	case b.kind == shape.List && next == '[', b.kind == shape.Map && next == '{':
 		return r.readItems(b)
+	case b.kind == shape.Decimal && next == '{':
+		text, _ := r.in.ReadValue()
+		cell := parseScalar(b, formatDecimalMessage(text, b.column.Scale), '0')
+		r.size, r.isIncomplete = r.size+2*decimalDigits, r.isIncomplete || cell == nil
+		return cell
 	case b.kind == shape.JSON:
 		text, _ := r.in.ReadValue()
 		r.size += 2 * len(text)
@@ -63,12 +72,55 @@ func (r *cellReader) read(b *binding) any {
 		token, _ := r.in.ReadToken()
 		text := token.String()
 		cell := parseScalar(b, text, next)
+		r.isRounded = r.isRounded || r.rounds(cell, text)
 		r.size, r.isIncomplete = r.size+len(text), r.isIncomplete || cell == nil
 		return cell
 	}
 	r.isIncomplete = true
 	_ = r.in.SkipValue()
 	return nil
+}
+
+// rounds reports whether the file will lack digits of the text from which a cell was parsed.
+func (r *cellReader) rounds(cell any, text string) bool {
+	switch v := cell.(type) {
+	case time.Time:
+		return !r.keepsNanos && v.Nanosecond()%1000 != 0
+	case float64:
+		return !math.IsInf(v, 0) && trimToDigits(text) != trimToDigits(strconv.FormatFloat(v, 'e', -1, 64))
+	case int64:
+		return strings.ContainsAny(text, ".eE") && trimToDigits(text) != trimToDigits(strconv.FormatInt(v, 10))
+	}
+	return false
+}
+
+// trimToDigits returns the significant digits of a number.
+func trimToDigits(number string) string {
+	mantissa, _, _ := strings.Cut(strings.ToLower(number), "e")
+	return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
+}
+
+// formatDecimalMessage returns a confluent.type.Decimal with scale digits after the point, or "" if
+// that would lose something.
+func formatDecimalMessage(text []byte, scale int) string {
+	var m struct {
+		Value            []byte
+		Precision, Scale int64
+	}
+	in := json.NewDecoder(bytes.NewReader(text))
+	in.DisallowUnknownFields()
+	if in.Decode(&m) != nil || len(m.Value) > 2*decimalBytes || max(m.Scale, -m.Scale) > 2*decimalDigits {
+		return ""
+	}
+	unscaled := new(big.Int).SetBytes(m.Value)
+	if len(m.Value) > 0 && m.Value[0] >= 0x80 { // two's complement
+		unscaled.Sub(unscaled, new(big.Int).Lsh(big.NewInt(1), uint(8*len(m.Value))))
+	}
+	number, _ := new(big.Rat).SetString(unscaled.String() + "e" + strconv.FormatInt(-m.Scale, 10))
+	if digits, _ := number.FloatPrec(); digits > scale {
+		return ""
+	}
+	return number.FloatString(scale)
 }
 
 func (r *cellReader) hasMore() bool {

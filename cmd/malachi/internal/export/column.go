@@ -20,6 +20,11 @@ const (
 	maxNameBytes = 255
 	// decimalDigits is the precision of all decimal columns. Larger decimals become strings.
 	decimalDigits = 38
+	// unknownPrecision is what Kafka Connect declares for a decimal without a precision.
+	unknownPrecision = 64
+	// widestScale is the scale for decimals that each have their own. It leaves room for any 64-bit
+	// integer before the point.
+	widestScale = 18
 )
 
 // column holds the values of a field. Commits store it. Columns are never removed or reordered, and
@@ -83,10 +88,15 @@ type binder struct {
 }
 
 // resolve returns the type that a column needs, and the schema's own types that it stands for.
-func (b *binder) resolve(t *shape.Type) (*shape.Type, []*shape.Type) {
+func (b *binder) resolve(c *column, t *shape.Type) (*shape.Type, []*shape.Type) {
 	alternatives := t.ListAlternatives()
 	isRecursive := slices.ContainsFunc(alternatives, func(t *shape.Type) bool { return slices.Contains(b.path, t) })
+	// A column that an earlier version made for a decimal keeps its kind, and so stays filled.
+	mayBeDecimal := c.Kind == "" || c.Kind == shape.Decimal
 	switch t = shape.Merge(alternatives); {
+	case mayBeDecimal && t.IsDecimal:
+		t = &shape.Type{Kind: shape.Decimal, Scale: widestScale}
+	case mayBeDecimal && t.Kind == shape.Decimal && t.Precision == unknownPrecision && t.Scale <= widestScale:
 	case t.Kind == shape.Decimal && t.Precision > decimalDigits:
 		t = &shape.Type{Kind: shape.String}
 	case isRecursive, t.Kind == shape.Record && len(t.Fields) == 0,
@@ -111,7 +121,7 @@ func (b *binder) bind(c *column, declared *shape.Type) *binding {
 	if b.bindings++; b.bindings > maxBindings {
 		return nil
 	}
-	t, alternatives := b.resolve(declared)
+	t, alternatives := b.resolve(c, declared)
 	switch {
 	case c.Kind == "" && b.free <= 0, c.Kind != "" && !c.takes(t):
 		return nil

@@ -33,8 +33,9 @@ A destination holds one topic, format and filter.
 
 With --decode, each field of an Avro, Protobuf or JSON Schema value gets a typed
 column, and --contains searches the value's JSON. Later files gain the columns
-of newer schemas. A record that cannot be decoded is exported as bytes, with the
-reason in the column _error.
+of newer schemas. A record that does not fit its schema is exported as bytes,
+with the reason in the column _error. The export waits for a registry that is
+down, and stops at a schema that is not registered or needs a grant.
 
 Exit code 5 means a conflict with another export, 7 an interrupt before the end,
 and 8 that the export skipped records that were trimmed, lost or damaged.`
@@ -43,6 +44,7 @@ type options struct {
 	buckets                   bucketurl.Opener
 	to, from, until, contains string
 	format                    flags.Choice
+	acceptUndecoded           bool
 	follow, decode            bool
 	interval                  time.Duration
 	parseFilter               func(now time.Time) (client.Filter, error)
@@ -73,6 +75,8 @@ func New(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
 	fl.Var(flags.Duration(&o.interval, 5*time.Minute), "interval", "how often to write the buffered records")
 	fl.StringVar(&o.contains, "contains", "", "only records whose value contains this `TEXT`, even if JSON-escaped")
 	fl.BoolVar(&o.decode, "decode", false, "write a column for each field of the values' schemas")
+	fl.BoolVar(&o.acceptUndecoded, "accept-undecoded", false,
+		"with --decode, export bytes if a schema is not registered or needs a grant")
 	o.parseFilter = flags.Filter(cmd)
 	return cmd
 }
@@ -170,9 +174,9 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 		undecoded := &codec.Report{Say: say}
 		defer undecoded.Finish()
 		decoder := codec.NewDecoder(ctx, s, undecoded)
-		if decoder.Configure(&cfg); o.follow {
-			decoder.Patience = math.MaxInt64
-		}
+		o.configureDecoder(decoder, say)
+		decoder.Configure(&cfg)
+		decoder.ResolveFilter(ctx, s, topic, &cfg.Filter)
 		e.typed = newTable(decoder, say)
 	}
 	resumed, err := e.open(ctx, cfg.From)
@@ -202,6 +206,15 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	return o.reportEnd(&e, interrupted)
 }
 
+// configureDecoder keeps the export from passing a record that it could decode later.
+func (o *options) configureDecoder(d *codec.Decoder, say func(format string, args ...any)) {
+	d.NeedsSchemas = !o.acceptUndecoded
+	d.OnOutage = func(err error) { say("waiting for a schema: %s", exit.Message(err)) }
+	if o.follow {
+		d.Patience = math.MaxInt64
+	}
+}
+
 func (o *options) reportEnd(e *exporter, interrupted bool) error {
 	e.log.warn("exported %s in %s to %s",
 		terminal.Count(e.total.records, "record"), terminal.Count(e.total.files, "file"), o.to)
@@ -220,6 +233,10 @@ func (o *options) explainError(s *session.Session, err error) error {
 	if ok && (e.Reason == v1.Reason_INVALID_CURSOR || e.Reason == v1.Reason_BEYOND_END) {
 		return fmt.Errorf("the export in %s belongs to another cluster, or the topic was recreated or restored: "+
 			"check --server, or pass another --to (%s): %w", o.to, e.Reason, storage.ErrConflict)
+	}
+	if errors.Is(err, codec.ErrNoSchema) {
+		return fmt.Errorf("export to %s: %w: import the schema or get a grant for its subject, and run the command "+
+			"again; or pass --accept-undecoded to export such records as bytes", o.to, err)
 	}
 	if errors.Is(err, objectstore.ErrDenied) {
 		return fmt.Errorf("export to %s: %w: check the credentials and their permissions", o.to, err)

@@ -159,7 +159,7 @@ func (e *exporter) addRecord(record *client.Record) {
 	e.records++
 	date := r.AppendTime.Format(time.DateOnly)
 	if e.typed != nil {
-		r, size = e.typed.convert(record, &r)
+		r, size = e.typed.convert(record, &r, e.log.spec.Format)
 	}
 	e.rows[date] = append(e.rows[date], r)
 	e.buffered += size

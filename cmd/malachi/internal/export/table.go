@@ -76,7 +76,7 @@ func listRecordColumns() []*column {
 }
 
 // convert returns the typed form of a record's plain row, and its size.
-func (t *table) convert(record *client.Record, plain *row) (_ row, size int) {
+func (t *table) convert(record *client.Record, plain *row, format string) (_ row, size int) {
 	decoded := *record
 	_ = t.decoder.Decode(&decoded) // see failure
 	var uses client.Decoded
@@ -93,12 +93,14 @@ func (t *table) convert(record *client.Record, plain *row) (_ row, size int) {
 	var fields []any
 	var schemaID, partition, problem any
 	if size = len(record.Value); uses.Value.IsJSON() {
-		var isWhole bool
-		if fields, size, isWhole = t.readFields(record, decoded.Value); isWhole {
-			value = [2]any{}
-		} else {
-			value, problems = [2]any{string(decoded.Value), nil}, append(problems, incomplete)
-			size += len(decoded.Value)
+		r := cellReader{keepsNanos: format == "jsonl"}
+		fields = t.readFields(&r, record, decoded.Value)
+		value, size = [2]any{}, r.size
+		if r.isIncomplete || r.isRounded {
+			value[0], size = string(decoded.Value), size+len(decoded.Value)
+		}
+		if r.isIncomplete {
+			problems = append(problems, incomplete)
 		}
 	} else if uses.Value != nil { // INV-Y5
 		value, problems = [2]any{nil, slices.Clone(record.Value)}, append(problems, uses.Value.Error)
@@ -150,24 +152,32 @@ func formatKey(json []byte) string {
 	return string(json)
 }
 
-// readFields returns the cells of a decoded value, and whether they hold all of it.
-func (t *table) readFields(record *client.Record, json []byte) (cells []any, size int, isWhole bool) {
-	b := t.bind(record)
+// readFields returns the cells of a decoded value. r then says whether they hold all of it.
+func (t *table) readFields(r *cellReader, record *client.Record, json []byte) (cells []any) {
+	payload, s, err := t.decoder.ResolveValue(record)
+	if f, ok := s.Schema.(shape.Flattener); ok && err == nil {
+		json, err = f.Flatten(payload, json)
+	}
+	if err != nil {
+		r.isIncomplete = true
+		return nil
+	}
+	b := t.bind(&s, payload)
 	if b != nil && b.column != &t.root {
 		json = slices.Concat([]byte(`{"`+valueField+`":`), json, []byte("}"))
 		b = &binding{column: &t.root, kind: shape.Record, fields: map[string]*binding{valueField: b}}
 	}
-	r := cellReader{in: newJSONDecoder(json)}
+	r.in = newJSONDecoder(json)
 	if cells, _ = r.read(b).([]any); r.size > maxBuffer {
-		return nil, 0, false
+		r.size, r.isIncomplete = 0, true
+		return nil
 	}
-	return cells, r.size, !r.isIncomplete
+	return cells
 }
 
 // bind returns the binding of a value that was decoded: that of the root if it is a record, and
 // otherwise that of valueField. It returns nil if there are too many columns.
-func (t *table) bind(record *client.Record) *binding {
-	payload, s, _ := t.decoder.ResolveValue(record)
+func (t *table) bind(s *schema.Compiled, payload []byte) *binding {
 	describer, ok := s.Schema.(shape.Describer)
 	if !ok {
 		return nil

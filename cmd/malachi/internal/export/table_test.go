@@ -7,13 +7,16 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/formats"
+	"github.com/malachilog/malachi/storage/schema/shape"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -154,9 +157,96 @@ None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|False|0000000100`,
 	}}
 }
 
+// listExactCases has the values that look alike, or that a simple column would change.
+func listExactCases(t *testing.T, all *schemas) []typedCase {
+	const events = `[{"type":"record","name":"In","fields":[{"name":"n","type":["int","long"]}]},
+		{"type":"record","name":"Out","fields":[{"name":"n","type":"int"}]}]`
+	return []typedCase{{
+		name: "event types",
+		runs: [][]client.Record{
+			all.encode(t, schema.Avro, events, `{"In":{"n":{"long":1}}}`, `{"Out":{"n":1}}`),
+			all.encode(t, schema.Protobuf, `syntax = "proto3"; message A { int32 n = 1; } message B {}`, `{}`),
+			all.encode(t, schema.Avro, avroRecord(`{"name":"e","type":`+events+`}`), `{"e":{"Out":{"n":2}}}`),
+		},
+		lines: []string{
+			`null,"n":1,"_type":"In"}`, `null,"n":1,"_type":"Out"}`, `null,"n":0,"_type":"A"}`,
+			`null,"n":null,"_type":null,"e":{"n":2,"_type":"Out"}}`,
+		},
+		query: `n, _type, e._type`,
+		rows:  "1|In|None\n1|Out|None\n0|A|None\nNone|None|Out",
+	}, {
+		name: "decimals",
+		runs: [][]client.Record{
+			all.encode(t, schema.Avro, connectDecimal, `{"a":9.5}`),
+			all.encode(t, schema.Protobuf, `syntax = "proto3"; import "confluent/type/decimal.proto";
+				message M { confluent.type.Decimal p = 1; }`,
+				`{"p":{"value":"+w==","scale":2}}`, `{"p":{"value":"AQ==","scale":19}}`),
+		},
+		lines: []string{
+			`null,"a":9.50}`, `null,"a":null,"p":-0.050000000000000000}`, `"` + incomplete + `","a":null,"p":null}`,
+		},
+		query: `a + 1, p`,
+		rows:  "10.50|None\nNone|-0.050000000000000000\nNone|None",
+	}}
+}
+
+var connectDecimal = avroRecord(`{"name":"a","type":{"type":"bytes","logicalType":"decimal","precision":64,"scale":2}}`)
+
+func TestResumedExportKeepsItsTextColumnOfDecimals(t *testing.T) {
+	var all schemas
+	table := newTable(codec.NewDecoderWith(t.Context(), nil, all.find), t.Logf)
+	table.restore([]*column{{Name: "a", Field: "a", Kind: shape.String}})
+	r, _ := table.convert(&all.encode(t, schema.Avro, connectDecimal, `{"a":9.5}`)[0], new(row), "parquet")
+	if fields := r.cells[len(listRecordColumns()):]; len(fields) != 1 || fields[0] != "9.50" {
+		t.Errorf("got %v", fields)
+	}
+}
+
+func TestRoundedValueIsKeptWithoutAnError(t *testing.T) {
+	const source = `{"properties":{"x":{"type":"number"},"at":{"type":"string","format":"date-time"}}}`
+	var all schemas
+	table := newTable(codec.NewDecoderWith(t.Context(), nil, all.find), t.Logf)
+	for value, roundedIn := range map[string]string{
+		`{"x":-0.0250E+3,"at":"2026-01-31T12:00:00.000001Z"}`: "",
+		`{"x":0.12345678901234567890123}`:                     "parquet jsonl",
+		`{"at":"2026-01-31T12:00:00.000000001Z"}`:             "parquet",
+	} {
+		for _, format := range []string{"parquet", "jsonl"} {
+			r, _ := table.convert(&all.encode(t, schema.JSON, source, value)[0], new(row), format)
+			kept, problem := r.cells[2], r.cells[len(listRecordColumns())-1]
+			if (kept == value) != strings.Contains(roundedIn, format) || problem != nil {
+				t.Errorf("%s in %s: _value is %v, and _error is %v", value, format, kept, problem)
+			}
+		}
+	}
+}
+
+func TestExportPassesNoRecordDuringARegistryOutage(t *testing.T) {
+	for _, follow := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			var all schemas
+			failures, bucket := 1000, memstore.New(memstore.Config{})
+			e := newTypedExporter(t, bucket, "jsonl", func(name schema.Name) (schema.Compiled, error) {
+				if failures--; failures > 0 {
+					return schema.Compiled{}, &client.Error{Reason: v1.Reason_UNAVAILABLE}
+				}
+				return all.find(name)
+			}, all.encode(t, schema.Avro, `"int"`, `7`))
+			(&options{follow: follow}).configureDecoder(e.typed.decoder, t.Logf)
+			err := runExport(t.Context(), e)
+			rows := bytes.Join(readFiles(t, bucket), nil)
+			hasWaited := err == nil && bytes.Contains(rows, []byte(`"value":7`))
+			hasStopped := err != nil && len(rows) == 0
+			if hasWaited != follow || hasStopped == follow {
+				t.Errorf("follow %v: %s, %v", follow, rows, err)
+			}
+		})
+	}
+}
+
 func TestFieldsGetColumnsAcrossRuns(t *testing.T) {
 	var all schemas
-	for _, c := range listTypedCases(t, &all) {
+	for _, c := range append(listTypedCases(t, &all), listExactCases(t, &all)...) {
 		bucket := memstore.New(memstore.Config{})
 		for _, records := range c.runs {
 			e := newTypedExporter(t, bucket, "jsonl", all.find, records)
@@ -180,7 +270,7 @@ func TestDuckDBReadsTypedColumns(t *testing.T) {
 		t.Skip("needs DuckDB")
 	}
 	var all schemas
-	for _, c := range listTypedCases(t, &all) {
+	for _, c := range append(listTypedCases(t, &all), listExactCases(t, &all)...) {
 		dir := t.TempDir()
 		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
 		check(t, err)

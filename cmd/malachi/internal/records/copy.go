@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -25,6 +26,7 @@ type copyFlags struct {
 	to                      session.Destination
 	follow, spread          bool
 	deadLetters, byKey      bool
+	ignoreSchemas           bool
 }
 
 func newCopy(std terminal.Streams) *cobra.Command {
@@ -43,6 +45,9 @@ about the last second of records is copied again.
 If both topics have the same number of Kafka partitions, each record keeps its
 partition, unless partitions were added to the source. Otherwise, and with
 --by-key, the destination chooses the partition from the key.
+
+A copy to another cluster stops before a record whose schema ID names another
+schema there. It warns of schemas that the destination lacks.
 
 With --dead-letters, FROM-TOPIC is a dead-letter topic. The records that came
 from TO-TOPIC are sent back without their dead-letter headers, and those of
@@ -74,6 +79,7 @@ only some records were copied.`,
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
 	fl.BoolVar(&f.byKey, "by-key", false, "let the destination's partitioner choose each record's Kafka partition")
 	fl.BoolVar(&f.deadLetters, "dead-letters", false, "send dead letters back to the topic that they came from")
+	fl.BoolVar(&f.ignoreSchemas, "ignore-schemas", false, "do not compare the records' schemas in the two clusters")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if f.follow && f.until != "" {
 			return exit.Usage("--follow and --until are mutually exclusive")
@@ -109,7 +115,7 @@ func copyTopic(
 	if err != nil {
 		return err
 	}
-	w := &copier{session: target, topic: to, deadLetters: f.deadLetters}
+	w := &copier{session: target, topic: to, deadLetters: f.deadLetters, schemas: f.newComparer(std, source, target)}
 	defer target.Quit()
 	original, destination, err := checkCopyTarget(ctx, source, from, target, to)
 	if err == nil && !f.byKey && !f.deadLetters && original.GetKafkaPartitions() > 0 {
@@ -166,6 +172,16 @@ func copyTopic(
 		return fmt.Errorf("damaged batches were skipped: %d: %w", n, exit.ErrCheck)
 	}
 	return nil
+}
+
+// newComparer returns nil if schemas are not compared.
+func (f *copyFlags) newComparer(std terminal.Streams, source, target *session.Session) *codec.Comparer {
+	if f.ignoreSchemas || (f.to.Server == "" && f.to.Profile == "") {
+		return nil
+	}
+	return codec.NewComparer(source, target, func(format string, args ...any) {
+		terminal.Say(std.Err, "malachi: warning: "+format, args...)
+	})
 }
 
 // openTarget opens the session for the destination cluster.
@@ -247,6 +263,7 @@ func warnOfPartitioner(std terminal.Streams, from, to *v1.Topic) {
 type copier struct {
 	session *session.Session
 	topic   string
+	schemas *codec.Comparer // may be nil
 
 	keepsPartitions bool
 	deadLetters     bool
@@ -275,8 +292,11 @@ func (w *copier) write(ctx context.Context, r *client.Record) error {
 			w.unlabeled++
 		}
 	}
-	err := w.session.ProduceAsync(ctx, w.topic, record, w.recordResult)
-	if err != nil {
+	err := w.schemas.Check(ctx, &record)
+	if err == nil {
+		err = w.session.ProduceAsync(ctx, w.topic, record, w.recordResult)
+	}
+	if err != nil { // the failure keeps the cursor, which is past this record, from being saved
 		w.recordResult(client.Result{Err: err})
 	}
 	return err

@@ -3,13 +3,11 @@ package records
 import (
 	"bytes"
 	"context"
-	"encoding/base64"
 	"encoding/json"
 	"encoding/json/jsontext"
 	"fmt"
 	"iter"
 	"slices"
-	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
@@ -19,9 +17,10 @@ import (
 )
 
 const decodeHelp = `--decode turns Avro, Protobuf and JSON Schema records into JSON, which is then
-also what is searched. --key and --key-prefix still match the stored bytes. A
-record that cannot be decoded keeps its bytes, with a warning. With -o json,
-keySchema and valueSchema name the schemas, and any error.`
+also what is searched. --key then finds a key in every encoding, whereas
+--key-prefix matches the stored bytes. A record that cannot be decoded keeps its
+bytes, with a warning. With -o json, keySchema and valueSchema name the schemas,
+the type of an event, and any error.`
 
 // newReport returns nil without --decode.
 func (f *outputFlags) newReport(std terminal.Streams) *codec.Report {
@@ -39,9 +38,10 @@ func (f *outputFlags) newReport(std terminal.Streams) *codec.Report {
 // schemaUse is a malachi.v1.SchemaUse. The API and older versions of produce refuse a record with
 // one, so that its JSON is never stored as plain text by mistake.
 type schemaUse struct {
-	ID    int32  `json:"id,omitempty"`
-	Type  string `json:"type,omitempty"`
-	Error string `json:"error,omitempty"`
+	ID      int32  `json:"id,omitempty"`
+	Type    string `json:"type,omitempty"`
+	Error   string `json:"error,omitempty"`
+	Message string `json:"message,omitempty"`
 }
 
 // addDecoded rewrites the JSON form of a decoded record. The JSON of its key and value is embedded
@@ -78,96 +78,105 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 	return out, nil
 }
 
-// readDecoded is get --decode. Each schema gives a key other bytes, and read looks up one such
-// form.
-func (f *finder) readDecoded(
-	ctx context.Context,
-	s *session.Session,
-	key []byte,
-	history bool,
-	read func([]byte) iter.Seq2[client.Record, error],
-) iter.Seq2[client.Record, error] {
+// lookup is a get command.
+type lookup struct {
+	*finder
+	key        []byte
+	history    bool
+	keySubject string
+}
+
+// read yields the stored records of the key.
+func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client.Record, error], error) {
+	readForm := func(key []byte) iter.Seq2[client.Record, error] {
+		if l.history {
+			return s.History(ctx, l.topic, key, client.HistoryConfig{OnGap: l.reportGap})
+		}
+		return l.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
+	}
+	if l.keySubject != "" {
+		e, err := openEncoder(ctx, s, l.keySubject, "")
+		if err != nil {
+			return nil, err
+		}
+		key, err := e.EncodeKey(l.key)
+		if err != nil {
+			return nil, exit.Usage("the key %w", err)
+		}
+		return readForm(key), nil
+	}
+	if !l.output.decode || !codec.HasEncodedKeys(ctx, s, l.topic) {
+		return readForm(l.key), nil
+	}
+	resolver := codec.NewResolver(ctx, s, l.topic, l.key)
+	forms, err := l.findForms(ctx, resolver)
 	return func(yield func(client.Record, error) bool) {
-		forms, err := codec.EncodeKeys(ctx, s, f.topic, key)
+		if !l.history && len(forms) > 0 {
+			yield(forms[0].Last, nil)
+			return
+		}
+		var keys [][]byte
+		for _, f := range forms {
+			keys = append(keys, f.Key)
+		}
+		for r, err := range mergeByArrival(keys, readForm) {
+			if (err != nil || resolver.Owns(&r)) && !yield(r, err) {
+				return
+			}
+		}
+	}, err
+}
+
+// findForms also prints why the result may surprise.
+func (l *lookup) findForms(ctx context.Context, resolver *codec.Resolver) ([]codec.Form, error) {
+	if resolver.Search.OnProgress = l.showProgress; !l.history { // a history reports its own gaps
+		resolver.Search.OnGap = l.reportGap
+	}
+	forms, err := resolver.FindForms(ctx, !l.history)
+	if err != nil {
+		return nil, err
+	}
+	l.clearProgress()
+	l.progress = ""
+	if err := resolver.CheckComplete(); err != nil && len(forms) == 0 { // the key must not seem absent
+		return nil, fmt.Errorf("the lookup is incomplete: %w", err)
+	} else if err != nil {
+		terminal.Say(l.std.Err, "malachi: warning: %v", err)
+	}
+	live := slices.IndexFunc(forms, func(f codec.Form) bool { return !f.Last.Tombstone })
+	if live > 0 && !l.history {
+		terminal.Say(l.std.Err, "malachi: warning: the key still has the record %s in another encoding: "+
+			"`malachi produce %s` deletes it",
+			forms[live].Last.ID, terminal.Quote(l.topic, "--key="+string(l.key), "--tombstone"))
+	}
+	if len(forms) == 0 {
+		if _, misfit := resolver.GuessForm(ctx); misfit != nil {
+			terminal.Say(l.std.Err, "malachi: the key %s", exit.Message(misfit))
+		}
+	}
+	return forms, nil
+}
+
+// find yields the records of the key as they are printed.
+func (l *lookup) find(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
+	return func(yield func(client.Record, error) bool) {
+		records, err := l.read(ctx, s)
 		if err != nil {
 			yield(client.Record{}, err)
 			return
 		}
-		decoder := codec.NewDecoder(ctx, s, nil)
-		emit := func(r client.Record) bool {
-			err := decoder.Decode(&r)
-			return yield(r, err) && err == nil
+		var decoder *codec.Decoder
+		if l.output.decode {
+			decoder = codec.NewDecoder(ctx, s, nil)
 		}
-		for _, tried := range []struct{ keys, rest [][]byte }{{forms.Prefixed, forms.Bare}, {forms.Bare, nil}} {
-			var found []client.Record // without history, the last record of each form
-			for r, err := range mergeByArrival(tried.keys, read) {
-				if err != nil {
-					yield(r, err)
-					return
-				}
-				if !history {
-					found = append(found, r)
-				} else if found = append(found[:0], r); !emit(r) {
-					return
-				}
+		for r, err := range records {
+			if err == nil {
+				err = decoder.Decode(&r)
 			}
-			if len(found) == 0 {
-				continue
+			if !yield(r, err) || err != nil {
+				return
 			}
-			if last := found[len(found)-1]; !history && emit(last) && last.Tombstone {
-				f.warnOfLiveForms(key, forms, slices.Concat(found, f.findLast(ctx, s, tried.rest)))
-			}
-			return
 		}
-		if forms.Misfit != nil {
-			f.clearProgress()
-			terminal.Say(f.std.Err, "malachi: the key was used as it is, because it %s", exit.Message(forms.Misfit))
-		}
-	}
-}
-
-// findLast returns the last records of those keys that it finds in time. Only a warning needs them.
-func (f *finder) findLast(ctx context.Context, s *session.Session, keys [][]byte) (all []client.Record) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
-	defer cancel()
-	for _, key := range keys {
-		if r, found, err := s.Get(ctx, f.topic, key); found && err == nil {
-			all = append(all, r)
-		}
-	}
-	return all
-}
-
-// warnOfLiveForms names the forms of a deleted key whose last record is not a tombstone.
-func (f *finder) warnOfLiveForms(text []byte, forms codec.KeyForms, last []client.Record) {
-	tombstone := "malachi produce " + terminal.Quote(f.topic, "--key="+string(text), "--tombstone")
-	for _, r := range last {
-		var advice string
-		switch version, isPrefixed := forms.Versions[string(r.Key)]; {
-		case r.Tombstone:
-			continue
-		case isPrefixed:
-			advice = fmt.Sprintf(
-				"with version %d of its schema: --history shows it, and `%s --key-schema %s-key@%[1]d`",
-				version,
-				tombstone,
-				f.topic,
-			)
-		case bytes.Equal(r.Key, text):
-			advice = "as plain text: get without --decode shows it, and `" + tombstone + "`"
-		case codec.HasEncodedKey(&r):
-			advice = fmt.Sprintf("with its schema in a header: `malachi topic erase %s --key-base64=%s`",
-				f.topic, base64.StdEncoding.EncodeToString(r.Key))
-		default: // another key, which has the bytes of this one's payload
-			continue
-		}
-		f.clearProgress()
-		terminal.Say(f.std.Err, "malachi: warning: the key still has the record %s, which stores it %s deletes it",
-			r.ID, advice)
-	}
-	if forms.IsPartial {
-		f.clearProgress()
-		codec.WarnOfUnknownKeyForms(f.std.Err, f.topic)
 	}
 }
 

@@ -2,6 +2,7 @@ package records
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"slices"
@@ -17,16 +18,21 @@ import (
 
 // schemaEncoder gives the records of produce their schemas. Its methods for lines accept nil.
 type schemaEncoder struct {
-	keySubject, valueSubject, message string
-	key, value                        *codec.Encoder    // set by load; nil without their flag
-	rows                              *codec.RowEncoder // set by expectRows
+	keySubject, valueSubject string
+	keyMessage, message      string
+	rawTimes                 bool
+	key, value               *codec.Encoder    // set by load; nil without their flag
+	rows                     *codec.RowEncoder // set by expectRows
 }
 
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
 	e, fl := new(schemaEncoder), cmd.Flags()
 	fl.StringVar(&e.valueSubject, "schema", "", "encode JSON values with the schema of this `SUBJECT[@VERSION]`")
 	fl.StringVar(&e.keySubject, "key-schema", "", "encode keys with the schema of this `SUBJECT[@VERSION]`")
-	fl.StringVar(&e.message, "message", "", "`NAME` of the values' Protobuf message (default: the schema's first)")
+	fl.StringVar(&e.message, "message", "",
+		"`NAME` of the values' Protobuf message (default: the decoded record's, or the schema's first)")
+	fl.StringVar(&e.keyMessage, "key-message", "", "`NAME` of the keys' Protobuf message, with defaults as for values")
+	fl.BoolVar(&e.rawTimes, "raw-times", false, "store a number in a CSV cell unchanged in an Avro date or time field")
 	return e
 }
 
@@ -36,6 +42,8 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 		return exit.Usage("--schema or --key-schema is empty: name a subject, such as orders-value")
 	case given("message") && e.valueSubject == "":
 		return exit.Usage("--message names a Protobuf message, and needs --schema; records are read from stdin")
+	case given("key-message") && e.keySubject == "":
+		return exit.Usage("--key-message needs --key-schema")
 	case e.keySubject != "" && !hasKeys:
 		return exit.Usage("--key-schema needs keys: add --key, --key-sep or --key-field")
 	}
@@ -44,26 +52,54 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 
 // load fetches the schemas, before any input is read.
 func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error) {
-	open := func(text string) (*codec.Encoder, error) {
-		if text == "" {
-			return nil, nil
-		}
-		subject, version, err := codec.ParseSubject(text)
-		if err != nil {
-			return nil, err
-		}
-		return codec.OpenEncoder(ctx, s, subject, version)
+	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage); err == nil {
+		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message)
 	}
-	if e.key, err = open(e.keySubject); err != nil {
-		return err
+	return err
+}
+
+// openEncoder takes SUBJECT[@VERSION], and returns nil for "".
+func openEncoder(ctx context.Context, s *session.Session, name, message string) (*codec.Encoder, error) {
+	if name == "" {
+		return nil, nil
 	}
-	if e.value, err = open(e.valueSubject); err != nil || e.message == "" {
-		return err
+	subject, version, err := codec.ParseSubject(name)
+	if err != nil {
+		return nil, err
 	}
-	if e.value.Message = e.message; e.value.Type != schema.Protobuf {
-		return exit.Usage("--message needs a Protobuf schema, but %s has the type %s", e.valueSubject, e.value.Type)
+	e, err := codec.OpenEncoder(ctx, s, subject, version)
+	if err != nil {
+		return nil, err
 	}
-	return nil
+	if e.Message = message; message != "" && e.Type != schema.Protobuf {
+		return nil, exit.Usage("a message name needs a Protobuf schema, but %s has the type %s", name, e.Type)
+	}
+	return e, nil
+}
+
+// namesKeyVersion reports whether the flags ask for one particular encoding of the key.
+func (e *schemaEncoder) namesKeyVersion() bool {
+	subject, _, _ := codec.ParseSubject(e.keySubject) // load has checked it
+	return subject != e.keySubject
+}
+
+// chooseMessages sets the Protobuf messages of the next record, unless the flags name them.
+func (e *schemaEncoder) chooseMessages(key, value string) {
+	if e != nil && e.key != nil {
+		e.key.Message = cmp.Or(e.keyMessage, key)
+	}
+	if e.encodesValues() {
+		e.value.Message = cmp.Or(e.message, value)
+	}
+}
+
+// readMessage returns the Protobuf message that the JSON of a schemaUse names, or "".
+func readMessage(text []byte) string {
+	var use schemaUse
+	if json.Unmarshal(text, &use) != nil || use.Type != string(schema.Protobuf) {
+		return ""
+	}
+	return use.Message
 }
 
 func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil }
@@ -72,6 +108,7 @@ func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil
 func (e *schemaEncoder) expectRows() {
 	if e.encodesValues() {
 		e.rows = codec.NewRowEncoder(e.value)
+		e.rows.RawTimes = e.rawTimes
 	}
 }
 
@@ -116,6 +153,7 @@ func (e *schemaEncoder) removeDecoded(line []byte) ([]byte, error) {
 	if json.Unmarshal(line, &members) != nil || members["keySchema"] == nil && members["valueSchema"] == nil {
 		return nil, nil
 	}
+	e.chooseMessages(readMessage(members["keySchema"]), readMessage(members["valueSchema"]))
 	for _, part := range []struct {
 		name, flag string
 		isEncoded  bool

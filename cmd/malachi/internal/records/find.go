@@ -32,31 +32,22 @@ If the last record is a tombstone, the exit code is 3 too, except with
 --history. The tombstone is printed only with -o json or --format, where %i is
 the ID for produce --if-last.
 
-With --decode, KEY is JSON or a plain string. It is encoded with the versions of
-the subject TOPIC-key, and used as it is if that finds no record. A tombstone
-deletes only one of these encodings, so a warning names any that remain.`,
+With --decode, KEY is JSON or a plain string, and is found in every encoding. If
+the topic's keys have schemas, that scans all ranges. --key-schema looks up only
+one encoding, which is as fast as a plain key.`,
 		Example:           "  malachi get orders anna\n  malachi get orders anna --history --format '%a %v'",
 		Args:              flags.TopicAnd("key", 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	history := cmd.Flags().Bool("history", false, "print all records of the key")
+	keySubject := cmd.Flags().String("key-schema", "", "look up only the key's encoding with this `SUBJECT[@VERSION]`")
 	output := addOutputFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		f := finder{std: std, output: output, topic: args[0]}
 		f.hideTombstones = !*history && output.template == "" && output.kind.Value == "text"
 		key := []byte(args[1])
-		n, err := f.run(cmd, func(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
-			read := func(key []byte) iter.Seq2[client.Record, error] {
-				if *history {
-					return s.History(ctx, f.topic, key, client.HistoryConfig{OnGap: f.reportGap})
-				}
-				return f.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
-			}
-			if output.decode {
-				return f.readDecoded(ctx, s, key, *history, read)
-			}
-			return read(key)
-		})
+		l := lookup{finder: &f, key: key, history: *history, keySubject: *keySubject}
+		n, err := f.run(cmd, l.find)
 		if err == nil && n == 0 {
 			return fmt.Errorf("topic %s has no record with the key %q: %w", f.topic, key, exit.ErrNothingHere)
 		}
@@ -114,6 +105,9 @@ not exist or that no record matches, and 7 that the search was interrupted.`,
 		cfg.Filter.Contains, cfg.Filter.UnescapeJSON = []byte(args[1]), true
 		n, err := f.run(cmd, func(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
 			cfg.Decode, cfg.OnUndecoded = output.decode, f.report.AddUnsearched
+			if output.decode {
+				codec.NewDecoder(ctx, s, f.report).ResolveFilter(ctx, s, f.topic, &cfg.Filter)
+			}
 			return f.search(ctx, s, cfg)
 		})
 		if err == nil && n == 0 {

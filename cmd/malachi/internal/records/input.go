@@ -121,6 +121,7 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
 		return client.Record{}, exit.Usage("%s", textinput.NotUTF8)
 	}
+	in.schemas.chooseMessages("", "")
 	var b batch.Record
 	m, err := rpc.ParseRecord(line)
 	if err != nil {

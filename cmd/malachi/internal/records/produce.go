@@ -20,7 +20,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -89,6 +88,10 @@ responds at the start, no input is read.
 
 In a partitioned topic, --tombstone deletes the key in every partition that
 holds it, or only in the one that --partition names.
+
+If the topic's keys have schemas, --tombstone scans the topic, and deletes the
+key in every encoding. With --key-schema SUBJECT@VERSION or a condition, it
+deletes only one encoding.
 
 With --if-last or --if-absent, all lines need the same key, and are stored
 together or not at all. The command prints their IDs. If the condition is false,
@@ -255,6 +258,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 		skip:        f.onError.Value == "skip",
 		stderr:      std.Err,
 		interactive: terminal.Is(from),
+		resolvesKey: f.tombstone && !f.conditional.isRequested() && !f.schemas.namesKeyVersion(),
 	}
 	work, stop := context.WithCancelCause(ctx) // ends at the first failure or an interruption
 	defer stop(nil)
@@ -287,6 +291,7 @@ type job struct {
 	skip         bool // skip invalid lines
 	warned       bool // of a line that is not UTF-8
 	warnedOfNull bool
+	resolvesKey  bool // --tombstone deletes every encoding
 	sawTombstone bool // with a plain key
 	misread      bool // the reader's warning was printed
 	stderr       io.Writer
@@ -310,7 +315,11 @@ func (j *job) run(ctx context.Context, std terminal.Streams) {
 	if !j.interactive {
 		defer terminal.ShowProgress(std.Err, j.progress)()
 	}
-	j.readInput(ctx, func(r client.Record) error { return j.send(ctx, r) })
+	send := j.send
+	if j.resolvesKey {
+		send = j.sendTombstones
+	}
+	j.readInput(ctx, func(r client.Record) error { return send(ctx, r) })
 	closing, end := withStopGrace(ctx)
 	defer end()
 	_ = j.session.Close(closing) // errors are reported per record
@@ -372,7 +381,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		if err == nil {
 			j.warnOfEncoding(line)
 			j.warnOfNull()
-			j.warnOfPlainTombstone(ctx, &r)
+			j.warnOfExactTombstone(ctx, &r)
 			err = send(r)
 		}
 		switch {
@@ -422,18 +431,6 @@ func (j *job) warnOfNull() {
 		j.warnedOfNull = true
 		terminal.Say(j.stderr, `malachi: warning: line %d: "value":null is stored as an empty value; `+
 			`to delete the key, write "tombstone":true`, j.lines.Line())
-	}
-}
-
-// warnOfPlainTombstone reports the first tombstone with a plain key, if the topic's keys have a
-// schema. Other records cause no call.
-func (j *job) warnOfPlainTombstone(ctx context.Context, r *client.Record) {
-	if !r.Tombstone || j.sawTombstone || r.Key == nil || codec.HasEncodedKey(r) {
-		return
-	}
-	if j.sawTombstone = true; codec.HasKeySubject(ctx, j.session, j.topic) {
-		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
-			"has a schema: for those, add --key-schema %s-key", j.topic)
 	}
 }
 

@@ -106,6 +106,11 @@ func (r *reader) forTopic(ctx context.Context, topic string) reader {
 	if own.topic = topic; r.report != nil {
 		own.decoder = codec.NewDecoder(ctx, r.session, r.report)
 		own.decoder.Configure(&own.config)
+		own.decoder.ResolveFilter(ctx, r.session, topic, &own.config.Filter)
+	}
+	if filter := own.config.Filter; filter.DecodedKey != nil {
+		filter.Contains = nil          // grep searches the decoded value
+		own.keep, _ = filter.Matcher() // the flags were checked
 	}
 	return own
 }
@@ -178,7 +183,7 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 	}
 	r.record = record
 	if failure != nil || r.keep != nil && !r.keep(&r.record) {
-		return false, failure
+		return false, cmp.Or(failure, r.decoder.Err())
 	}
 	if err := r.decoder.Decode(&r.record); err != nil || r.grep != nil && !r.grep.Match(r.record.Value) {
 		return false, err

@@ -142,7 +142,11 @@ type Filter struct {
 	// The latest producer timestamp, exclusive.
 	TimeUntil *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=time_until,json=timeUntil,proto3" json:"time_until,omitempty"`
 	// Also look for `contains` after decoding the JSON escape sequences in the value.
-	UnescapeJson  bool `protobuf:"varint,7,opt,name=unescape_json,json=unescapeJson,proto3" json:"unescape_json,omitempty"`
+	UnescapeJson bool `protobuf:"varint,7,opt,name=unescape_json,json=unescapeJson,proto3" json:"unescape_json,omitempty"`
+	// The whole key in any encoding: the JSON that `decode` shows, or a string without its quotes. A
+	// key without a schema must equal these bytes. All ranges are read. It does not need `decode`.
+	// Older brokers ignore it, so check `decoding.matched_keys`.
+	DecodedKey    *Payload `protobuf:"bytes,8,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -224,6 +228,13 @@ func (x *Filter) GetUnescapeJson() bool {
 		return x.UnescapeJson
 	}
 	return false
+}
+
+func (x *Filter) GetDecodedKey() *Payload {
+	if x != nil {
+		return x.DecodedKey
+	}
+	return nil
 }
 
 type FetchRequest struct {
@@ -408,7 +419,7 @@ type FetchResponse struct {
 	// Bytes that the filter scanned, which count against the read rate. Unset if no filter was
 	// applied: older brokers ignore it.
 	ScannedBytes *int64 `protobuf:"varint,8,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
-	// Set if `decode` was applied: older brokers ignore it.
+	// Set if `decode` or `filter.decoded_key` was applied: older brokers ignore them.
 	Decoding      *DecodeReport `protobuf:"bytes,9,opt,name=decoding,proto3" json:"decoding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -513,7 +524,10 @@ type DecodeReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Failed int32                  `protobuf:"varint,1,opt,name=failed,proto3" json:"failed,omitempty"`
 	// The reason for the first of them.
-	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The filter's `decoded_key` was applied. `failed` then includes the keys that were skipped because
+	// their schema is not available.
+	MatchedKeys   bool `protobuf:"varint,3,opt,name=matched_keys,json=matchedKeys,proto3" json:"matched_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -562,6 +576,13 @@ func (x *DecodeReport) GetReason() string {
 	return ""
 }
 
+func (x *DecodeReport) GetMatchedKeys() bool {
+	if x != nil {
+		return x.MatchedKeys
+	}
+	return false
+}
+
 // The schema that a key or value names.
 type SchemaUse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -570,7 +591,10 @@ type SchemaUse struct {
 	// AVRO, PROTOBUF or JSON; empty if the schema is not known.
 	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
 	// Why the stored bytes are returned instead of JSON; empty if they were decoded.
-	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	// The full name of the Protobuf message, or of the branch of an Avro union of records; empty for
+	// the only top-level type of a schema.
+	Message       string `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -622,6 +646,13 @@ func (x *SchemaUse) GetType() string {
 func (x *SchemaUse) GetError() string {
 	if x != nil {
 		return x.Error
+	}
+	return ""
+}
+
+func (x *SchemaUse) GetMessage() string {
+	if x != nil {
+		return x.Message
 	}
 	return ""
 }
@@ -1507,7 +1538,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\bearliest\x18\x01 \x01(\bH\x00R\bearliest\x12\x18\n" +
 	"\x06latest\x18\x02 \x01(\bH\x00R\x06latest\x120\n" +
 	"\x04time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n" +
-	"\x02at\"\xdb\x02\n" +
+	"\x02at\"\x91\x03\n" +
 	"\x06Filter\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x122\n" +
 	"\n" +
@@ -1517,7 +1548,9 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\ttime_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\btimeFrom\x129\n" +
 	"\n" +
 	"time_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n" +
-	"\runescape_json\x18\a \x01(\bR\funescapeJson\"\xb3\x03\n" +
+	"\runescape_json\x18\a \x01(\bR\funescapeJson\x124\n" +
+	"\vdecoded_key\x18\b \x01(\v2\x13.malachi.v1.PayloadR\n" +
+	"decodedKey\"\xb3\x03\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1547,14 +1580,16 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\bdecoding\x18\t \x01(\v2\x18.malachi.v1.DecodeReportR\bdecodingB\n" +
 	"\n" +
 	"\b_at_tailB\x10\n" +
-	"\x0e_scanned_bytes\">\n" +
+	"\x0e_scanned_bytes\"a\n" +
 	"\fDecodeReport\x12\x16\n" +
 	"\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"E\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12!\n" +
+	"\fmatched_keys\x18\x03 \x01(\bR\vmatchedKeys\"_\n" +
 	"\tSchemaUse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"j\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12\x18\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\"j\n" +
 	"\n" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
@@ -1689,48 +1724,49 @@ var file_malachi_v1_fetch_proto_depIdxs = []int32{
 	17, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
 	16, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
 	16, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
-	0,  // 7: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	19, // 8: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 9: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
-	7,  // 10: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
-	8,  // 11: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	20, // 12: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	6,  // 13: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
-	4,  // 14: malachi.v1.FetchResponse.decoding:type_name -> malachi.v1.DecodeReport
-	21, // 15: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
-	17, // 16: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	17, // 17: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	18, // 18: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	16, // 19: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	16, // 20: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
-	5,  // 21: malachi.v1.FetchedRecord.key_schema:type_name -> malachi.v1.SchemaUse
-	5,  // 22: malachi.v1.FetchedRecord.value_schema:type_name -> malachi.v1.SchemaUse
-	0,  // 23: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	19, // 24: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 25: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
-	3,  // 26: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
-	0,  // 27: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
-	12, // 28: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	21, // 29: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	19, // 30: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 31: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
-	7,  // 32: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	20, // 33: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	16, // 34: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
-	4,  // 35: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
-	2,  // 36: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	9,  // 37: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	11, // 38: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	14, // 39: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	3,  // 40: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	10, // 41: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	13, // 42: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	15, // 43: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	40, // [40:44] is the sub-list for method output_type
-	36, // [36:40] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	17, // 7: malachi.v1.Filter.decoded_key:type_name -> malachi.v1.Payload
+	0,  // 8: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
+	19, // 9: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 10: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
+	7,  // 11: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
+	8,  // 12: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
+	20, // 13: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	6,  // 14: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
+	4,  // 15: malachi.v1.FetchResponse.decoding:type_name -> malachi.v1.DecodeReport
+	21, // 16: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
+	17, // 17: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	17, // 18: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	18, // 19: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	16, // 20: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	16, // 21: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	5,  // 22: malachi.v1.FetchedRecord.key_schema:type_name -> malachi.v1.SchemaUse
+	5,  // 23: malachi.v1.FetchedRecord.value_schema:type_name -> malachi.v1.SchemaUse
+	0,  // 24: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
+	19, // 25: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 26: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
+	3,  // 27: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
+	0,  // 28: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
+	12, // 29: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
+	21, // 30: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	19, // 31: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 32: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
+	7,  // 33: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	20, // 34: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	16, // 35: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
+	4,  // 36: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
+	2,  // 37: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	9,  // 38: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	11, // 39: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	14, // 40: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	3,  // 41: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	10, // 42: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	13, // 43: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	15, // 44: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	41, // [41:45] is the sub-list for method output_type
+	37, // [37:41] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }

@@ -1,0 +1,68 @@
+package records
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/storage"
+)
+
+// sendTombstones is send for --tombstone. It deletes each form of the key that has a value, because
+// compaction compares stored bytes.
+func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
+	if !codec.HasEncodedKey(&given) && !codec.HasEncodedKeys(ctx, j.session, j.topic) {
+		return j.send(ctx, given)
+	}
+	resolver := codec.NewResolver(ctx, j.session, j.topic, j.input.template.Key)
+	forms, err := resolver.FindForms(ctx, false)
+	if err != nil && exit.Code(err) == exit.Denied {
+		terminal.Say(j.stderr, "malachi: warning: without the grant to read %s, only one encoding of the key is "+
+			"deleted: the plain key, or its encoding with --key-schema", j.topic)
+		return j.send(ctx, given)
+	} else if err != nil {
+		return err
+	}
+	forms = slices.DeleteFunc(forms, func(f codec.Form) bool { return f.Last.Tombstone })
+	hasGiven := slices.ContainsFunc(forms, func(f codec.Form) bool { return bytes.Equal(f.Key, given.Key) })
+	if codec.HasEncodedKey(&given) && !hasGiven {
+		forms = append(forms, codec.Form{Key: given.Key})
+	} else if len(forms) == 0 {
+		guess, _ := resolver.GuessForm(ctx) // the text of a misfit is a plain key
+		forms = append(forms, guess)
+	}
+	if err := resolver.CheckExclusive(ctx, forms); errors.Is(err, storage.ErrConflict) {
+		return fmt.Errorf("%w; to delete both keys, write a tombstone for those bytes with --input json", err)
+	} else if err != nil {
+		return err
+	}
+	if err := resolver.CheckComplete(); err != nil {
+		terminal.Say(j.stderr, "malachi: warning: %v", err)
+	}
+	for _, f := range forms {
+		r := given
+		r.Key, r.Headers = f.Key, slices.Concat(given.Headers, f.Headers)
+		if err := j.send(ctx, r); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// warnOfExactTombstone reports the first tombstone whose key is given as text but is not resolved,
+// if the topic's keys have a schema. Other records cause no call.
+func (j *job) warnOfExactTombstone(ctx context.Context, r *client.Record) {
+	if !r.Tombstone || j.resolvesKey || j.sawTombstone || r.Key == nil || codec.HasEncodedKey(r) {
+		return
+	}
+	if j.sawTombstone = true; codec.HasEncodedKeys(ctx, j.session, j.topic) {
+		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
+			"has a schema: add --key-schema, or delete all encodings with --key and --tombstone alone")
+	}
+}

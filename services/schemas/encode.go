@@ -1,0 +1,84 @@
+package schemas
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/registry"
+)
+
+// NewEncoder returns a function that replaces the JSON of one request's keys or values by the wire
+// format of their subject's latest version. It leaves a part to the validator if that names a
+// schema already, or if its subject has no version. The function's *rpc.Error concerns the whole
+// request, and any other error only the record.
+func (s *Service) NewEncoder(
+	ctx context.Context, topic string, keys, values bool,
+) (_ func(*batch.Record) error, err error) {
+	var key, value schema.Compiled
+	if keys {
+		key, err = s.compileLatest(ctx, topic+"-key")
+	}
+	if values && err == nil {
+		value, err = s.compileLatest(ctx, topic+"-value")
+	}
+	if err != nil {
+		return nil, err
+	}
+	work := &workMeter{ticket: admission.From(ctx)}
+	return func(r *batch.Record) (err error) {
+		if r.Key, err = encodePart(ctx, work, &key, "key", r.Key); err == nil {
+			r.Value, err = encodePart(ctx, work, &value, "value", r.Value)
+		}
+		return err
+	}, nil
+}
+
+// compileLatest returns the zero value if the subject has no version.
+func (s *Service) compileLatest(ctx context.Context, subject string) (schema.Compiled, error) {
+	lookup, cancel := context.WithTimeout(ctx, maxLookupTime)
+	defer cancel()
+	v, err := s.registry.FindVersion(lookup, subject, registry.Latest)
+	if errors.Is(err, registry.ErrSubjectNotFound) || errors.Is(err, registry.ErrVersionNotFound) {
+		return schema.Compiled{}, nil
+	} else if err != nil {
+		return schema.Compiled{}, err
+	}
+	k, err := s.find(lookup, schema.Name{ID: v.ID}, time.Now(), func(*Known) bool { return true })
+	if err != nil {
+		return schema.Compiled{}, err
+	}
+	compiled, err := s.compile(lookup, k)
+	return s.gate(ctx, compiled), err
+}
+
+func encodePart(
+	ctx context.Context, work *workMeter, s *schema.Compiled, part string, text []byte,
+) (data []byte, err error) {
+	if _, isFramed := schema.ParseFrame(text, nil, ""); s.Schema == nil || text == nil || isFramed {
+		return text, nil
+	}
+	var b schema.Budget
+	if data = schema.AppendPrefix(nil, s.ID); part == "key" {
+		data, err = schema.AppendKey(data, s.Schema, text, "", &b)
+	} else {
+		data, err = s.AppendPayload(data, text, "", &b)
+	}
+	switch excess := work.add(ctx, b.Steps(), len(text)); {
+	case ctx.Err() != nil || schema.IsPending(err):
+		return nil, &rpc.Error{Reason: v1.Reason_OVERLOADED, Cause: errBusy}
+	case excess != nil:
+		return nil, excess
+	case err != nil:
+		return nil, fmt.Errorf("the %s does not fit schema %d, which the topic requires: %s: %w",
+			part, s.ID, storage.Text(err), storage.ErrInvalid)
+	}
+	return data, nil
+}
