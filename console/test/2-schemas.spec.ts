@@ -104,11 +104,11 @@ test("Avro records are shown and found as JSON, and reused as bytes", async ({ u
 
   // The browser checks a text with spaces itself, and must not compare the decoded key.
   await page.getByLabel("Key or prefix*").fill("o-0");
-  await expect(page.getByText(`encoded with schema ${keyId}`)).toBeVisible();
+  await expect(page.getByText("in every encoding")).toBeVisible();
   await expect(ui.records).toHaveCount(2);
   await ui.records.first().click();
   await page.getByRole("link", { name: "Records with this key" }).click();
-  await expect(page.getByLabel("Key or prefix*")).toHaveValue(/^0x 00 .* 06 6f 2d 30$/);
+  await expect(page.getByLabel("Key or prefix*")).toHaveValue('"o-0"');
   await expect(ui.records).toHaveCount(2);
   await ui.button("Live tail").click();
   await cluster.produce(topic, [order(1), { ...order(2), key: order(0).key }]);
@@ -155,6 +155,29 @@ test("the forms encode JSON, and a topic can require it", async ({ ui, page, clu
   await page.route(/EraseKey$/, (route) => route.abort());
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   expect((await erased).postDataBuffer()?.includes(order(0).key)).toBe(true);
+});
+
+test("a key is found and deleted in every encoding, and no other key is", async ({ ui, page, cluster }) => {
+  const topic = "avro.users";
+  await cluster.addTopic(topic);
+  const id = await register(cluster, "com.acme.UserKey", '"long"');
+  const headers = [{ key: "__key_schema_id", value: encodeAvro(id) }];
+  const bare = (n: bigint) => ({ key: encodeAvro(id, n).subarray(5), value: `user ${n}.`, headers });
+  await cluster.produce(topic, [{ key: encodeAvro(id, 2n), value: "user 2." }, bare(2n), bare(25n), bare(26n)]);
+  await ui.open(`/topics/${topic}?key=2`); // 25 is the byte "2", and 26 is "4"
+  await expect(ui.records).toHaveText([/user 2\./, /user 2\./]);
+
+  await ui.button("Produce").click();
+  await ui.dialog.getByLabel("Tombstone").check();
+  await ui.dialog.getByLabel("Key", { exact: true }).fill("4");
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  await expect(ui.dialog.getByRole("alert")).toContainText("Another key");
+  await ui.dialog.getByLabel("Key", { exact: true }).fill("2");
+  await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  await expect(ui.dialog).toContainText("2 records were stored");
+  await ui.button("Done").click();
+  await expect(ui.records).toHaveCount(4);
 });
 
 test("versions are checked, registered and compared with only the subject grant", async ({ ui, page, cluster }) => {

@@ -6,29 +6,44 @@ import { visible } from "../lib/format";
 import { useParam } from "../lib/location";
 import { ActionForm } from "../ui/Dialog";
 import { Facts, Notice, TextField } from "../ui/elements";
-import { encodeKey, useLatestSchema } from "./encode";
-import { exactKeyHint } from "./filter";
+import { useLatestSchema } from "./encode";
+import { exactKeyHint, isHexKey } from "./filter";
+import { resolveKey } from "./keys";
 import { producedEvent } from "./Produce";
-import { SubjectField, UncheckedSchema } from "./SubjectField";
+import { UncheckedSchema } from "./SubjectField";
 
 export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): ReactNode {
   const caller = useCaller();
   const filtered = useParam("key"); // of the record list
   const keySchema = useLatestSchema(`${topic}-key`);
-  const erase = async (typed: string, subject: string): Promise<ReactNode> => {
-    const key = { form: { case: "data", value: await encodeKey(subject, typed) } } as const;
-    // Expired records can still need the erasure, so a failed search is only a warning.
-    const last = caller.can("read", topic)
-      ? await fetcher.readLast({ topic, filter: { key }, count: 1, maxValueBytes: 1 }).catch(() => undefined)
-      : undefined;
-    const { erasureId, outOfReach } = await compaction.eraseKey({ topic, uid, key }, slow);
+  const erase = async (typed: string): Promise<ReactNode> => {
+    const canRead = caller.can("read", topic);
+    if (!canRead && keySchema.data && !isHexKey(typed)) {
+      throw new Error("Finding a key that has a schema needs the grant to read. Enter the key's bytes in hex.");
+    }
+    const ids: bigint[] = [];
+    let outOfReach: string[] = [];
+    let isAbsent = true;
+    for (const { key: value } of await resolveKey(topic, keySchema.data ? `${topic}-key` : "", typed)) {
+      const key = { form: { case: "data", value } } as const;
+      // Expired records can still need the erasure, so a failed search is only a warning.
+      const last = canRead
+        ? await fetcher.readLast({ topic, filter: { key }, count: 1, maxValueBytes: 1 }).catch(() => undefined)
+        : undefined;
+      isAbsent &&= last?.records.length === 0 && !last.hasOlder;
+      const started = await compaction.eraseKey({ topic, uid, key }, slow);
+      ids.push(started.erasureId);
+      outOfReach = started.outOfReach;
+    }
     dispatchEvent(new Event(producedEvent));
     return (
       <>
-        <Notice tone="good">Erasure {String(erasureId)} has started. The Details tab shows when it is complete.</Notice>
-        {last?.records.length === 0 && !last.hasOlder && (
-          <Notice tone="warn">The topic had no record with this key. Check its spelling.</Notice>
-        )}
+        <Notice tone="good">
+          {ids.length === 1
+            ? `Erasure ${ids.join()} has started. The Details tab shows when it is complete.`
+            : `Erasures ${ids.join(", ")} have started, one for each encoding. The Details tab shows their progress.`}
+        </Notice>
+        {isAbsent && <Notice tone="warn">The topic had no record with this key. Check its spelling.</Notice>}
         <Facts rows={[["Copies can remain in", outOfReach.map((place) => <div key={place}>{visible(place)}</div>)]]} />
       </>
     );
@@ -38,7 +53,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
       submit="Erase key"
       confirm={topic}
       disabled={keySchema.isPending}
-      action={(field) => erase(field("key"), field("keySubject"))}
+      action={(field) => erase(field("key"))}
     >
       <p>
         This removes all records of a key from the brokers and the bucket, and cannot be undone. It leaves a tombstone,
@@ -52,15 +67,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
         hint={exactKeyHint}
       />
       <UncheckedSchema error={keySchema.error} />
-      {keySchema.data && (
-        <>
-          <SubjectField part="Key" initial={`${topic}-key`} />
-          <Notice tone="warn">
-            A key that was written with another version of its schema has other bytes. Erase each of those in hex, as
-            its record shows it.
-          </Notice>
-        </>
-      )}
+      {keySchema.data && <Notice>The key is erased in every encoding, unless you enter its bytes in hex.</Notice>}
     </ActionForm>
   );
 }

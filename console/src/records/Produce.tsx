@@ -1,31 +1,35 @@
 import { Producer, type ProducerRecord } from "@malachilog/client";
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
+import { useCaller } from "../api/caller";
 import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
 import { encodeJson, encodeKey, useLatestSchema } from "./encode";
 import { exactKeyHint } from "./filter";
+import { resolveKey } from "./keys";
 import type { StoredRecord } from "./read";
 import { SubjectField, UncheckedSchema } from "./SubjectField";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
 
-/** Stores a record, and returns the confirmation. */
-async function produce(topic: string, record: ProducerRecord): Promise<ReactNode> {
+/** Stores records, and returns the confirmation. */
+async function produce(topic: string, ...records: ProducerRecord[]): Promise<ReactNode> {
   let warning: string | undefined;
   const producer = new Producer(
     createReportingClient((text) => (warning = text)),
     topic,
   );
-  await producer.enqueue(record);
+  for (const record of records) await producer.enqueue(record);
   await producer.close({ signal: AbortSignal.timeout(20_000) });
   dispatchEvent(new Event(producedEvent));
   return (
     <>
-      <Notice tone="good">The record was stored in {topic}.</Notice>
+      <Notice tone="good">
+        {records.length === 1 ? "The record was" : `${records.length} records were`} stored in {topic}.
+      </Notice>
       {warning && <Notice tone="warn">Warning: {warning}</Notice>}
     </>
   );
@@ -70,26 +74,37 @@ export function ProduceAgain({ topic, record }: { topic: string; record: StoredR
   );
 }
 
-/** Returns the record that the form describes. A key or value without a subject stays as typed. */
-async function buildRecord(field: Fields, tombstone: boolean): Promise<ProducerRecord> {
+/** Returns the form's record, or a tombstone for each encoding of its key. Text without a subject stays as typed. */
+async function buildRecords(
+  topic: string,
+  field: Fields,
+  tombstone: boolean,
+  canRead: boolean,
+): Promise<ProducerRecord[]> {
   const [key, keySubject, value, valueSubject] = [
     field("key"),
     field("keySubject"),
     field("value"),
     field("valueSubject"),
   ];
-  return {
-    headers: parsePairs(field("headers")).map(([key, value]) => ({ key, value })),
-    key: key && (tombstone || keySubject) ? await encodeKey(keySubject, key) : key || undefined,
-    value: valueSubject
-      ? (await encodeJson("value", valueSubject, value, { message: field("message").trim() })).data
-      : value,
-    tombstone,
-    toPartition: field("partition") === "" ? undefined : Number(field("partition")),
-  };
+  const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
+  const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
+  const record = { value, headers, tombstone, toPartition };
+  if (tombstone && canRead) {
+    const forms = await resolveKey(topic, keySubject, key);
+    return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
+  }
+  return [
+    {
+      ...record,
+      key: key && (tombstone || keySubject) ? await encodeKey(keySubject, key) : key || undefined,
+      value: valueSubject ? (await encodeJson("value", valueSubject, value, field("message").trim())).data : value,
+    },
+  ];
 }
 
 export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
+  const canRead = useCaller().can("read", name);
   const [tombstone, setTombstone] = useState(false);
   const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
   const [chosen, setChosen] = useState<boolean>();
@@ -101,7 +116,7 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
       submit="Produce"
       confirm={tombstone ? name : undefined}
       disabled={isPending}
-      action={async (field) => produce(name, await buildRecord(field, tombstone))}
+      action={async (field) => produce(name, ...(await buildRecords(name, field, tombstone, canRead)))}
     >
       <TextField
         label="Key"
@@ -124,6 +139,9 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
           max={kafkaPartitions - 1}
           hint={tombstone ? "By default, each one that holds the key" : "By default, the topic's partitioner chooses."}
         />
+      )}
+      {tombstone && encodes && !canRead && (
+        <Notice tone="warn">Without the grant to read, only one encoding of the key is deleted.</Notice>
       )}
       <UncheckedSchema error={keySchema.error ?? valueSchema.error} />
       <Checkbox label="Encode JSON with a schema" checked={encodes} onChange={(e) => setChosen(e.target.checked)} />

@@ -12,9 +12,8 @@ import { Dialog } from "../ui/Dialog";
 import { Choice, Code, Empty, Facts, Notice } from "../ui/elements";
 import { Failure, Loaded } from "../ui/Loaded";
 import { CopyButton } from "./CopyButton";
-import { useLatestSchema } from "./encode";
 import { toJsonLine } from "./export";
-import { printHexKey, printKey } from "./filter";
+import { isHexKey, printHexKey, printKey } from "./filter";
 import { Highlighted } from "./Highlighted";
 import { decodeReadable, decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
 import { ProduceAgain } from "./Produce";
@@ -99,8 +98,9 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
 /** `stored` is undefined until the bytes of a decoded record have been read. */
 function Contents(props: { topic: string; record: ShownRecord; stored: StoredRecord | undefined }): ReactNode {
   const { topic, record, stored } = props;
-  // The list would encode a key in any other form with the topic's key schema.
-  const print = useLatestSchema(`${topic}-key`).data || record.keySchema ? printHexKey : printKey;
+  // A decoded key finds all of its encodings. One that was not decoded is found only by its bytes.
+  const text = record.keySchema?.error ? undefined : record.key && printKey(record.key);
+  const keyFilter = text && !isHexKey(text) ? text : stored?.key && printHexKey(stored.key);
   const mono = (bytes: Uint8Array): ReactNode => <span className="mono">{preview(bytes, 1024)}</span>;
   const zoned = (time: Date): string => `${formatTime(time, 23)} ${formatZone(time)}`;
   return (
@@ -118,10 +118,7 @@ function Contents(props: { topic: string; record: ShownRecord; stored: StoredRec
               </span>
             ),
           ],
-          [
-            "History",
-            stored?.key && <Link href={recordsPath(topic, { key: print(stored.key) })}>Records with this key</Link>,
-          ],
+          ["History", keyFilter && <Link href={recordsPath(topic, { key: keyFilter })}>Records with this key</Link>],
           ["Value schema", record.valueSchema && <SchemaFact schema={record.valueSchema} />],
           ["Kafka partition", record.partition?.toString()],
           ["Kafka offset", record.offset?.toString()],
@@ -158,10 +155,11 @@ function Contents(props: { topic: string; record: ShownRecord; stored: StoredRec
   );
 }
 
-function SchemaFact({ schema: { id, type, error } }: { schema: RecordSchema }): ReactNode {
+function SchemaFact({ schema: { id, type, error, message } }: { schema: RecordSchema }): ReactNode {
   return (
     <>
       {type && <SchemaLink id={id} type={type} />}
+      {message && <div className="mono">{visible(message)}</div>}
       {error && <div>Not decoded: {visible(error)}</div>}
     </>
   );

@@ -4,11 +4,11 @@ import { type CSSProperties, memo, type ReactNode, useEffect, useMemo, useRef, u
 import { download } from "../lib/download";
 import { formatBytes, formatTime, plural, visible } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
-import { formatType, SchemaLink } from "../schemas/Schema";
+import { formatType } from "../schemas/Schema";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
-import { type KeyLookup, useLatestSchema } from "./encode";
+import { useLatestSchema } from "./encode";
 import { toJsonLine } from "./export";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
 import { compileSearch } from "./filter";
@@ -77,7 +77,11 @@ export function Records({ topic }: { topic: string }): ReactNode {
   });
   // Older records would not adjoin the list once a tail has dropped some.
   const canLoad = !state.complete && !live && (forwards || state.droppedOlder === 0);
-  let order = !forwards ? "newest first" : search?.filter.key ? "oldest first" : "oldest first in each range";
+  let order = !forwards
+    ? "newest first"
+    : search?.filter.key && !state.decodesKeys
+      ? "oldest first"
+      : "oldest first in each range";
   if (position) order = `by offset in partition ${parseInt(position)}`;
   return (
     <Card>
@@ -89,7 +93,11 @@ export function Records({ topic }: { topic: string }): ReactNode {
       />
       {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
       {save.error && <Failure error={save.error} onRetry={() => save.mutate()} />}
-      {state.lookup && <LookupNotice topic={topic} lookup={state.lookup} />}
+      {state.decodesKeys && (
+        <Notice>
+          The key is searched in every encoding, which reads all ranges. Its stored bytes in hex are faster.
+        </Notice>
+      )}
       <Losses state={state} isSearch={search?.filter.contains !== undefined} />
       {rows.length > 0 ? (
         <RecordList rows={rows} onScrollAway={() => live && setParams({ live: "" })} live={live} />
@@ -151,19 +159,6 @@ function NoRows({ query, state, live }: { query: Query; state: FeedState; live: 
 function PrefixHint({ topic }: { topic: string }): ReactNode {
   const { data } = useLatestSchema(`${topic}-key`);
   return data && "A prefix does not find keys that have a schema: enter the whole key.";
-}
-
-function LookupNotice({ topic, lookup: { encoded, problem } }: { topic: string; lookup: KeyLookup }): ReactNode {
-  return encoded ? (
-    <Notice>
-      The key was encoded with <SchemaLink id={encoded.id} />, the latest of {topic}-key. To find a key that was written
-      in another way, enter its bytes in hex.
-    </Notice>
-  ) : (
-    <Notice tone="warn">
-      The key is compared as plain text, because it could not be encoded with {topic}-key: {visible(problem ?? "")}
-    </Notice>
-  );
 }
 
 function Losses({ state, isSearch }: { state: FeedState; isSearch: boolean }): ReactNode {

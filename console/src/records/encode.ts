@@ -3,12 +3,12 @@ import { Code, MalachiError, Reason } from "@malachilog/client";
 import type { EncodeJsonResponse, GetSchemaResponse } from "@malachilog/client/v1/schema_pb";
 import { useQuery, type UseQueryResult } from "@tanstack/react-query";
 import { schemas } from "../api/client";
-import { describeError, hasCode } from "../api/queries";
+import { hasCode } from "../api/queries";
 import { isHexKey, parseExactKey } from "./filter";
 import { isJson } from "./payload";
 
 /** A registry that is down must not block work with plain records for long. */
-const lookupMs = 3000;
+export const lookupMs = 3000;
 
 /** Older brokers have no SchemaService. */
 function isAbsent(error: unknown): boolean {
@@ -35,10 +35,10 @@ export async function encodeJson(
   part: "key" | "value",
   subject: string,
   json: string,
-  { message, ...options }: { message?: string; signal?: AbortSignal; timeoutMs?: number } = {},
+  message = "",
 ): Promise<EncodeJsonResponse> {
   try {
-    return await schemas.encodeJson({ schema: { subject }, json, message }, options);
+    return await schemas.encodeJson({ schema: { subject }, json, message });
   } catch (error) {
     if (!(error instanceof MalachiError)) throw error;
     const { code, reason, cause } = error;
@@ -47,37 +47,17 @@ export async function encodeJson(
 }
 
 /** Like encodeJson, but a string needs no quotes. */
-async function encodeKeyText(
-  subject: string,
-  text: string,
-  options: { signal?: AbortSignal; timeoutMs?: number } = {},
-): Promise<EncodeJsonResponse> {
+async function encodeKeyText(subject: string, text: string): Promise<EncodeJsonResponse> {
   try {
-    return await encodeJson("key", subject, text, options);
+    return await encodeJson("key", subject, text);
   } catch (error) {
     const isRefused = error instanceof MalachiError && error.reason === Reason.INVALID_RECORD;
     if (!isRefused || (text.startsWith('"') && isJson(text))) throw error;
-    return encodeJson("key", subject, JSON.stringify(text), options).catch(() => Promise.reject(error));
+    return encodeJson("key", subject, JSON.stringify(text)).catch(() => Promise.reject(error));
   }
 }
 
 /** Returns the bytes of a whole key, which is in hex, JSON for a subject, or else plain text. */
 export async function encodeKey(subject: string, text: string): Promise<Uint8Array> {
   return !subject || isHexKey(text) ? parseExactKey(text) : (await encodeKeyText(subject, text)).data;
-}
-
-/** A key as the subject TOPIC-key encodes it, or why it does not. */
-export interface KeyLookup {
-  encoded?: EncodeJsonResponse;
-  problem?: string;
-}
-
-/** Returns undefined if the topic has no key schema. It fails only if it is aborted. */
-export async function prepareLookup(topic: string, text: string, signal: AbortSignal): Promise<KeyLookup | undefined> {
-  try {
-    return { encoded: await encodeKeyText(`${topic}-key`, text, { signal, timeoutMs: lookupMs }) };
-  } catch (error) {
-    signal.throwIfAborted();
-    return isAbsent(error) ? undefined : { problem: describeError(error).replace(/^key: /, "") };
-  }
 }

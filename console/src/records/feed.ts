@@ -1,11 +1,10 @@
-import { create } from "@bufbuild/protobuf";
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 import { type ConsumerRecord, FetchService, MalachiError } from "@malachilog/client";
-import { Encoding, PayloadSchema } from "@malachilog/client/v1/common_pb";
+import { Encoding } from "@malachilog/client/v1/common_pb";
 import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
-import { type KeyLookup, prepareLookup } from "./encode";
 import type { Search } from "./filter";
+import { hasEncodedKeys, requireMatchedKeys } from "./keys";
 import { convertRecord, getCursor, readBetween, sleep, type ShownRecord } from "./read";
 
 /** What the page keeps in memory. */
@@ -58,8 +57,8 @@ export interface FeedState {
   /** Records that were read or searched but could not be decoded, and the reason for the first. */
   undecoded: number;
   undecodedReason?: string | undefined;
-  /** Set if the topic's key schema matters to the search. */
-  lookup?: KeyLookup | undefined;
+  /** The search compares decoded keys. */
+  decodesKeys?: boolean;
 }
 
 export const initialState: FeedState = {
@@ -127,7 +126,7 @@ export class Feed {
     const { forwards, search } = this.#query;
     const dropped = forwards ? "droppedOlder" : "droppedNewer";
     const found: Row[] = [];
-    this.#filter ??= await this.#prepareFilter(signal);
+    this.#filter ??= await this.#prepareFilter();
     for (;;) {
       try {
         for await (const matches of forwards ? this.#readNewer(signal) : this.#readOlder(signal)) {
@@ -147,14 +146,12 @@ export class Feed {
     }
   }
 
-  /** A filter matches stored keys, so a key that has a schema is encoded first. */
-  async #prepareFilter(signal: AbortSignal): Promise<Filter | undefined> {
+  /** A key that has a schema can be stored in many ways, so the broker must compare it after decoding. */
+  async #prepareFilter(): Promise<Filter | undefined> {
     const { topic, search } = this.#query;
-    if (search?.keyText === undefined) return search?.filter;
-    const lookup = await prepareLookup(topic, search.keyText, signal);
-    this.#update({ lookup });
-    if (!lookup?.encoded) return search.filter;
-    return { ...search.filter, key: create(PayloadSchema, { form: { case: "data", value: lookup.encoded.data } }) };
+    if (search?.keyText === undefined || !(await hasEncodedKeys(topic))) return search?.filter;
+    this.#update({ decodesKeys: true });
+    return { ...search.filter, key: undefined, decodedKey: search.filter.key };
   }
 
   async *#readOlder(signal: AbortSignal): AsyncGenerator<Row[], void> {
@@ -228,6 +225,7 @@ export class Feed {
 
   /** Accounts for a page, and returns its matches. */
   #select(page: FetchResponse | ReadLastResponse, records = page.records.map(convertRecord)): Row[] {
+    if (this.state.decodesKeys) requireMatchedKeys(page);
     const matches = records.filter((r) => this.#query.search?.matches(r, page.scannedBytes !== undefined) ?? true);
     const sifted = matches.length < records.length;
     if (sifted) this.#pageRecords = siftedRecords;

@@ -16,7 +16,7 @@ export interface Conditions {
 
 export interface Search {
   filter: Filter;
-  /** The whole key as typed, unless it is in hex. The topic's key schema may have to encode it. */
+  /** The whole key as typed, unless it is in hex. It can stand for a key that has a schema. */
   keyText: string | undefined;
   /** Checks what the broker has not. One of version 0.3.0 or earlier checks nothing. */
   matches: (record: ConsumerRecord, brokerFiltered: boolean) => boolean;

@@ -103,8 +103,8 @@ function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecor
 }
 
 function readSchema(reader: BinaryReader): RecordSchema {
-  const { id, type, error } = fromBinary(SchemaUseSchema, reader.bytes());
-  return { id, type, error };
+  const { id, type, error, message } = fromBinary(SchemaUseSchema, reader.bytes());
+  return { id, type, error, ...(message && { message }) };
 }
 
 function readHeader(reader: BinaryReader): ConsumerRecord["headers"][number] {

@@ -15,6 +15,8 @@ export interface RecordSchema {
   readonly type: string;
   /** Why the record has the stored bytes instead of JSON; empty if they were decoded. */
   readonly error: string;
+  /** The Protobuf message or the Avro record, if the schema has several at its top level. */
+  readonly message?: string;
 }
 
 /** A stored record. Its arrays are views that keep their page in memory. */
