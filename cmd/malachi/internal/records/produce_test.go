@@ -13,7 +13,7 @@ func TestOnlyAPlainTombstoneAsksForTheKeySubject(t *testing.T) {
 		{Key: []byte("\x00\x00\x00\x00\x05\x02a"), Tombstone: true},
 	} {
 		var j job
-		if j.warnOfPlainTombstone(t.Context(), &r); j.sawTombstone {
+		if j.warnOfExactTombstone(t.Context(), &r); j.sawTombstone {
 			t.Errorf("the key %q counts as that of a plain tombstone", r.Key)
 		}
 	}
