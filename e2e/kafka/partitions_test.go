@@ -144,7 +144,7 @@ func TestProducerIsRememberedAfterAllItsRecordsAreDeleted(t *testing.T) {
 		a.wantTrim("t", 0, end, end, nil)
 		c.roll("t")
 		saved := c.findOffset("t", 0, latest)
-		a.wantTrim("t", 0, saved, end, nil)
+		a.wantTrim("t", 0, saved, saved, nil)
 		if now := c.findOffset("t", 0, latest); now != saved {
 			t.Errorf("purging an idle partition moved its end from %d to %d", saved, now)
 		}

@@ -192,8 +192,8 @@ func (r *run) readWithKafka(t *model.Topic, from ...kgo.Opt) model.Read {
 	return read
 }
 
-// trimWithKafka also reports which places are below the new start of their partition.
-func (r *run) trimWithKafka(t *model.Topic) (removes func(*model.Place) bool, _ error) {
+// trimWithKafka deletes all records.
+func (r *run) trimWithKafka(t *model.Topic) error {
 	topic := kmsg.DeleteRecordsRequestTopic{Topic: t.Name}
 	for n, end := range r.listOffsets(t, latest) {
 		before := kmsg.DeleteRecordsRequestTopicPartition{Partition: int32(n), Offset: end}
@@ -203,11 +203,9 @@ func (r *run) trimWithKafka(t *model.Topic) (removes func(*model.Place) bool, _ 
 		Topics:        []kmsg.DeleteRecordsRequestTopic{topic},
 		TimeoutMillis: adminTimeoutMillis,
 	}
-	starts := map[int32]int64{}
-	removes = func(at *model.Place) bool { return at != nil && at.Offset < starts[at.Partition] }
-	return removes, request(r, req, func(res *kmsg.DeleteRecordsResponse) (codes []int16) {
+	return request(r, req, func(res *kmsg.DeleteRecordsResponse) (codes []int16) {
 		for _, p := range res.Topics[0].Partitions {
-			starts[p.Partition], codes = p.LowWatermark, append(codes, p.ErrorCode)
+			codes = append(codes, p.ErrorCode)
 		}
 		return codes
 	})

@@ -157,18 +157,10 @@ func (r *run) cutHistory(s step) string {
 	r.awaitFolding(t)
 	defer r.watchObjects(t)()
 	cut := 1 + r.rng.IntN(rounds-2)
-	switch {
-	case s[2] == "age":
+	if s[2] == "age" {
 		r.expireRounds(t, all[:cut])
-	case s[2] == "offset" && isPartitioned(t):
-		r.trimAtRecord(t, all[:cut+1])
-	default:
-		call(r, r.admin.TrimTopic, &v1.TrimTopicRequest{Topic: t.Name, Before: timestamppb.New(all[cut-1].ended)})
-		for _, older := range all[:cut] {
-			for _, record := range older.records {
-				record.Trim(true)
-			}
-		}
+	} else {
+		r.trimAtRecord(t, all[:cut+1], s[2] == "offset" && isPartitioned(t))
 	}
 	r.world.Sleep(time.Second) // for all brokers to learn of it
 	t.CompleteTrims()
@@ -212,21 +204,25 @@ func (r *run) checkAgeOfCopy(t *model.Topic) {
 	check()
 }
 
-// trimAtRecord trims one partition at a record of the last round. Only whole segments must go.
-func (r *run) trimAtRecord(t *model.Topic, rounds []round) {
+// trimAtRecord trims before a record of the last round: by its offset, or by its append time.
+func (r *run) trimAtRecord(t *model.Topic, rounds []round, byOffset bool) {
 	stored := map[int]client.Record{}
 	for _, record := range r.listRecords(t, client.ConsumeConfig{}) {
 		stored[toSeen(record).ID] = record
 	}
 	last := rounds[len(rounds)-1].records
 	pivot := stored[last[r.rng.IntN(len(last))].ID]
-	call(r, r.admin.TrimTopic,
-		&v1.TrimTopicRequest{Topic: t.Name, BeforeKafkaOffsets: map[int32]int64{*pivot.Partition: pivot.Offset}})
-	for i, next := range rounds {
+	req := &v1.TrimTopicRequest{Topic: t.Name, Before: timestamppb.New(pivot.AppendTime)}
+	isNamed := func(o client.Record) bool { return o.AppendTime.Before(pivot.AppendTime) }
+	if byOffset {
+		req.Before, req.BeforeKafkaOffsets = nil, map[int32]int64{*pivot.Partition: pivot.Offset}
+		isNamed = func(o client.Record) bool { return *o.Partition == *pivot.Partition && o.Offset < pivot.Offset }
+	}
+	call(r, r.admin.TrimTopic, req)
+	for _, next := range rounds {
 		for _, record := range next.records {
-			if at := stored[record.ID]; *at.Partition == *pivot.Partition && at.Offset < pivot.Offset {
-				// A partition that was split off keeps its records while its origin has older ones.
-				record.Trim(i < len(rounds)-1 && *pivot.Partition == 0)
+			if isNamed(stored[record.ID]) {
+				record.Trim()
 			}
 		}
 	}

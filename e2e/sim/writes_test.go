@@ -253,12 +253,9 @@ func (r *run) eraseAtLimit(s step) string {
 func (r *run) trim(s step) string {
 	t := r.model.Topic(s[1])
 	var err error
-	removes := func(*model.Place) bool { return true }
 	if s[2] == "kafka" && t.Partitions > 0 {
-		if removes, err = r.trimWithKafka(
-			t,
-		); errors.Is(err, kerr.PolicyViolation) && !t.Protected &&
-			t.Effective().Compacts {
+		err = r.trimWithKafka(t)
+		if errors.Is(err, kerr.PolicyViolation) && !t.Protected && t.Effective().Compacts {
 			return "Kafka refuses to trim a topic that is only compacted"
 		}
 	} else {
@@ -267,13 +264,13 @@ func (r *run) trim(s step) string {
 	if r.isProtected(t, err) {
 		return protected
 	}
-	if t.Trim(removes); r.isCalm() {
+	if t.Trim(); r.isCalm() {
 		t.CompleteTrims()
 	}
 	return ""
 }
 
-// trimOlder must keep the records from a time or an offset on.
+// trimOlder must delete exactly the records before a time or an offset.
 func (r *run) trimOlder(s step) string {
 	t := r.model.Topic(s[1])
 	if t.Protected {
@@ -287,12 +284,17 @@ func (r *run) trimOlder(s step) string {
 			req.BeforeKafkaOffsets[int32(n)] = end
 		}
 	}
-	t.Trim(func(*model.Place) bool { return false })
+	t.Trim()
 	for range 2 {
 		r.send(t, r.newRecords(t, pick(r.rng, keys), 1, model.Native)...)
-		r.roll(s)
+		if r.isOneIn(2) {
+			r.roll(s)
+		}
 	}
 	call(r, r.admin.TrimTopic, req)
+	if r.isCalm() {
+		t.CompleteTrims()
+	}
 	return ""
 }
 

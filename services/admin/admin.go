@@ -266,7 +266,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 		Id:        r.ID.String(),
 		Slice:     &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
 		State:     v1.Range_State(r.State),
-		Start:     uint64(r.Start),
+		Start:     uint64(r.FirstVisible()),
 		SealedEnd: uint64(r.SealedEnd),
 		Segments:  int32(min(r.CountSegments(), math.MaxInt32)),
 		BlockedBy: s.deps.Local.Blocked(r.ID),

@@ -23,7 +23,7 @@ func (s *Service) RollTopic(ctx context.Context, req *v1.RollTopicRequest) (*v1.
 	return &v1.RollTopicResponse{Segments: int32(sealed)}, nil
 }
 
-// TrimTopic deletes a topic's oldest segments.
+// TrimTopic deletes a topic's oldest records.
 func (s *Service) TrimTopic(ctx context.Context, req *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error) {
 	trim, err := parseTrim(req)
 	if err != nil {

@@ -33,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/diskspace"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
@@ -108,6 +109,7 @@ type Broker struct {
 	meta         membership.Meta // what this broker gossips about itself
 	health       *monitor
 	services     rpc.Services
+	pages        *fetch.Service
 	groups       *groups.Service
 	former       *former.Loader
 	space        *diskspace.Service

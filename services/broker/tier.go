@@ -53,6 +53,9 @@ func (b *Broker) newTier() *tier.Service {
 			return r.SeeObject(ctx, seg, attempt, replace)
 		},
 		Close: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
+		Seek: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time) (storage.Offset, error) {
+			return b.pages.SeekRange(ctx, t, r, at)
+		},
 		Committed: func(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 			return b.router.Committed(ctx, seg)
 		},

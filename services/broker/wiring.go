@@ -171,6 +171,7 @@ func (b *Broker) wireAPI() {
 		Observe:         b.telemetry.Fetched,
 		Trace:           traceRead,
 	})
+	b.pages = pages
 	b.groups = groups.New(groups.Deps{
 		Records: b.cp, Fetch: pages, Logger: b.log,
 		Await: func(ctx context.Context, selects transaction.Barrier) error {

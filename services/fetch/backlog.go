@@ -35,8 +35,8 @@ func (s *Service) ReadEnds(ctx context.Context, topics ...*metadata.Topic) wire.
 // CountBacklog counts a range's records from an offset on. Those of its open segment count only if
 // ends has its end.
 func CountBacklog(r *metadata.Range, from storage.Offset, ends wire.Ends) Backlog {
-	b := Backlog{Expired: dropUnusedOffsets(countOffsets(from, r.Start))}
-	from = max(from, r.Start)
+	b := Backlog{Expired: dropUnusedOffsets(countOffsets(from, r.FirstVisible()))}
+	from = max(from, r.FirstVisible())
 	b.Records = countOffsets(from, r.SealedEnd.Next())
 	for i := len(r.Closed) - 1; i >= 0; i-- {
 		seg := r.Closed[i]

@@ -65,7 +65,7 @@ type rangeTail struct {
 	readRecords, readBytes int
 }
 
-func (t *rangeTail) exhausted() bool { return t.offset <= t.r.Start }
+func (t *rangeTail) exhausted() bool { return t.offset <= t.r.FirstVisible() }
 
 func (t *rangeTail) last() *reader.Batch { return &t.batches[len(t.batches)-1] }
 
@@ -105,7 +105,7 @@ func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, pag
 
 func (b *backwardReader) newTail(r *metadata.Range, offset storage.Offset) *rangeTail {
 	if !b.mayMatchIn(r.KeySlice()) {
-		offset = r.Start
+		offset = r.FirstVisible()
 	}
 	return &rangeTail{r: r, offset: offset}
 }
@@ -182,7 +182,7 @@ func (b *backwardReader) loadNewestTails(ctx context.Context, tails []*rangeTail
 
 // isTrimmed reports whether a read by key may have missed its last record in a range.
 func (b *backwardReader) isTrimmed(r *metadata.Range) bool {
-	return b.key != nil && r.Start > 0 && b.mayMatchIn(r.KeySlice())
+	return b.key != nil && max(r.Start, r.Trimmed) > 0 && b.mayMatchIn(r.KeySlice())
 }
 
 // hidesParents reports whether a read by key must not continue before a range. Ranges are trimmed
@@ -200,7 +200,7 @@ func (b *backwardReader) hasHistory(r *metadata.Range, seen map[storage.RangeID]
 			return false
 		}
 		seen[p.Range] = true
-		return parent.SealedEnd.Holds(parent.Start) || b.hasHistory(parent, seen)
+		return parent.SealedEnd.Holds(parent.FirstVisible()) || b.hasHistory(parent, seen)
 	})
 }
 
@@ -253,6 +253,7 @@ func (b *backwardReader) moveTo(t *rangeTail, offset storage.Offset) {
 
 // skipLost moves a tail back over lost records, and reports them.
 func (b *backwardReader) skipLost(t *rangeTail, from storage.Offset, countKnown bool) {
+	from = max(from, t.r.FirstVisible())
 	gap := &v1.Gap{Kind: v1.Gap_LOST, Range: t.r.ID.String()}
 	if countKnown {
 		gap.Offsets = new(uint64(t.offset - from))
@@ -277,7 +278,7 @@ func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted
 		if h.HasData() {
 			return nil
 		} else if h.Kind == batch.KindLost {
-			b.skipLost(t, max(h.Base, t.r.Start), true)
+			b.skipLost(t, h.Base, true)
 		} else {
 			b.moveTo(t, h.Base)
 			skipped++

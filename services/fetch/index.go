@@ -50,7 +50,8 @@ func (b *backwardReader) skipByIndex(ctx context.Context, t *rangeTail) {
 		return
 	}
 	q := keyindex.Query{
-		Span: keyindex.Span{From: t.r.Start, To: t.offset}, Position: storage.PositionOfKey(b.key), Backward: true,
+		Span:     keyindex.Span{From: t.r.FirstVisible(), To: t.offset},
+		Position: storage.PositionOfKey(b.key), Backward: true,
 	}
 	if b.s.deps.Narrow(ctx, t.r.ID, &q); t.offset-q.To >= sparseOffsets {
 		t.readRecords, t.readBytes = 0, 0

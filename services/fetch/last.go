@@ -217,7 +217,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 	oldest, exhausted := t.nextTime(), false
 	sharesKey := walk.key != nil && t.r.KeySlice() != t.r.Slice // with other partitions
 	if h := &t.last().Header; t.found.Last() == nil {
-		t.found = filter.Suffix{From: max(h.Base, t.r.Start)}
+		t.found = filter.Suffix{From: max(h.Base, t.r.FirstVisible())}
 		if p.scanner.MayMatch(h) {
 			data, err := walk.readLastBatch(ctx, t)
 			if err != nil {

@@ -43,5 +43,5 @@ func (s *Service) SeekRange(
 ) (storage.Offset, error) {
 	f := frontier.Frontier{Positions: []frontier.Position{{Range: r.ID}}}
 	err := s.seekTime(ctx, t, &f, at)
-	return max(f.Positions[0].Offset, r.Start), err
+	return max(f.Positions[0].Offset, r.FirstVisible()), err
 }

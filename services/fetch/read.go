@@ -80,7 +80,7 @@ func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	for {
 		for i := range f.Positions {
 			if r := t.Range(f.Positions[i].Range); r != nil {
-				f.Positions[i].Offset = max(f.Positions[i].Offset, r.Start)
+				f.Positions[i].Offset = max(f.Positions[i].Offset, r.FirstVisible())
 			}
 		}
 		if !f.Resolve(metadata.Lineage{Topic: t}) {
@@ -420,14 +420,14 @@ func (s *Service) readPosition(
 		b.opts.EnterRange(t, r)
 	}
 	end := b.opts.Part.endOffset(t, *p)
-	if p.Offset < min(r.Start, end) {
+	if p.Offset < min(r.FirstVisible(), end) {
 		if b.opts.FailOnGap {
 			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()},
-				"%d offsets of range %s were removed by retention", r.Start-p.Offset, r.ID)
+				"%d offsets of range %s were removed by retention or a trim", r.FirstVisible()-p.Offset, r.ID)
 		}
-		skipped := uint64(r.Start - p.Offset)
+		skipped := uint64(r.FirstVisible() - p.Offset)
 		b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
-		p.Offset = r.Start
+		p.Offset = r.FirstVisible()
 	}
 	if p.Offset < end && r.Compaction.MayMissDelete(p.Offset, f.Since) {
 		if err := b.reportMissedDeletes(t, f, r); err != nil {

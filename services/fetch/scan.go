@@ -27,13 +27,14 @@ const scanEndTimeout = 2 * time.Second
 // ScanRange passes the batches of a range that have records to visit, from an offset to the end of
 // all that were acknowledged before the call, or until visit returns false. It can leave out those
 // that have none of the keys, and tells visit once it has. A batch is valid only during its visit.
+// The first one can begin with records that precede the offset, or that a trim has hidden.
 // It checks no grant and reserves no memory, so the caller must limit concurrent scans.
 func (s *Service) ScanRange(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset, keys []storage.Position,
 	visit func(data []byte, end storage.End, skipped bool) bool,
 ) error {
 	end, err := s.readScanEnd(ctx, r)
-	sink, at := &scanSink{visit: visit}, max(from, r.Start)
+	sink, at := &scanSink{visit: visit}, max(from, r.FirstVisible())
 	queries := make([]keyindex.Query, len(keys))
 	for i, p := range keys {
 		queries[i].Position = p

@@ -47,7 +47,7 @@ func (s *search) hasSpent(n int64) bool {
 // each that a clock which it has seen could reach. At its limit it settles for an earlier record.
 func (s *search) searchRange(ctx context.Context, l *lookup, r *metadata.Range) error {
 	w := window{slack: firstSlack, end: storage.Offset(partition.MaxOffset)}
-	for ; w.slack <= maxSlack && w.end > r.Start; w.slack *= slackFactor {
+	for ; w.slack <= maxSlack && w.end > r.FirstVisible(); w.slack *= slackFactor {
 		if w.isNeeded() {
 			if err := s.searchWindow(ctx, l, r, &w); err != nil {
 				return err
@@ -123,8 +123,8 @@ func (s *search) findLatestTime(ctx context.Context, l *lookup, p metadata.Parti
 		if r == p.Head() {
 			end = storage.Offset(last - r.Partition.Base)
 		}
-		for span := storage.Offset(1); err == nil && end > r.Start && !hasEnough(); span *= slackFactor {
-			from := end - min(span, end-r.Start)
+		for span := storage.Offset(1); err == nil && end > r.FirstVisible() && !hasEnough(); span *= slackFactor {
+			from := end - min(span, end-r.FirstVisible())
 			err = s.scan(ctx, l, r, from, end, func(batches []pageBatch) (bool, error) {
 				return true, l.visitRecords(batches, math.MinInt64, keepLatest)
 			})

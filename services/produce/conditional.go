@@ -202,6 +202,7 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 	defer func() { cond.ticket.Charge(int(w.header.PlainBytes) + cond.scanned) }()
 	req := &intrav1.AppendIfRequest{
 		Segment: rpc.SegmentKey(w.segment.ID), Batch: w.data, Key: cond.key, LastId: cond.lastID,
+		Trimmed: uint64(r.Trimmed),
 	}
 	for {
 		res, err := c.s.deps.AppendIf(ctx, w.segment, req)

@@ -136,6 +136,8 @@ type Deps struct {
 	Close func(storage.SegmentID)
 	// Committed returns an open segment's committed end.
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
+	// Seek is fetch.Service.SeekRange.
+	Seek func(context.Context, *metadata.Topic, *metadata.Range, storage.Time) (storage.Offset, error)
 	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false.
 	// The default uses package bucketurl.
 	Open func(ctx context.Context, url string, create bool) (buckets.Opened, error)

@@ -1,11 +1,13 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/retention"
@@ -34,10 +36,9 @@ func (s *Service) findNonEmptyOpen(
 		if r.Open == nil {
 			continue
 		}
-		end, err := s.deps.Committed(ctx, r.Open)
+		end, err := s.readCommitted(ctx, r.Open)
 		if err != nil {
-			return nil, 0, fmt.Errorf("the end of segment %s is unknown (%s): %w",
-				r.Open.ID, storage.Text(err), storage.ErrUnavailable)
+			return nil, 0, err
 		}
 		if end.Holds(r.Open.Base) {
 			open = append(open, r.Open.ID)
@@ -66,14 +67,14 @@ func (s *Service) sealAndWait(ctx context.Context, t *metadata.Topic, open []sto
 	return nil
 }
 
-// Trim selects the segments that Service.Trim deletes.
+// Trim selects the records that Service.Trim deletes.
 type Trim struct {
 	Topic  string
 	UID    storage.TopicUID // if not zero, the topic must have it
-	Before storage.Time     // the segments that were sealed before this time
-	All    bool             // instead of Before: all segments, including the open ones
+	Before storage.Time     // the records that were appended before this time
+	All    bool             // instead of Before: all records
 	DryRun bool
-	// KafkaOffsets, instead of Before, selects the segments below an offset of a partition.
+	// KafkaOffsets, instead of Before, selects the records below an offset of a partition.
 	KafkaOffsets map[int32]int64
 }
 
@@ -84,7 +85,8 @@ type Trimmed struct {
 	Open int // only in a dry run; their offsets are counted, their bytes are not
 }
 
-// Trim deletes whole segments from the front of a topic's ranges. On success the topic's buckets
+// Trim deletes records from the front of a topic's ranges. Below metadata.LevelExactTrim, it takes
+// only whole sealed segments, and compares a time with their seals. On success the topic's buckets
 // record that, so a restore does not undo it. It is safe to repeat. Errors:
 // storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
 // ErrInvalid, ErrUnavailable, ErrOutcomeUnknown.
@@ -94,10 +96,14 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	trim.UID, out.UID = t.UID, t.UID
+	// The bound is fixed first, so that the records which arrive during the seals stay.
+	bound, err := s.resolveBound(ctx, t, trim)
+	if err != nil {
+		return out, err
+	}
 	var open []storage.SegmentID
 	var openOffsets uint64
 	if trim.All {
-		trim.Before = math.MaxInt64
 		if open, openOffsets, err = s.findNonEmptyOpen(ctx, t); err != nil {
 			return out, err
 		}
@@ -110,13 +116,14 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 			return out, err
 		}
 	}
-	bound := retention.Bound{Time: trim.Before, KafkaOffsets: trim.KafkaOffsets}
 	if trim.KafkaOffsets != nil { // Kafka Streams deletes records while their producers can still retry
 		bound.Prepare = s.Compact.SaveProducers
 	}
 	out.Expired, err = s.Retention.ExpireBefore(ctx, t, bound, trim.DryRun)
 	if trim.DryRun {
 		out.Open = len(open)
+	}
+	if trim.DryRun && !bound.IsExact {
 		out.Offsets += openOffsets
 	}
 	if err != nil || trim.DryRun {
@@ -129,6 +136,59 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 			t.Name, storage.Text(err), storage.ErrUnavailable)
 	}
 	return out, nil
+}
+
+// resolveBound converts a request into an offset for each range, if the feature level allows that.
+func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim) (retention.Bound, error) {
+	bound := retention.Bound{
+		IsExact: s.Topics.CachedState().Level >= metadata.LevelExactTrim, IsKafka: trim.KafkaOffsets != nil,
+	}
+	if !bound.IsExact && !bound.IsKafka {
+		if bound.Time = trim.Before; trim.All {
+			bound.Time = math.MaxInt64
+		}
+		return bound, nil
+	}
+	ranges := t.Ranges()
+	offsets, errs := make([]storage.Offset, len(ranges)), make([]error, len(ranges))
+	each.Run(len(ranges), maxConcurrentBounds, func(i int) {
+		offsets[i], errs[i] = s.findFirstKept(ctx, t, ranges[i], trim)
+	})
+	bound.Offsets = make(map[storage.RangeID]storage.Offset, len(ranges))
+	for i, r := range ranges {
+		bound.Offsets[r.ID] = offsets[i]
+	}
+	return bound, cmp.Or(errs...)
+}
+
+// maxConcurrentBounds limits the ranges whose replicas a trim asks at a time.
+const maxConcurrentBounds = 32
+
+// findFirstKept returns the offset at which a trim ends in a range. It is never past the committed
+// end, because the trim would then hide records that are written later.
+func (s *Service) findFirstKept(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, trim Trim,
+) (storage.Offset, error) {
+	wanted := storage.MaxOffset
+	if trim.KafkaOffsets != nil {
+		wanted = storage.Offset(max(trim.KafkaOffsets[r.Partition.Number]-r.Partition.Base, 0))
+	} else if !trim.All {
+		return s.deps.Seek(ctx, t, r, trim.Before)
+	}
+	if r.Open == nil || wanted <= r.SealedEnd.Next() {
+		return min(wanted, r.SealedEnd.Next()), nil
+	}
+	end, err := s.readCommitted(ctx, r.Open)
+	return min(wanted, end.Next()), err
+}
+
+func (s *Service) readCommitted(ctx context.Context, open *metadata.Segment) (storage.End, error) {
+	end, err := s.deps.Committed(ctx, open)
+	if err != nil {
+		return 0, fmt.Errorf("the end of segment %s is unknown (%s): %w",
+			open.ID, storage.Text(err), storage.ErrUnavailable)
+	}
+	return end, nil
 }
 
 // recordTrim writes the topic's manifests. Kafka Streams repeats its trims every few seconds, so a

@@ -36,6 +36,8 @@ var ErrNotAdmitted = errors.New("the condition is false or unknown")
 type Condition struct {
 	Key    []byte
 	LastID string
+	// Trimmed is the offset before which records do not count.
+	Trimmed storage.Offset
 	// History is nil in the first request to a segment.
 	History *History
 }
@@ -141,7 +143,9 @@ func (c *Check) Examine(d *batch.Decoder, b []byte) error {
 	if mayHold(&h, c.position) {
 		_, _ = d.Open(b) // Err reports a failure
 		for r := new(batch.Record); d.Next(r); {
-			c.note(d, r)
+			if d.Offset() >= c.condition.Trimmed {
+				c.note(d, r)
+			}
 		}
 		if d.Err() != nil {
 			return d.Err()

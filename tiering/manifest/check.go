@@ -96,6 +96,8 @@ func (r *Range) check() error {
 		return invalid("range %s: %d parents", r.ID, len(r.Parents))
 	case r.SealedEnd > storage.EndAfter(storage.MaxOffset, 1) || storage.EndBefore(r.Start) > r.SealedEnd:
 		return invalid("range %s: from %d to %d", r.ID, r.Start, r.SealedEnd)
+	case r.Trimmed > storage.MaxOffset:
+		return invalid("range %s: trimmed to %d", r.ID, r.Trimmed)
 	case r.State == RangeStub && len(r.Segments) > 0:
 		return invalid("range %s: a stub with segments", r.ID)
 	}

@@ -279,6 +279,7 @@ func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]
 	p := &intrav1.ManifestRange{
 		Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
 		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd),
+		Trimmed:     uint64(r.Trimmed),
 		NextSegment: r.NextSegment, Restored: r.Restored, Compaction: r.Compaction.ToProto(),
 		Partition: r.Partition.ToProto(),
 	}
@@ -416,6 +417,7 @@ func (d *decoder) rangeOf(p *intrav1.ManifestRange, topic storage.TopicUID) Rang
 		Slice:       d.slice(p.SlicePrefix, p.SliceDepth),
 		State:       RangeState(min(uint32(p.State), 255)),
 		Start:       storage.Offset(p.Start),
+		Trimmed:     storage.Offset(p.Trimmed),
 		SealedEnd:   storage.End(p.SealedEnd),
 		NextSegment: p.NextSegment,
 		Restored:    p.Restored,

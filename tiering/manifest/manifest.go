@@ -107,7 +107,8 @@ type Range struct {
 	Slice       storage.Slice
 	State       RangeState
 	Parents     []Parent       // none for a first range, one after a split or a restore, two after a merge
-	Start       storage.Offset // first retained offset
+	Start       storage.Offset // first stored offset
+	Trimmed     storage.Offset // 0, or the first visible offset; it can be past SealedEnd
 	SealedEnd   storage.End    // end of the sealed segments
 	NextSegment uint32
 	Restored    bool // sealed by a restore; data past SealedEnd is lost
@@ -242,7 +243,11 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
-	return max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
+	version := max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
+	if slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 }) {
+		return max(version, level21Version)
+	}
+	return version
 }
 
 // layoutVersion returns the version that t requires apart from its settings.

@@ -260,18 +260,17 @@ func (t *Topic) Renumber() {
 	}
 }
 
-// Trim permits the removal of all present records. It has reported that of the records for whose
-// place, which is nil if unknown, removes returns true.
-func (t *Topic) Trim(removes func(*Place) bool) {
+// Trim deletes all present records. Only those whose write is in progress may stay.
+func (t *Topic) Trim() {
 	for _, r := range t.records {
-		r.Trim(!r.pending && removes(r.place))
+		r.Trim()
 	}
 }
 
-// Trim permits the removal of a record. If that is certain, CompleteTrims requires it.
-func (r *Record) Trim(certain bool) {
+// Trim permits the removal of a record. If it was acknowledged, CompleteTrims requires that.
+func (r *Record) Trim() {
 	r.expire()
-	r.trimmed = r.trimmed || certain
+	r.trimmed = r.trimmed || !r.pending
 }
 
 // CompleteTrims requires the absence of the trimmed records, because all brokers know the trims.

@@ -45,8 +45,6 @@ func (f *fixture) loseDisks(survives bool) {
 
 func (f *fixture) consume(ids ...int) error { return f.Check(f.read(Consumer, ids...)) }
 
-func (f *fixture) trim() { f.Trim(func(*Place) bool { return true }) }
-
 // set changes the policy without a confirmation, and lets time pass.
 func (f *fixture) set(p Policy, then time.Duration, shown ...string) error {
 	err := f.cluster.Apply(Change{Sent: f.now, Shown: shown}, func() { f.cluster.Policies["default"] = p })
@@ -71,7 +69,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		"compaction":       {"", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2) }},
 		"a deleted row":    {"table", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2, 3) }},
 		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
-		"a trimmed record": {"returned", func(f *fixture) error { f.trim(); f.consume(); return f.consume(1) }},
+		"a trimmed record": {"returned", func(f *fixture) error { f.Trim(); f.consume(); return f.consume(1) }},
 		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", new(see(1, "a", "x"))) }},
 		"a disaster":       {"", func(f *fixture) error { f.loseDisks(false); return f.consume(1) }},
 		"a skipped record": {"order", func(f *fixture) error { return f.Check(f.readPart(Group, 2)) }},
@@ -121,7 +119,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			return f.consume(2)
 		}},
 		"compaction across partitions": {"lost", func(f *fixture) error {
-			f.trim()
+			f.Trim()
 			f.SetLayout(2, false)
 			f.Write("c", "v", 0)
 			last := f.Write("c", "w", 1)
@@ -153,7 +151,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			return f.consume(1)
 		}},
 		"a newer value that expires first": {"returned", func(f *fixture) error {
-			f.trim()
+			f.Trim()
 			f.consume(1)
 			return f.consume(1)
 		}},
@@ -163,12 +161,12 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.set(table, HoldTime, "t")
 			return f.consume(2)
 		}},
-		"an idle trim": {"returned", func(f *fixture) error { f.trim(); f.CompleteTrims(); return f.consume(4) }},
+		"an idle trim": {"returned", func(f *fixture) error { f.Trim(); f.CompleteTrims(); return f.consume(4) }},
 		"an idle pass": {"returned", func(f *fixture) error { f.CompletePass(); return f.consume(1, 2, 4) }},
 		"a false loss": {"gap", func(f *fixture) error { return f.Check(Read{Reader: Consumer, Loss: true}) }},
 		"a silent skip": {"gap", func(f *fixture) error {
 			f.Commit(f.read(Cursor, 1), true)
-			f.trim()
+			f.Trim()
 			return f.Check(f.read(Cursor))
 		}},
 		"readers that disagree": {"lost", func(f *fixture) error {

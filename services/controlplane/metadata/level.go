@@ -57,6 +57,9 @@ func commandLevel(cmd Command) storage.Level {
 	if c, ok := cmd.(*EditSchemas); ok {
 		return registry.LevelOf(c.Edit)
 	}
+	if c, ok := cmd.(*ImportTopic); ok && slices.ContainsFunc(c.Ranges, (*Range).hidesRecords) {
+		return LevelExactTrim
+	}
 	if needsTransactionLevel(cmd) {
 		return transaction.Level
 	}
@@ -109,6 +112,8 @@ func commandLevel(cmd Command) storage.Level {
 			return LevelCrashes
 		}
 		return LevelGroups
+	case *TrimRange:
+		return LevelExactTrim
 	case *SetKeyRuns:
 		return LevelKeyRuns
 	case *ExpireGroups:

@@ -23,7 +23,7 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 		ID:       r.ID,
 		Slice:    r.Slice,
 		Closed:   r.State == RangeSealed,
-		Start:    r.Start,
+		Start:    r.FirstVisible(),
 		End:      r.SealedEnd,
 		Children: r.Children,
 	}

@@ -62,7 +62,7 @@ func (v *View) IsFirstOfPartition(id storage.RangeID) bool {
 // it had that many.
 func (t *Topic) IsRepartitioned() bool {
 	return t.Partitions.Count > 1 && slices.ContainsFunc(t.ranges, func(r *Range) bool {
-		return r.SealedEnd.Holds(r.Start) && t.hasOtherLayout(r)
+		return r.SealedEnd.Holds(r.FirstVisible()) && t.hasOtherLayout(r)
 	})
 }
 
@@ -150,10 +150,10 @@ func (p Partition) Head() *Range { return p[len(p)-1] }
 func (p Partition) Start() int64 {
 	start := p[0].Partition.Base
 	for _, r := range p {
-		if r.Start > 0 {
-			start = r.Partition.OffsetOf(r.Start)
+		if r.FirstVisible() > 0 {
+			start = r.Partition.OffsetOf(r.FirstVisible())
 		}
-		if r.SealedEnd.Holds(r.Start) {
+		if r.SealedEnd.Holds(r.FirstVisible()) {
 			break
 		}
 	}
@@ -168,7 +168,7 @@ func (p Partition) SealedEnd() int64 { return p.Head().Partition.OffsetOf(p.Head
 // skips expired offsets and those between ranges. The result can be past the end of the head.
 func (p Partition) Locate(offset int64) (r *Range, at storage.Offset) {
 	for _, r = range p {
-		at = max(storage.Offset(max(offset, r.Partition.Base)-r.Partition.Base), r.Start)
+		at = max(storage.Offset(max(offset, r.Partition.Base)-r.Partition.Base), r.FirstVisible())
 		if r.SealedEnd.Holds(at) {
 			break
 		}

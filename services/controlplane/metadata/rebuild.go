@@ -95,6 +95,9 @@ func (b *Rebuild) Put(t *Topic) {
 		b.st.level = max(b.st.level, compaction.Level)
 	}
 	for _, r := range t.ranges {
+		if r.hidesRecords() {
+			b.st.level = max(b.st.level, LevelExactTrim)
+		}
 		if slices.ContainsFunc(r.Closed, func(s *Segment) bool { return s.State == SegmentFolded }) {
 			b.st.level = max(b.st.level, LevelFold)
 		}

@@ -158,7 +158,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 func rangeToProto(r *Range) *intrav1.RangeRecord {
 	p := &intrav1.RangeRecord{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix,
 		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment,
-		Start:     uint64(r.Start),
+		Start: uint64(r.Start), Trimmed: uint64(r.Trimmed),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys), Compaction: r.Compaction.ToProto(),
 		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto()}
@@ -472,7 +472,7 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
-		Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
+		Trimmed: storage.Offset(p.Trimmed), Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
 		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys),
 		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired)}
 	for _, pa := range p.Parents {

@@ -184,6 +184,9 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 		return res
 	}
 	next.Start = c.Start
+	if next.Trimmed <= next.Start {
+		next.Trimmed = 0
+	}
 	t = t.withRange(&next)
 	s.put(t)
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}
@@ -402,6 +405,10 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 			ForgetSegments: &intrav1.ForgetSegments{TopicName: c.TopicName, TopicUid: c.Topic[:],
 				Range: rangeKey(c.Range), BeforeSeq: c.BeforeSeq},
 		}
+	case *TrimRange:
+		p.Body = &intrav1.MetadataCommand_TrimRange{TrimRange: &intrav1.TrimRange{
+			TopicName: c.TopicName, Range: rangeKey(c.Range), Before: uint64(c.Before),
+		}}
 	case *SetKeyRuns:
 		p.Body = &intrav1.MetadataCommand_SetKeyRuns{SetKeyRuns: &intrav1.SetKeyRuns{
 			TopicName: c.TopicName, Range: rangeKey(c.Range), Keys: keyRunsToProto(c.Keys),
@@ -473,6 +480,9 @@ func (d *decoder) decodeTierCommand(body any) Command {
 			Range:     d.rangeID(c.Range),
 			BeforeSeq: c.BeforeSeq,
 		}
+	case *intrav1.MetadataCommand_TrimRange:
+		c := b.TrimRange
+		return &TrimRange{TopicName: c.TopicName, Range: d.rangeID(c.Range), Before: storage.Offset(c.Before)}
 	case *intrav1.MetadataCommand_SetKeyRuns:
 		c := b.SetKeyRuns
 		return &SetKeyRuns{TopicName: c.TopicName, Range: d.rangeID(c.Range), Keys: decodeKeyRuns(c.Keys)}

@@ -325,7 +325,8 @@ type Range struct {
 	Parents []Parent // none for an initial range, one after a split, two after a merge
 	// Children are the ranges that replaced this one, by position.
 	Children []storage.RangeID
-	Start    storage.Offset // first retained offset
+	Start    storage.Offset // first stored offset, at which a segment begins
+	Trimmed  storage.Offset // 0, or above Start: see TrimRange and FirstVisible
 	// Restored means that a restore sealed the range, and any later records are lost.
 	Restored bool
 	// NextTimeline is the timeline of a sealing range's successor. Only a cluster

@@ -60,7 +60,7 @@ func measureRanges(
 		out.ranges[r.ID] = b
 		addBacklog(&out.total, b)
 		if b.Records > 0 {
-			out.noteStart(r, max(from, r.Start))
+			out.noteStart(r, max(from, r.FirstVisible()))
 		}
 	}
 	return out

@@ -18,7 +18,7 @@ import (
 // maxConcurrentEnds limits the partitions of a request whose ends are read at a time.
 const maxConcurrentEnds = 32
 
-// deleteRecords deletes whole sealed segments, and returns the resulting log start offsets.
+// deleteRecords trims partitions, and returns the resulting log start offsets.
 func (s service) deleteRecords(
 	ctx context.Context, c *kafka.Call, req *kmsg.DeleteRecordsRequest, res *kmsg.DeleteRecordsResponse,
 ) error {

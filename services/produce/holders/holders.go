@@ -295,7 +295,7 @@ func (s *search) scanRecords(
 		s.scanned.Add(int64(h.PlainBytes))
 		s.noteProgress()
 		for rec := new(batch.Record); d.Next(rec); {
-			if rec.Key != nil {
+			if rec.Key != nil && d.Offset() >= r.FirstVisible() {
 				visit(rec, origin{d.AppendTime(), h.IsShadow()})
 			}
 		}

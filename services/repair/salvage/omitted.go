@@ -34,7 +34,7 @@ func findOmitted(t *metadata.Topic, held rangelog.Info) (from storage.Offset, om
 	}
 	// A recovery can give the replica's offsets to a segment with another ID.
 	r := t.Range(held.ID.Range)
-	at := max(held.Base, r.Start)
+	at := max(held.Base, r.Start, r.Trimmed)
 	for held.End.Holds(at) {
 		seg := r.SegmentAt(at)
 		if seg == nil || seg.State == metadata.SegmentOpen {

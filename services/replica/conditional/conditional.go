@@ -86,7 +86,7 @@ func (s *Service) Append(ctx context.Context, req *intrav1.AppendIfRequest) (*in
 	if err != nil {
 		return nil, err
 	}
-	cond := condition.Condition{Key: req.GetKey(), LastID: req.GetLastId()}
+	cond := condition.Condition{Key: req.GetKey(), LastID: req.GetLastId(), Trimmed: storage.Offset(req.GetTrimmed())}
 	if h := req.GetHistory(); h != nil {
 		cond.History = &condition.History{End: storage.End(h.GetEnd()), LastID: h.GetLastId()}
 	}

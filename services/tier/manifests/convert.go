@@ -34,6 +34,7 @@ func rangeOf(r *metadata.Range) manifest.Range {
 		ID:          r.ID,
 		Slice:       r.Slice,
 		Start:       r.Start,
+		Trimmed:     r.Trimmed,
 		SealedEnd:   r.SealedEnd,
 		NextSegment: r.NextSegment,
 		Restored:    r.Restored,

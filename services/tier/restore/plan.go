@@ -230,7 +230,12 @@ func (p *planner) planFolded(s *manifest.Segment) {
 	s.Folded = &f
 	p.out.Segments += int(f.Segments)
 	p.out.Bytes += f.ObjectBytes
-	p.out.Offsets += uint64(s.End.Next() - max(s.Base, p.from.Start))
+	p.out.Offsets += p.countVisible(s.Base, s.End)
+}
+
+// countVisible counts the offsets of a span that no trim has hidden.
+func (p *planner) countVisible(from storage.Offset, to storage.End) uint64 {
+	return uint64(to.Next() - min(to.Next(), max(from, p.from.Start, p.from.Trimmed)))
 }
 
 // planSegment attaches a segment's object, or records a hole if there is none.
@@ -278,13 +283,17 @@ func (p *planner) attachObject(
 	p.out.Segments++
 	p.out.Bytes += bytes
 	if s.Compacted != nil {
-		p.out.Offsets += s.Compacted.Records
+		p.out.Offsets += min(s.Compacted.Records, p.countVisible(s.Base, end))
 	} else {
-		p.out.Offsets += uint64(end.Next() - max(s.Base, p.from.Start))
+		p.out.Offsets += p.countVisible(s.Base, end)
 	}
 }
 
 func (p *planner) addHole(from storage.Offset, to storage.End, why string) {
+	if p.from.Trimmed > 0 && !to.Holds(p.from.Trimmed) {
+		return // no reader misses these records
+	}
+	from = max(from, p.from.Trimmed)
 	p.out.Holes = append(p.out.Holes, Hole{Range: p.from.ID, From: from, To: to, Why: why})
 }
 

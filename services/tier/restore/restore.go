@@ -267,6 +267,8 @@ func (s *Service) planTopic(
 // levelOfTopic returns the feature level that a topic's segment entries and settings need.
 func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):
+		return max(metadata.LevelExactTrim, m.Overrides.Declared.Level())
 	case m.Overrides.Declared.Level() >= schema.Level:
 		return m.Overrides.Declared.Level()
 	case m.Transactions != 0:
@@ -528,6 +530,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 			Slice:       r.Slice,
 			State:       metadata.RangeActive,
 			Start:       r.Start,
+			Trimmed:     r.Trimmed,
 			SealedEnd:   r.SealedEnd,
 			NextSegment: r.NextSegment,
 			Restored:    r.Restored,

@@ -9,27 +9,31 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Expired counts segments that are deleted.
+// Expired counts the segments that are deleted as a whole, and all offsets that readers lose.
 type Expired struct {
 	Segments       int
 	Bytes, Offsets uint64
 }
 
-// Bound selects the segments that were sealed before Time or, if KafkaOffsets is not nil, those
-// that are entirely below the offset that it has for their partition.
+// Bound selects the segments that were sealed before Time or, if Offsets is not nil, those that are
+// entirely below the offset of their range.
 type Bound struct {
-	Time         storage.Time
-	KafkaOffsets map[int32]int64
+	Time    storage.Time
+	Offsets map[storage.RangeID]storage.Offset
+	// IsExact also hides the remaining records below Offsets, which must all be committed.
+	IsExact bool
+	// IsKafka means that a Kafka client has named the offsets, and expects them as the new starts.
+	IsKafka bool
 	// Prepare, if not nil, must succeed before the start of a range is advanced.
 	Prepare func(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error
 }
 
 // covers reports whether it selects a segment of r with this seal time and end.
 func (b Bound) covers(r *metadata.Range, sealed storage.Time, next storage.Offset) bool {
-	if b.KafkaOffsets == nil {
+	if b.Offsets == nil {
 		return sealed < b.Time
 	}
-	return r.Partition.OffsetOf(next) <= b.KafkaOffsets[r.Partition.Number]
+	return next <= max(b.Offsets[r.ID], r.FirstVisible())
 }
 
 // rangeTrim is the plan for one range.
@@ -37,11 +41,12 @@ type rangeTrim struct {
 	keepsTable bool // the producer table must outlive the trim
 
 	Expired
-	id    storage.RangeID
-	start storage.Offset
+	id      storage.RangeID
+	start   storage.Offset
+	trimmed storage.Offset // 0 unless records after start must be hidden
 }
 
-// ExpireBefore advances each range's start offset past the segments that a bound selects.
+// ExpireBefore deletes what a bound selects from the front of each range.
 // t must come from a linearizable read. If a page is unreadable, nothing is deleted.
 func (s *Service) ExpireBefore(
 	ctx context.Context, t *metadata.Topic, before Bound, dryRun bool,
@@ -53,7 +58,10 @@ func (s *Service) ExpireBefore(
 			if err != nil {
 				return total, err
 			}
-			if plan.start > r.Start {
+			if before.IsExact {
+				plan.hideRest(r, before)
+			}
+			if plan.start > r.Start || plan.trimmed > 0 {
 				plans = append(plans, plan)
 			}
 		}
@@ -73,8 +81,7 @@ func (s *Service) ExpireBefore(
 		if readErr != nil {
 			return total, readErr
 		}
-		converted := before.KafkaOffsets != nil && now.Partitions.Count == 0 // its new ranges have no offsets
-		if now.UID != t.UID || converted || now.MetaVersion == t.MetaVersion {
+		if now.UID != t.UID || now.MetaVersion == t.MetaVersion {
 			return total, err
 		}
 		t, err = now, nil
@@ -82,6 +89,20 @@ func (s *Service) ExpireBefore(
 }
 
 func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
+	if plan.start > t.Range(plan.id).Start {
+		if err := s.deleteSegments(ctx, t, plan, before); err != nil {
+			return err
+		}
+	}
+	if plan.trimmed == 0 {
+		return nil
+	}
+	_, err := s.deps.ControlPlane.Tier(ctx,
+		&metadata.TrimRange{TopicName: t.Name, Range: plan.id, Before: plan.trimmed})
+	return err
+}
+
+func (s *Service) deleteSegments(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
 	if before.Prepare != nil {
 		if err := before.Prepare(ctx, t, t.Range(plan.id), plan.start); err != nil {
 			return err
@@ -92,7 +113,7 @@ func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTr
 }
 
 func (s *Service) planTrim(ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound) (rangeTrim, error) {
-	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.KafkaOffsets != nil || topics.FindLanes(t, r) != nil}
+	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.IsKafka || topics.FindLanes(t, r) != nil}
 	for _, seg := range r.Closed {
 		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
@@ -127,11 +148,26 @@ func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound)
 	}
 	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data
 	p.Bytes += seg.DataBytes
-	if c := seg.Compacted(); c != nil {
-		p.Offsets += c.Records
-	} else {
-		p.Offsets += uint64(seg.End.Next() - seg.Base)
-	}
 	p.start = seg.End.Next()
+	visible := uint64(p.start - min(p.start, max(seg.Base, r.FirstVisible())))
+	if c := seg.Compacted(); c != nil {
+		visible = min(visible, c.Records)
+	}
+	p.Offsets += visible
 	return true
+}
+
+// hideRest adds the offsets below the bound whose segments stay.
+func (p *rangeTrim) hideRest(r *metadata.Range, before Bound) {
+	from, to := max(p.start, r.FirstVisible()), before.Offsets[r.ID]
+	if to <= from {
+		return
+	}
+	seg := r.SegmentAt(from)
+	isOnlyTable := seg != nil && seg != r.Open && seg.End.Next() >= to && seg.HasOnlyControls()
+	if isOnlyTable && !before.IsKafka {
+		return // consumers would get a gap although they have missed no record
+	}
+	p.trimmed = to
+	p.Offsets += uint64(to - from)
 }

@@ -4,12 +4,14 @@ import (
 	"errors"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -130,5 +132,26 @@ func TestTrimByKafkaOffsetWritesEachManifestOnce(t *testing.T) {
 		trim(end, storage.ErrUnavailable)
 		w.Store.Heal()
 		trim(end, nil)
+	})
+}
+
+func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		const committed = 7 // in every open segment of a World
+		w.Root.Level = metadata.LevelExactTrim
+		topic := w.CreateTopic("orders", 1)
+		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, committed)...))
+		w.StartAll()
+		time.AfterFunc(time.Second, func() { w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{})) })
+		for _, want := range []struct {
+			offsets        uint64
+			start, trimmed storage.Offset
+		}{{committed, 0, committed}, {1, committed + 1, 0}} {
+			did, err := w.Brokers[BrokerB].Service.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true})
+			r := w.Topic(topic.UID).Ranges()[0]
+			if err != nil || did.Offsets != want.offsets || r.Start != want.start || r.Trimmed != want.trimmed {
+				t.Fatalf("deleted %+v, which leaves %+v, want %+v: %v", did, r, want, err)
+			}
+		}
 	})
 }

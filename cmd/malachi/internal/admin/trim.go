@@ -22,8 +22,8 @@ func newTopicRoll(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "roll TOPIC", SuggestFor: []string{"seal", "rotate"},
 		Short: "Seal a topic's open segments",
-		Long: `Seal a topic's open segments, so that retention, trimming and tiering apply to
-their records. Empty segments stay open. Producers and consumers keep running.`,
+		Long: `Seal a topic's open segments, so that retention and tiering apply to their
+records. Empty segments stay open. Producers and consumers keep running.`,
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
 	}
@@ -57,12 +57,14 @@ func newTopicTrim(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "trim TOPIC", SuggestFor: []string{"purge", "truncate", "clear", "delete-records"},
 		Short: "Delete a topic's oldest records",
-		Long: `Delete a topic's oldest records, in whole segments, as retention does. This
-cannot be undone, and needs confirmation or --yes.
+		Long: `Delete a topic's oldest records. This cannot be undone, and needs confirmation
+or --yes.
 
---before deletes the segments that were sealed before a time. It never deletes
-a newer record, so some older ones can remain. --all seals the open segments and
-deletes everything. Consumers that had not read the records get a gap.`,
+--before deletes the records that were appended before a time, and --all those
+that exist when the trim begins. Consumers that had not read them get a gap.
+A segment's space is freed when all of its records are deleted.
+
+Below feature level 21, a trim deletes only whole sealed segments.`,
 		Example: `  malachi topic trim orders --before 2026-01-01 --dry-run
   malachi topic trim orders --before -30d
   malachi topic trim orders --all --yes`,
@@ -134,7 +136,7 @@ func describeTrim(req *v1.TrimTopicRequest, resp *v1.TrimTopicResponse) string {
 		text += " and " + terminal.Count(n, "open segment")
 	}
 	if req.GetBefore() != nil {
-		text += " sealed before " + req.GetBefore().AsTime().Local().Format(time.RFC3339)
+		text += " from before " + req.GetBefore().AsTime().Local().Format(time.RFC3339)
 	}
 	return text
 }

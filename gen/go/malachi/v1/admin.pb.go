@@ -2007,14 +2007,14 @@ type TrimTopicRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// If set, trim the topic only if it has this UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
-	// Delete the segments that were sealed before this time, which must not be in the future. Set
+	// Delete the records that were appended before this time, which must not be in the future. Set
 	// exactly one of `before`, `all` and `before_kafka_offsets`.
 	Before *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
-	// Seal the open segments, and delete all segments.
+	// Delete all records that the topic has when the call begins.
 	All bool `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`
 	// Report without changing anything.
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// In each listed Kafka partition, delete the sealed segments that are entirely below this offset.
+	// In each listed Kafka partition, delete the records below this offset.
 	BeforeKafkaOffsets map[int32]int64 `protobuf:"bytes,6,rep,name=before_kafka_offsets,json=beforeKafkaOffsets,proto3" json:"before_kafka_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -2094,11 +2094,11 @@ func (x *TrimTopicRequest) GetBeforeKafkaOffsets() map[int32]int64 {
 
 type TrimTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The sealed segments that were deleted, or would be.
+	// The sealed segments that were deleted as a whole, or would be.
 	Deleted *SegmentSum `protobuf:"bytes,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// In a dry run with `all`, the number of open segments that would be deleted too.
 	OpenSegments int32 `protobuf:"varint,2,opt,name=open_segments,json=openSegments,proto3" json:"open_segments,omitempty"`
-	// Number of offsets in all of these segments. Each record takes one.
+	// Number of offsets that were deleted, or would be. Each record takes one.
 	Offsets uint64 `protobuf:"varint,3,opt,name=offsets,proto3" json:"offsets,omitempty"`
 	// The topic's UID.
 	Uid           string `protobuf:"bytes,4,opt,name=uid,proto3" json:"uid,omitempty"`

@@ -95,9 +95,9 @@ class AdminService(Protocol):
 
     async def trim_topic(self, request: TrimTopicRequest, ctx: RequestContext[TrimTopicRequest, TrimTopicResponse], /) -> TrimTopicResponse:
         """
-        TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-        with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-        some ranges may have been trimmed; repeat the call.
+        TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+        topic has deletion protection or tiering is paused. After any other error, some ranges may have
+        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1002,9 +1002,9 @@ class AdminServiceClient(ConnectClient):
         timeout_ms: int | None = None,
     ) -> TrimTopicResponse:
         """
-        TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-        with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-        some ranges may have been trimmed; repeat the call.
+        TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+        topic has deletion protection or tiering is paused. After any other error, some ranges may have
+        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
         """
         return await self.execute_unary(
             request=request,
@@ -1807,9 +1807,9 @@ class AdminServiceSync(Protocol):
 
     def trim_topic(self, request: TrimTopicRequest, ctx: RequestContext[TrimTopicRequest, TrimTopicResponse], /) -> TrimTopicResponse:
         """
-        TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-        with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-        some ranges may have been trimmed; repeat the call.
+        TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+        topic has deletion protection or tiering is paused. After any other error, some ranges may have
+        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2712,9 +2712,9 @@ class AdminServiceClientSync(ConnectClientSync):
         timeout_ms: int | None = None,
     ) -> TrimTopicResponse:
         """
-        TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-        with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-        some ranges may have been trimmed; repeat the call.
+        TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+        topic has deletion protection or tiering is paused. After any other error, some ranges may have
+        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
         """
         return self.execute_unary(
             request=request,

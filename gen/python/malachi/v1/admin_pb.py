@@ -1376,14 +1376,14 @@ class TrimTopicRequest(Message[_TrimTopicRequestFields]):
             string uid = 2;
             ```
         before:
-            Delete the segments that were sealed before this time, which must not be in the future. Set
+            Delete the records that were appended before this time, which must not be in the future. Set
             exactly one of `before`, `all` and `before_kafka_offsets`.
 
             ```proto
             optional google.protobuf.Timestamp before = 3;
             ```
         all:
-            Seal the open segments, and delete all segments.
+            Delete all records that the topic has when the call begins.
 
             ```proto
             bool all = 4;
@@ -1395,7 +1395,7 @@ class TrimTopicRequest(Message[_TrimTopicRequestFields]):
             bool dry_run = 5;
             ```
         before_kafka_offsets:
-            In each listed Kafka partition, delete the sealed segments that are entirely below this offset.
+            In each listed Kafka partition, delete the records below this offset.
 
             ```proto
             map<int32, int64> before_kafka_offsets = 6;
@@ -1435,7 +1435,7 @@ class TrimTopicResponse(Message[_TrimTopicResponseFields]):
 
     Attributes:
         deleted:
-            The sealed segments that were deleted, or would be.
+            The sealed segments that were deleted as a whole, or would be.
 
             ```proto
             optional malachi.v1.SegmentSum deleted = 1;
@@ -1447,7 +1447,7 @@ class TrimTopicResponse(Message[_TrimTopicResponseFields]):
             int32 open_segments = 2;
             ```
         offsets:
-            Number of offsets in all of these segments. Each record takes one.
+            Number of offsets that were deleted, or would be. Each record takes one.
 
             ```proto
             uint64 offsets = 3;

@@ -1037,7 +1037,7 @@ export type TrimTopicRequest = Message<"malachi.v1.TrimTopicRequest"> & {
   uid: string;
 
   /**
-   * Delete the segments that were sealed before this time, which must not be in the future. Set
+   * Delete the records that were appended before this time, which must not be in the future. Set
    * exactly one of `before`, `all` and `before_kafka_offsets`.
    *
    * @generated from field: google.protobuf.Timestamp before = 3;
@@ -1045,7 +1045,7 @@ export type TrimTopicRequest = Message<"malachi.v1.TrimTopicRequest"> & {
   before?: Timestamp | undefined;
 
   /**
-   * Seal the open segments, and delete all segments.
+   * Delete all records that the topic has when the call begins.
    *
    * @generated from field: bool all = 4;
    */
@@ -1059,7 +1059,7 @@ export type TrimTopicRequest = Message<"malachi.v1.TrimTopicRequest"> & {
   dryRun: boolean;
 
   /**
-   * In each listed Kafka partition, delete the sealed segments that are entirely below this offset.
+   * In each listed Kafka partition, delete the records below this offset.
    *
    * @generated from field: map<int32, int64> before_kafka_offsets = 6;
    */
@@ -1078,7 +1078,7 @@ export const TrimTopicRequestSchema: GenMessage<TrimTopicRequest> = /*@__PURE__*
  */
 export type TrimTopicResponse = Message<"malachi.v1.TrimTopicResponse"> & {
   /**
-   * The sealed segments that were deleted, or would be.
+   * The sealed segments that were deleted as a whole, or would be.
    *
    * @generated from field: malachi.v1.SegmentSum deleted = 1;
    */
@@ -1092,7 +1092,7 @@ export type TrimTopicResponse = Message<"malachi.v1.TrimTopicResponse"> & {
   openSegments: number;
 
   /**
-   * Number of offsets in all of these segments. Each record takes one.
+   * Number of offsets that were deleted, or would be. Each record takes one.
    *
    * @generated from field: uint64 offsets = 3;
    */
@@ -3308,9 +3308,9 @@ export const AdminService: GenService<{
     output: typeof RollTopicResponseSchema;
   },
   /**
-   * TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-   * with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-   * some ranges may have been trimmed; repeat the call.
+   * TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+   * topic has deletion protection or tiering is paused. After any other error, some ranges may have
+   * been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
    *
    * @generated from rpc malachi.v1.AdminService.TrimTopic
    */

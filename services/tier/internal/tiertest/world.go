@@ -151,6 +151,9 @@ func (b *Broker) Start() {
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
 		SeeObject: b.ask, Gone: b.gone,
 		Close: func(id storage.SegmentID) { b.Do(func() { b.asked = append(b.asked, id) }) },
+		Seek: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time) (storage.Offset, error) {
+			return b.Fetcher().SeekRange(ctx, t, r, at)
+		},
 		Committed: func(_ context.Context, seg *metadata.Segment) (storage.End, error) {
 			return storage.EndAfter(seg.Base, 7), nil
 		},

@@ -29,7 +29,9 @@ type AppendIfRequest struct {
 	// Empty if the key must have no record.
 	LastId string `protobuf:"bytes,4,opt,name=last_id,json=lastId,proto3" json:"last_id,omitempty"`
 	// Set after a response with history_end for the same segment.
-	History       *KeyHistory `protobuf:"bytes,5,opt,name=history,proto3" json:"history,omitempty"`
+	History *KeyHistory `protobuf:"bytes,5,opt,name=history,proto3" json:"history,omitempty"`
+	// A trim has hidden the records before this offset; from level 21.
+	Trimmed       uint64 `protobuf:"varint,6,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -97,6 +99,13 @@ func (x *AppendIfRequest) GetHistory() *KeyHistory {
 		return x.History
 	}
 	return nil
+}
+
+func (x *AppendIfRequest) GetTrimmed() uint64 {
+	if x != nil {
+		return x.Trimmed
+	}
+	return 0
 }
 
 type KeyHistory struct {
@@ -290,13 +299,14 @@ var File_malachi_internal_v1_conditional_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_conditional_proto_rawDesc = "" +
 	"\n" +
-	"%malachi/internal/v1/conditional.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\x1a!malachi/internal/v1/replica.proto\"\xc8\x01\n" +
+	"%malachi/internal/v1/conditional.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\x1a!malachi/internal/v1/replica.proto\"\xe2\x01\n" +
 	"\x0fAppendIfRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x14\n" +
 	"\x05batch\x18\x02 \x01(\fR\x05batch\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12\x17\n" +
 	"\alast_id\x18\x04 \x01(\tR\x06lastId\x129\n" +
-	"\ahistory\x18\x05 \x01(\v2\x1f.malachi.internal.v1.KeyHistoryR\ahistory\"7\n" +
+	"\ahistory\x18\x05 \x01(\v2\x1f.malachi.internal.v1.KeyHistoryR\ahistory\x12\x18\n" +
+	"\atrimmed\x18\x06 \x01(\x04R\atrimmed\"7\n" +
 	"\n" +
 	"KeyHistory\x12\x10\n" +
 	"\x03end\x18\x01 \x01(\x04R\x03end\x12\x17\n" +

@@ -454,7 +454,9 @@ type ManifestRange struct {
 	// From format version 3.
 	Compaction *RangeCompaction `protobuf:"bytes,12,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// From format version 4.
-	Partition     *RangePartition `protobuf:"bytes,13,opt,name=partition,proto3" json:"partition,omitempty"`
+	Partition *RangePartition `protobuf:"bytes,13,opt,name=partition,proto3" json:"partition,omitempty"`
+	// If not 0, a trim has hidden the records before this offset; from format version 9.
+	Trimmed       uint64 `protobuf:"varint,14,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -578,6 +580,13 @@ func (x *ManifestRange) GetPartition() *RangePartition {
 		return x.Partition
 	}
 	return nil
+}
+
+func (x *ManifestRange) GetTrimmed() uint64 {
+	if x != nil {
+		return x.Trimmed
+	}
+	return 0
 }
 
 type ManifestParent struct {
@@ -1589,7 +1598,7 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
-	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xbe\x04\n" +
+	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xd8\x04\n" +
 	"\rManifestRange\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -1608,7 +1617,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
 	"compaction\x18\f \x01(\v2$.malachi.internal.v1.RangeCompactionR\n" +
 	"compaction\x12A\n" +
-	"\tpartition\x18\r \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\"\x94\x01\n" +
+	"\tpartition\x18\r \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\x12\x18\n" +
+	"\atrimmed\x18\x0e \x01(\x04R\atrimmed\"\x94\x01\n" +
 	"\x0eManifestParent\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +

@@ -525,6 +525,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_ExpireTransactions
 	//	*MetadataCommand_StorePositions
 	//	*MetadataCommand_EditSchemas
+	//	*MetadataCommand_TrimRange
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -889,6 +890,15 @@ func (x *MetadataCommand) GetEditSchemas() *SchemaEdit {
 	return nil
 }
 
+func (x *MetadataCommand) GetTrimRange() *TrimRange {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_TrimRange); ok {
+			return x.TrimRange
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1037,6 +1047,11 @@ type MetadataCommand_EditSchemas struct {
 	EditSchemas *SchemaEdit `protobuf:"bytes,39,opt,name=edit_schemas,json=editSchemas,proto3,oneof"`
 }
 
+type MetadataCommand_TrimRange struct {
+	// From level 21.
+	TrimRange *TrimRange `protobuf:"bytes,40,opt,name=trim_range,json=trimRange,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1107,6 +1122,69 @@ func (*MetadataCommand_StorePositions) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_EditSchemas) isMetadataCommand_Body() {}
 
+func (*MetadataCommand_TrimRange) isMetadataCommand_Body() {}
+
+// Hides the records of a range before an offset, which can be within any segment. Level 21.
+type TrimRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	Range         *RangeKey              `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	Before        uint64                 `protobuf:"varint,3,opt,name=before,proto3" json:"before,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrimRange) Reset() {
+	*x = TrimRange{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrimRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrimRange) ProtoMessage() {}
+
+func (x *TrimRange) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrimRange.ProtoReflect.Descriptor instead.
+func (*TrimRange) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *TrimRange) GetTopicName() string {
+	if x != nil {
+		return x.TopicName
+	}
+	return ""
+}
+
+func (x *TrimRange) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *TrimRange) GetBefore() uint64 {
+	if x != nil {
+		return x.Before
+	}
+	return 0
+}
+
 // Replaces a range's list of key index runs with its next version; from level 10.
 type SetKeyRuns struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1119,7 +1197,7 @@ type SetKeyRuns struct {
 
 func (x *SetKeyRuns) Reset() {
 	*x = SetKeyRuns{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1131,7 +1209,7 @@ func (x *SetKeyRuns) String() string {
 func (*SetKeyRuns) ProtoMessage() {}
 
 func (x *SetKeyRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1144,7 +1222,7 @@ func (x *SetKeyRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeyRuns.ProtoReflect.Descriptor instead.
 func (*SetKeyRuns) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *SetKeyRuns) GetTopicName() string {
@@ -1178,7 +1256,7 @@ type KeyRuns struct {
 
 func (x *KeyRuns) Reset() {
 	*x = KeyRuns{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1268,7 @@ func (x *KeyRuns) String() string {
 func (*KeyRuns) ProtoMessage() {}
 
 func (x *KeyRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1281,7 @@ func (x *KeyRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRuns.ProtoReflect.Descriptor instead.
 func (*KeyRuns) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *KeyRuns) GetVersion() uint64 {
@@ -1237,7 +1315,7 @@ type KeyRun struct {
 
 func (x *KeyRun) Reset() {
 	*x = KeyRun{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1327,7 @@ func (x *KeyRun) String() string {
 func (*KeyRun) ProtoMessage() {}
 
 func (x *KeyRun) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1340,7 @@ func (x *KeyRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRun.ProtoReflect.Descriptor instead.
 func (*KeyRun) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyRun) GetFrom() uint64 {
@@ -1331,7 +1409,7 @@ type ChangeGroups struct {
 
 func (x *ChangeGroups) Reset() {
 	*x = ChangeGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1421,7 @@ func (x *ChangeGroups) String() string {
 func (*ChangeGroups) ProtoMessage() {}
 
 func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1434,7 @@ func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeGroups.ProtoReflect.Descriptor instead.
 func (*ChangeGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ChangeGroups) GetChanges() []*GroupChange {
@@ -1393,7 +1471,7 @@ type GroupChange struct {
 
 func (x *GroupChange) Reset() {
 	*x = GroupChange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1405,7 +1483,7 @@ func (x *GroupChange) String() string {
 func (*GroupChange) ProtoMessage() {}
 
 func (x *GroupChange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1418,7 +1496,7 @@ func (x *GroupChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupChange.ProtoReflect.Descriptor instead.
 func (*GroupChange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GroupChange) GetTopicName() string {
@@ -1546,7 +1624,7 @@ type WorkedPosition struct {
 
 func (x *WorkedPosition) Reset() {
 	*x = WorkedPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1558,7 +1636,7 @@ func (x *WorkedPosition) String() string {
 func (*WorkedPosition) ProtoMessage() {}
 
 func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1571,7 +1649,7 @@ func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkedPosition.ProtoReflect.Descriptor instead.
 func (*WorkedPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WorkedPosition) GetAt() *CursorPosition {
@@ -1620,7 +1698,7 @@ type GroupRecord struct {
 
 func (x *GroupRecord) Reset() {
 	*x = GroupRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1632,7 +1710,7 @@ func (x *GroupRecord) String() string {
 func (*GroupRecord) ProtoMessage() {}
 
 func (x *GroupRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1645,7 +1723,7 @@ func (x *GroupRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupRecord.ProtoReflect.Descriptor instead.
 func (*GroupRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GroupRecord) GetTopicUid() []byte {
@@ -1744,7 +1822,7 @@ type ExpireGroups struct {
 
 func (x *ExpireGroups) Reset() {
 	*x = ExpireGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +1834,7 @@ func (x *ExpireGroups) String() string {
 func (*ExpireGroups) ProtoMessage() {}
 
 func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +1847,7 @@ func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireGroups.ProtoReflect.Descriptor instead.
 func (*ExpireGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ExpireGroups) GetTopicName() string {
@@ -1826,7 +1904,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1916,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1929,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupMember) GetId() []byte {
@@ -1901,7 +1979,7 @@ type GroupPosition struct {
 
 func (x *GroupPosition) Reset() {
 	*x = GroupPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1913,7 +1991,7 @@ func (x *GroupPosition) String() string {
 func (*GroupPosition) ProtoMessage() {}
 
 func (x *GroupPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1926,7 +2004,7 @@ func (x *GroupPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPosition.ProtoReflect.Descriptor instead.
 func (*GroupPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupPosition) GetAt() *CursorPosition {
@@ -1987,7 +2065,7 @@ type AdoptLevel struct {
 
 func (x *AdoptLevel) Reset() {
 	*x = AdoptLevel{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1999,7 +2077,7 @@ func (x *AdoptLevel) String() string {
 func (*AdoptLevel) ProtoMessage() {}
 
 func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2012,7 +2090,7 @@ func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptLevel.ProtoReflect.Descriptor instead.
 func (*AdoptLevel) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
 }
 
 // The first command of a shard. It assigns the shard's arcs of the hash ring.
@@ -2028,7 +2106,7 @@ type InitVnode struct {
 
 func (x *InitVnode) Reset() {
 	*x = InitVnode{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2040,7 +2118,7 @@ func (x *InitVnode) String() string {
 func (*InitVnode) ProtoMessage() {}
 
 func (x *InitVnode) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +2131,7 @@ func (x *InitVnode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitVnode.ProtoReflect.Descriptor instead.
 func (*InitVnode) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *InitVnode) GetVnode() uint32 {
@@ -2095,7 +2173,7 @@ type HashArc struct {
 
 func (x *HashArc) Reset() {
 	*x = HashArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2107,7 +2185,7 @@ func (x *HashArc) String() string {
 func (*HashArc) ProtoMessage() {}
 
 func (x *HashArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2120,7 +2198,7 @@ func (x *HashArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashArc.ProtoReflect.Descriptor instead.
 func (*HashArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *HashArc) GetFirst() uint64 {
@@ -2164,7 +2242,7 @@ type CreateTopic struct {
 
 func (x *CreateTopic) Reset() {
 	*x = CreateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2176,7 +2254,7 @@ func (x *CreateTopic) String() string {
 func (*CreateTopic) ProtoMessage() {}
 
 func (x *CreateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2189,7 +2267,7 @@ func (x *CreateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopic.ProtoReflect.Descriptor instead.
 func (*CreateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CreateTopic) GetNonce() []byte {
@@ -2293,7 +2371,7 @@ type Label struct {
 
 func (x *Label) Reset() {
 	*x = Label{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2305,7 +2383,7 @@ func (x *Label) String() string {
 func (*Label) ProtoMessage() {}
 
 func (x *Label) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2318,7 +2396,7 @@ func (x *Label) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Label.ProtoReflect.Descriptor instead.
 func (*Label) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Label) GetKey() string {
@@ -2360,7 +2438,7 @@ type UpdateTopic struct {
 
 func (x *UpdateTopic) Reset() {
 	*x = UpdateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2372,7 +2450,7 @@ func (x *UpdateTopic) String() string {
 func (*UpdateTopic) ProtoMessage() {}
 
 func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2385,7 +2463,7 @@ func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopic.ProtoReflect.Descriptor instead.
 func (*UpdateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UpdateTopic) GetName() string {
@@ -2487,7 +2565,7 @@ type DeleteTopic struct {
 
 func (x *DeleteTopic) Reset() {
 	*x = DeleteTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2499,7 +2577,7 @@ func (x *DeleteTopic) String() string {
 func (*DeleteTopic) ProtoMessage() {}
 
 func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2512,7 +2590,7 @@ func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopic.ProtoReflect.Descriptor instead.
 func (*DeleteTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteTopic) GetName() string {
@@ -2560,7 +2638,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +2650,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +2663,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -2613,7 +2691,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2625,7 +2703,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2638,7 +2716,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -2672,7 +2750,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2684,7 +2762,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2697,7 +2775,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -2735,7 +2813,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2747,7 +2825,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2760,7 +2838,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -2875,7 +2953,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2887,7 +2965,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2900,7 +2978,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3029,7 +3107,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3041,7 +3119,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3054,7 +3132,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3130,7 +3208,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3142,7 +3220,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3155,7 +3233,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -3243,7 +3321,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3255,7 +3333,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3268,7 +3346,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -3358,7 +3436,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3370,7 +3448,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3383,7 +3461,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -3443,7 +3521,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3455,7 +3533,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3468,7 +3546,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -3548,7 +3626,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3560,7 +3638,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3573,7 +3651,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -3619,7 +3697,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3709,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3722,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -3697,7 +3775,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3709,7 +3787,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3722,7 +3800,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -3779,7 +3857,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3791,7 +3869,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3804,7 +3882,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -3870,7 +3948,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3882,7 +3960,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3895,7 +3973,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -3941,7 +4019,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3953,7 +4031,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3966,7 +4044,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -4020,7 +4098,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4032,7 +4110,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4045,7 +4123,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -4103,7 +4181,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4115,7 +4193,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4128,7 +4206,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -4160,7 +4238,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4172,7 +4250,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4185,7 +4263,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -4236,7 +4314,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4248,7 +4326,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4261,7 +4339,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -4315,7 +4393,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4327,7 +4405,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4340,7 +4418,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -4416,7 +4494,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4428,7 +4506,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4441,7 +4519,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -4507,7 +4585,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4519,7 +4597,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4532,7 +4610,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -4759,7 +4837,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4771,7 +4849,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4784,7 +4862,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -4838,7 +4916,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4850,7 +4928,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4863,7 +4941,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -4945,7 +5023,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4957,7 +5035,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4970,7 +5048,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -5034,7 +5112,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5046,7 +5124,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5059,7 +5137,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -5141,7 +5219,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5153,7 +5231,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5166,7 +5244,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -5216,7 +5294,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5228,7 +5306,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5241,7 +5319,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -5295,14 +5373,16 @@ type RangeRecord struct {
 	Compaction *RangeCompaction  `protobuf:"bytes,14,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	Retired    []*RetiredObjects `protobuf:"bytes,15,rep,name=retired,proto3" json:"retired,omitempty"`
 	// From level 14.
-	Partition     *RangePartition `protobuf:"bytes,16,opt,name=partition,proto3" json:"partition,omitempty"`
+	Partition *RangePartition `protobuf:"bytes,16,opt,name=partition,proto3" json:"partition,omitempty"`
+	// The offset of the last TrimRange while it is above start, or 0; from level 21.
+	Trimmed       uint64 `protobuf:"varint,17,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5314,7 +5394,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5327,7 +5407,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -5442,6 +5522,13 @@ func (x *RangeRecord) GetPartition() *RangePartition {
 	return nil
 }
 
+func (x *RangeRecord) GetTrimmed() uint64 {
+	if x != nil {
+		return x.Trimmed
+	}
+	return 0
+}
+
 // A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
 // open.
 type SegmentRecords struct {
@@ -5453,7 +5540,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5465,7 +5552,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5478,7 +5565,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -5498,7 +5585,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5510,7 +5597,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5523,7 +5610,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -5581,7 +5668,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5593,7 +5680,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5606,7 +5693,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -5777,7 +5864,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5789,7 +5876,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5802,7 +5889,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -5874,7 +5961,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5886,7 +5973,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5899,7 +5986,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -5998,7 +6085,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6010,7 +6097,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6023,7 +6110,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -6061,7 +6148,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6073,7 +6160,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6086,7 +6173,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -6127,7 +6214,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6139,7 +6226,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6152,7 +6239,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -6173,7 +6260,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6185,7 +6272,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6198,7 +6285,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -6229,7 +6316,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6241,7 +6328,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6254,7 +6341,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -6389,7 +6476,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6401,7 +6488,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6414,7 +6501,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -6442,7 +6529,7 @@ type ReplaceSegments struct {
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6454,7 +6541,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6467,7 +6554,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -6502,7 +6589,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6514,7 +6601,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6527,7 +6614,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -6563,7 +6650,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6575,7 +6662,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6588,7 +6675,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -6630,7 +6717,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6642,7 +6729,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6655,7 +6742,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -6694,7 +6781,7 @@ type TopicPartitions struct {
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6706,7 +6793,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6719,7 +6806,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -6768,7 +6855,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6780,7 +6867,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6793,7 +6880,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -6832,7 +6919,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6844,7 +6931,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6857,7 +6944,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -6913,7 +7000,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6925,7 +7012,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6938,7 +7025,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -6987,7 +7074,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xe5\x13\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xa6\x14\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7030,8 +7117,15 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0fput_transaction\x18$ \x01(\v2#.malachi.internal.v1.PutTransactionH\x00R\x0eputTransaction\x12Z\n" +
 	"\x13expire_transactions\x18% \x01(\v2'.malachi.internal.v1.ExpireTransactionsH\x00R\x12expireTransactions\x12N\n" +
 	"\x0fstore_positions\x18& \x01(\v2#.malachi.internal.v1.StorePositionsH\x00R\x0estorePositions\x12D\n" +
-	"\fedit_schemas\x18' \x01(\v2\x1f.malachi.internal.v1.SchemaEditH\x00R\veditSchemasB\x06\n" +
-	"\x04body\"\x92\x01\n" +
+	"\fedit_schemas\x18' \x01(\v2\x1f.malachi.internal.v1.SchemaEditH\x00R\veditSchemas\x12?\n" +
+	"\n" +
+	"trim_range\x18( \x01(\v2\x1e.malachi.internal.v1.TrimRangeH\x00R\ttrimRangeB\x06\n" +
+	"\x04body\"w\n" +
+	"\tTrimRange\x12\x1d\n" +
+	"\n" +
+	"topic_name\x18\x01 \x01(\tR\ttopicName\x123\n" +
+	"\x05range\x18\x02 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x16\n" +
+	"\x06before\x18\x03 \x01(\x04R\x06before\"\x92\x01\n" +
 	"\n" +
 	"SetKeyRuns\x12\x1d\n" +
 	"\n" +
@@ -7441,7 +7535,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x02 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x03 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x04R\x03end\"\xa1\x05\n" +
+	"\x03end\x18\x04 \x01(\x04R\x03end\"\xbb\x05\n" +
 	"\vRangeRecord\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -7463,7 +7557,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"compaction\x18\x0e \x01(\v2$.malachi.internal.v1.RangeCompactionR\n" +
 	"compaction\x12=\n" +
 	"\aretired\x18\x0f \x03(\v2#.malachi.internal.v1.RetiredObjectsR\aretired\x12A\n" +
-	"\tpartition\x18\x10 \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\"P\n" +
+	"\tpartition\x18\x10 \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\x12\x18\n" +
+	"\atrimmed\x18\x11 \x01(\x04R\atrimmed\"P\n" +
 	"\x0eSegmentRecords\x12>\n" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
@@ -7693,7 +7788,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -7703,211 +7798,214 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(RangeState)(0),                // 5: malachi.internal.v1.RangeState
 	(TopicState)(0),                // 6: malachi.internal.v1.TopicState
 	(*MetadataCommand)(nil),        // 7: malachi.internal.v1.MetadataCommand
-	(*SetKeyRuns)(nil),             // 8: malachi.internal.v1.SetKeyRuns
-	(*KeyRuns)(nil),                // 9: malachi.internal.v1.KeyRuns
-	(*KeyRun)(nil),                 // 10: malachi.internal.v1.KeyRun
-	(*ChangeGroups)(nil),           // 11: malachi.internal.v1.ChangeGroups
-	(*GroupChange)(nil),            // 12: malachi.internal.v1.GroupChange
-	(*WorkedPosition)(nil),         // 13: malachi.internal.v1.WorkedPosition
-	(*GroupRecord)(nil),            // 14: malachi.internal.v1.GroupRecord
-	(*ExpireGroups)(nil),           // 15: malachi.internal.v1.ExpireGroups
-	(*GroupMember)(nil),            // 16: malachi.internal.v1.GroupMember
-	(*GroupPosition)(nil),          // 17: malachi.internal.v1.GroupPosition
-	(*AdoptLevel)(nil),             // 18: malachi.internal.v1.AdoptLevel
-	(*InitVnode)(nil),              // 19: malachi.internal.v1.InitVnode
-	(*HashArc)(nil),                // 20: malachi.internal.v1.HashArc
-	(*CreateTopic)(nil),            // 21: malachi.internal.v1.CreateTopic
-	(*Label)(nil),                  // 22: malachi.internal.v1.Label
-	(*UpdateTopic)(nil),            // 23: malachi.internal.v1.UpdateTopic
-	(*DeleteTopic)(nil),            // 24: malachi.internal.v1.DeleteTopic
-	(*ForgetTopic)(nil),            // 25: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 26: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 27: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 28: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 29: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 30: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 31: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 32: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 33: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 34: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 35: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 36: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 37: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 38: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 39: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 40: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 41: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 42: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 43: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 44: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 45: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 46: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 47: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 48: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 49: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 50: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 51: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 52: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 53: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 54: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 55: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 56: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 57: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 58: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 59: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 60: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 61: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 62: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 63: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 64: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 65: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 66: malachi.internal.v1.ReplaceSegments
-	(*FinishPass)(nil),             // 67: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 68: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 69: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 70: malachi.internal.v1.TopicPartitions
-	(*RangePartition)(nil),         // 71: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 72: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 73: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 74: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 75: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 76: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 77: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 78: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 79: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 80: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 81: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 82: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 83: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 84: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 85: malachi.internal.v1.ErasureRecord
+	(*TrimRange)(nil),              // 8: malachi.internal.v1.TrimRange
+	(*SetKeyRuns)(nil),             // 9: malachi.internal.v1.SetKeyRuns
+	(*KeyRuns)(nil),                // 10: malachi.internal.v1.KeyRuns
+	(*KeyRun)(nil),                 // 11: malachi.internal.v1.KeyRun
+	(*ChangeGroups)(nil),           // 12: malachi.internal.v1.ChangeGroups
+	(*GroupChange)(nil),            // 13: malachi.internal.v1.GroupChange
+	(*WorkedPosition)(nil),         // 14: malachi.internal.v1.WorkedPosition
+	(*GroupRecord)(nil),            // 15: malachi.internal.v1.GroupRecord
+	(*ExpireGroups)(nil),           // 16: malachi.internal.v1.ExpireGroups
+	(*GroupMember)(nil),            // 17: malachi.internal.v1.GroupMember
+	(*GroupPosition)(nil),          // 18: malachi.internal.v1.GroupPosition
+	(*AdoptLevel)(nil),             // 19: malachi.internal.v1.AdoptLevel
+	(*InitVnode)(nil),              // 20: malachi.internal.v1.InitVnode
+	(*HashArc)(nil),                // 21: malachi.internal.v1.HashArc
+	(*CreateTopic)(nil),            // 22: malachi.internal.v1.CreateTopic
+	(*Label)(nil),                  // 23: malachi.internal.v1.Label
+	(*UpdateTopic)(nil),            // 24: malachi.internal.v1.UpdateTopic
+	(*DeleteTopic)(nil),            // 25: malachi.internal.v1.DeleteTopic
+	(*ForgetTopic)(nil),            // 26: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 27: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 28: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 29: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 30: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 31: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 32: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 33: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 34: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 35: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 36: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 37: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 38: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 39: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 40: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 41: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 42: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 43: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 44: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 45: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 46: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 47: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 48: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 49: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 50: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 51: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 52: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 53: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 54: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 55: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 56: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 57: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 58: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 59: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 60: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 61: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 62: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 63: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 64: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 65: malachi.internal.v1.Compact
+	(*BeginPass)(nil),              // 66: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 67: malachi.internal.v1.ReplaceSegments
+	(*FinishPass)(nil),             // 68: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 69: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 70: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 71: malachi.internal.v1.TopicPartitions
+	(*RangePartition)(nil),         // 72: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 73: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 74: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 75: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 76: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 77: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 78: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 79: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 80: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 81: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 82: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 83: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 84: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 85: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 86: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
-	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	60,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	61,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	62,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
-	21,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
-	23,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
-	24,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	25,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	28,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	29,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	31,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	32,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	33,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	34,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	35,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	36,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	37,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	39,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	42,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	43,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	44,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	38,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
-	18,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	30,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
-	11,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
-	15,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	40,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	41,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
-	8,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	64,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	74,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	75,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	76,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	77,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	78,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
-	26,  // 35: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 36: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	10,  // 37: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	12,  // 38: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 39: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	79,  // 40: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	13,  // 41: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	80,  // 42: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	80,  // 43: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	79,  // 44: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 45: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	17,  // 46: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	80,  // 47: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	79,  // 48: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	20,  // 49: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	22,  // 50: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 51: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 52: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	22,  // 53: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	72,  // 54: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 55: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	26,  // 56: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 57: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 58: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 59: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 60: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 61: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 62: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 63: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 64: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 65: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 66: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 67: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 68: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 69: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 70: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 71: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 72: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 73: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 74: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 75: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 76: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 77: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 78: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 79: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 80: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 81: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 82: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 83: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 84: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 85: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 86: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 87: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 88: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 89: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 90: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	81,  // 91: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 92: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 93: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 94: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 95: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 96: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 97: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	82,  // 98: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	83,  // 99: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 100: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 101: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 102: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 103: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 104: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	84,  // 105: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 106: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	72,  // 107: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	73,  // 108: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	20,  // 109: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 110: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	85,  // 111: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 112: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 113: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 114: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 115: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 116: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 117: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 118: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 119: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	120, // [120:120] is the sub-list for method output_type
-	120, // [120:120] is the sub-list for method input_type
-	120, // [120:120] is the sub-list for extension type_name
-	120, // [120:120] is the sub-list for extension extendee
-	0,   // [0:120] is the sub-list for field type_name
+	20,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
+	61,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	62,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	63,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	22,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
+	24,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
+	25,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
+	26,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	29,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	30,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	32,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	33,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	34,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	35,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	36,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	37,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	38,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	40,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	43,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	44,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	45,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	39,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	19,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
+	31,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	12,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
+	16,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
+	41,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	42,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	9,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
+	65,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	75,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	76,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	77,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	78,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	79,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	8,   // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
+	27,  // 36: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 37: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	10,  // 38: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	11,  // 39: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	13,  // 40: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 41: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	80,  // 42: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	14,  // 43: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	81,  // 44: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	81,  // 45: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	80,  // 46: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	17,  // 47: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	18,  // 48: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	81,  // 49: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	80,  // 50: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	21,  // 51: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 52: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	73,  // 53: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	74,  // 54: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	23,  // 55: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	73,  // 56: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	74,  // 57: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	27,  // 58: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 59: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	28,  // 60: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 61: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	29,  // 62: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	27,  // 63: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	30,  // 64: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	28,  // 65: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 66: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	28,  // 67: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	53,  // 68: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	28,  // 69: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	28,  // 70: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	28,  // 71: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	28,  // 72: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 73: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 74: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 75: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	48,  // 76: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	27,  // 77: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	48,  // 78: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	58,  // 79: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	55,  // 80: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	27,  // 81: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	48,  // 82: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 83: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	48,  // 84: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	48,  // 85: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 86: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 87: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 88: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 89: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	52,  // 90: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	51,  // 91: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	49,  // 92: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	82,  // 93: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	50,  // 94: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	53,  // 95: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 96: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 97: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	54,  // 98: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	10,  // 99: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	83,  // 100: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	84,  // 101: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	72,  // 102: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	48,  // 103: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	23,  // 104: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 105: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	57,  // 106: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	85,  // 107: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	71,  // 108: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	73,  // 109: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	74,  // 110: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	21,  // 111: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	21,  // 112: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	86,  // 113: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	66,  // 114: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	67,  // 115: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	68,  // 116: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	70,  // 117: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	27,  // 118: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	48,  // 119: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	69,  // 120: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	27,  // 121: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	122, // [122:122] is the sub-list for method output_type
+	122, // [122:122] is the sub-list for method input_type
+	122, // [122:122] is the sub-list for extension type_name
+	122, // [122:122] is the sub-list for extension extendee
+	0,   // [0:122] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7956,10 +8054,11 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_ExpireTransactions)(nil),
 		(*MetadataCommand_StorePositions)(nil),
 		(*MetadataCommand_EditSchemas)(nil),
+		(*MetadataCommand_TrimRange)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[23].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[57].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[17].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[24].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[58].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -7967,15 +8066,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[65].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[66].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[67].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

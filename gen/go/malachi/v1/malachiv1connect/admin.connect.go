@@ -434,9 +434,9 @@ type AdminServiceClient interface {
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
-	// TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-	// with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-	// some ranges may have been trimmed; repeat the call.
+	// TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+	// topic has deletion protection or tiering is paused. After any other error, some ranges may have
+	// been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
 	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
@@ -547,9 +547,9 @@ type AdminServiceHandler interface {
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
-	// TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
-	// with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
-	// some ranges may have been trimmed; repeat the call.
+	// TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
+	// topic has deletion protection or tiering is paused. After any other error, some ranges may have
+	// been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
 	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
