@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"slices"
 	"testing"
@@ -166,6 +167,47 @@ func TestSearchByTimeFindsRecordsOfAFastClock(t *testing.T) {
 		if got := c.findOffset("t", 0, millis); got != want {
 			t.Errorf("time %d is at offset %d, want %d", millis, got, want)
 		}
+	}
+}
+
+func TestSearchByTimeReadsLittleOfCopiedHistory(t *testing.T) {
+	t.Parallel()
+	const count, size, outlier, maxTimestamp = 100, 100 << 10, 10, -3
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	all, began := spread("t", 0, count, 1), time.Now().AddDate(0, 0, -7)
+	for i, r := range all {
+		r.Timestamp, r.Value = began.Add(time.Duration(i)*time.Hour), make([]byte, size)
+		_, _ = rand.Read(r.Value)
+	}
+	all[outlier].Timestamp = began.AddDate(1, 0, 0)
+	key := c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Read: []string{"t"}, Write: []string{"t"}}})
+	k := c.connect(withKey(key), kgo.ProducerLinger(0))
+	for _, r := range all {
+		check(t, k.ProduceSync(t.Context(), r).FirstErr())
+	}
+	w, _ := c.signIn(key)
+	searches := 0.0
+	want := func(millis int64, index int) {
+		t.Helper()
+		searches++
+		res := w.call(&kmsg.ListOffsetsRequest{Version: 5, Topics: []kmsg.ListOffsetsRequestTopic{
+			{Topic: "t", Partitions: []kmsg.ListOffsetsRequestTopicPartition{{Timestamp: millis}}},
+		}}).(*kmsg.ListOffsetsResponse)
+		if got := res.Topics[0].Partitions[0]; got.Offset != all[index].Offset {
+			t.Errorf("time %d is at %+v, want offset %d", millis, got, all[index].Offset)
+		}
+	}
+	want(maxTimestamp, outlier)
+	want(all[90].Timestamp.UnixMilli(), outlier)
+	testcluster.Call(t, c.native.Admin().TrimTopic,
+		&v1.TrimTopicRequest{Topic: "t", BeforeKafkaOffsets: map[int32]int64{0: all[outlier+1].Offset}})
+	want(maxTimestamp, count-1)
+	want(all[90].Timestamp.UnixMilli(), 90)
+	c.roll("t")
+	want(all[80].Timestamp.UnixMilli()+1, 81)
+	if read := c.readMetric(`user_read.*"app"`); read == 0 || read > searches*3*size {
+		t.Errorf("%v searches have read %v bytes", searches, read)
 	}
 }
 

@@ -41,6 +41,7 @@ var limitChoices = map[string]string{
 	"fetch.scan-bytes":         "1000 5000",
 	"fetch.tails-per-round":    "2 3",
 	"fetch.offsets-per-lookup": "1",
+	"fetch.segments-per-mark":  "1 3",
 	"wire.announce-bytes":      "1",
 	"keys.leaf-bytes":          "32",
 	"keys.due-segments":        "1 2",

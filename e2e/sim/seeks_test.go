@@ -32,7 +32,8 @@ func (r *run) seek(s step) string {
 	pivot := values[r.rng.IntN(len(values))]
 	selections := r.selectNatively(t, pivot)
 	if pivot.Partition != nil && isPartitioned(t) {
-		selections = append(selections, r.selectByOffset(t, pivot, before)...)
+		selections = append(selections, r.selectByOffset(t, pivot)...)
+		r.searchWithKafka(t, pivot.Time)
 	}
 	after := r.listRecords(t, client.ConsumeConfig{}) // records can have expired meanwhile
 	for _, part := range selections {
@@ -86,7 +87,9 @@ func (r *run) selectNatively(t *model.Topic, pivot client.Record) []selection {
 	isEarlier := func(o client.Record) bool { return o.AppendTime.Before(pivot.AppendTime) }
 	isNotEarlier := func(o client.Record) bool { return !isEarlier(o) }
 	at, text, tag := client.At(pivot.AppendTime), pivot.Value[2:4], client.Header{Key: "tag", Value: []byte("ü1")}
+	isFromTimestamp := func(o client.Record) bool { return !o.Time.Before(pivot.Time) }
 	return []selection{
+		{"from the timestamp", r.readFromTimestamp(t, pivot.Time), isFromTimestamp},
 		{"from the append time", r.listSeen(t, client.ConsumeConfig{From: at}), isNotEarlier},
 		{"until the append time", r.listSeen(t, client.ConsumeConfig{Until: at}), isEarlier},
 		{"backward to the append time", search(client.SearchConfig{From: pivot.AppendTime}), isNotEarlier},
@@ -94,9 +97,7 @@ func (r *run) selectNatively(t *model.Topic, pivot client.Record) []selection {
 		{"by the text", filter(client.Filter{Contains: text, KeyPrefix: []byte("k")}), func(o client.Record) bool {
 			return bytes.Contains(o.Value, text) && bytes.HasPrefix(o.Key, []byte("k"))
 		}},
-		{"from the time", filter(client.Filter{TimeFrom: pivot.Time}), func(o client.Record) bool {
-			return !o.Time.Before(pivot.Time)
-		}},
+		{"from the time", filter(client.Filter{TimeFrom: pivot.Time}), isFromTimestamp},
 		{
 			"by a header until the time", filter(client.Filter{Headers: []client.Header{tag}, TimeUntil: pivot.Time}),
 			func(o client.Record) bool { return toSeen(o).ID%6 == 3 && o.Time.Before(pivot.Time) },
@@ -104,7 +105,7 @@ func (r *run) selectNatively(t *model.Topic, pivot client.Record) []selection {
 	}
 }
 
-func (r *run) selectByOffset(t *model.Topic, pivot client.Record, all []client.Record) []selection {
+func (r *run) selectByOffset(t *model.Topic, pivot client.Record) []selection {
 	n := *pivot.Partition
 	isFrom := func(offset int64) func(client.Record) bool {
 		return func(o client.Record) bool { return *o.Partition == n && o.Offset >= offset }
@@ -117,20 +118,60 @@ func (r *run) selectByOffset(t *model.Topic, pivot client.Record, all []client.R
 	fetched := r.readWithKafka(t, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{t.Name: starts})).Records
 	fetched = slices.DeleteFunc(fetched, func(s model.Seen) bool { return s.Place.Partition != n })
 
-	found := r.listOffsets(t, pivot.Time.UnixMilli())[n]
-	for _, o := range all {
-		if *o.Partition != n || !t.IsComplete() {
-			continue
-		}
-		if matches := o.Time.Sub(pivot.Time) > -time.Millisecond; found < 0 || matches && o.Offset < found ||
-			!matches && o.Offset == found {
-			r.violate("seek", "ListOffsets of %s returns %d for the time of offset %d, but offset %d has %v",
-				t.Name, found, pivot.Offset, o.Offset, o.Time.Sub(pivot.Time))
-		}
-	}
 	from := client.ConsumeConfig{From: client.AtOffset(n, pivot.Offset)}
 	return []selection{
 		{"from the offset", r.listSeen(t, from), isFrom(pivot.Offset)},
 		{"with Kafka from the offset", fetched, isFrom(pivot.Offset)},
+	}
+}
+
+// readFromTimestamp returns the matches after the position of a timestamp. The first record there
+// must be a match, unless one can have been removed meanwhile.
+func (r *run) readFromTimestamp(t *model.Topic, at time.Time) []model.Seen {
+	from, err := r.client.FindTimestamp(r.newContext(), t.Name, at)
+	r.must(err)
+	all := r.listSeen(t, client.ConsumeConfig{From: from})
+	isEarlier := func(s model.Seen) bool { return s.Time.Before(at) }
+	if len(all) > 0 && isEarlier(all[0]) && t.IsComplete() {
+		r.violate("seek", "a read of %s from %v begins with the timestamp %v", t.Name, at, all[0].Time)
+	}
+	return slices.DeleteFunc(all, isEarlier)
+}
+
+// searchWithKafka requires the exact offsets for a timestamp, for the next millisecond, and for the
+// highest timestamp, in each partition whose records do not change meanwhile.
+func (r *run) searchWithKafka(t *model.Topic, at time.Time) {
+	const highest = -3
+	readAll := func() (all [][]client.Record) {
+		for n := range int32(t.Partitions) {
+			all = append(all, r.listRecords(t, client.ConsumeConfig{From: client.AtOffset(n, 0)}))
+		}
+		return all
+	}
+	queries, before := []int64{at.UnixMilli() + 1, at.UnixMilli(), highest}, readAll()
+	var found [][]int64
+	for _, millis := range queries {
+		found = append(found, r.listOffsets(t, millis))
+	}
+	for n, records := range readAll() {
+		if !slices.EqualFunc(records, before[n], func(a, b client.Record) bool { return a.Offset == b.Offset }) {
+			continue
+		}
+		for i, least := range queries {
+			want := int64(-1)
+			for _, o := range slices.Backward(records) {
+				if queries[i] == highest {
+					least = max(least, o.Time.UnixMilli())
+				}
+				if o.Time.UnixMilli() >= least {
+					want = o.Offset
+				}
+			}
+			if found[i][n] != want {
+				r.violate("seek", "ListOffsets of %s returns %d@%d for the time %d, want offset %d",
+					t.Name, n, found[i][n], queries[i], want)
+			}
+			r.checked["seek"]++
+		}
 	}
 }

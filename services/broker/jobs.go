@@ -54,6 +54,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("disk-space", b.space.Run)
 	start("schema-refresh", b.schemas.Run)
 	start("group-expiry", b.expireGroups)
+	start("timestamp-index", b.indexTimestamps)
 	start("group-lag", b.groups.RunLagLoop)
 	start("shortage-log", b.logShortages)
 	if b.deps.ReloadRepairRate != nil {

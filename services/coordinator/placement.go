@@ -156,6 +156,7 @@ func (c *Coordinator) buildOpenCommand(
 	}
 	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
 	h := segment.Header{ID: id, Topic: t.Name, Slice: r.Slice, Base: base.Next(), CreateTime: at}
+	h.IndexesTimes = c.deps.ControlPlane.CachedState().Level >= metadata.LevelTimeIndex
 	for _, p := range r.Parents {
 		h.Lineage = append(h.Lineage, segment.Parent(p))
 	}

@@ -1,7 +1,7 @@
 // Package fetch reads committed records by cursor, fairly over a topic's ranges, and waits for
 // more. Read is the entry for all protocols, and the public FetchService is an adapter on it.
 //
-// A Service holds no state between calls; streams and goroutines end with their call.
+// A Service holds only a cache between calls; streams and goroutines end with their call.
 // Cursors are checked, never trusted.
 package fetch
 
@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // Limits and defaults of a page.
@@ -85,6 +86,7 @@ type Replicas interface {
 	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
+	ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error)
 	Watch(seg *metadata.Segment, beyond storage.End, c tasks.Waker) (cancel func())
 	// Grown reports, without an RPC, whether a watched open segment may have data at an offset.
 	Grown(seg *metadata.Segment, at storage.Offset) bool
@@ -129,6 +131,7 @@ type Service struct {
 	deps      Deps
 	lastSlots *slots.Pool   // limits concurrent ReadLast calls, and thereby their memory
 	loadSlots chan struct{} // limits the goroutines on which those calls read further ranges
+	searched  searchCache
 }
 
 // New returns the service.
@@ -509,6 +512,9 @@ var errBeforeTail = errors.New("the range has more records")
 
 // GetCursor makes a cursor without reading.
 func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.GetCursorResponse, error) {
+	if req.GetTimestamp() != nil {
+		return s.getCursorByTimestamp(ctx, req)
+	}
 	if c, ok := partition.ParseCursor(req.GetCursor()); ok && len(req.GetDelivered()) == 0 {
 		if _, err := s.ResolvePartition(ctx, req.GetTopic(), c); err != nil {
 			return nil, err

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/timeindex"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/tasks"
@@ -94,6 +95,8 @@ func (f *fakes) ReadEnds(ctx context.Context, open []*metadata.Segment) wire.End
 func (f *fakes) Latest(context.Context, *metadata.Segment) (storage.End, error) {
 	return f.committed, f.broken
 }
+func (*fakes) ReadTimes(context.Context, *metadata.Segment) (timeindex.Marks, error) { return nil, nil }
+
 func (f *fakes) OffsetAt(context.Context, *metadata.Segment, storage.Time) (storage.Offset, error) {
 	return f.timeAt, f.readErr
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -38,7 +39,6 @@ type lookup struct {
 	millis   int64
 	response *kmsg.ListOffsetsResponseTopicPartition
 	err      error
-	scanned  int // bytes
 }
 
 // listOffsets serves ListOffsets.
@@ -48,8 +48,7 @@ func (s *Server) listOffsets(
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	lookups := s.prepareLookups(ctx, c, req, res)
-	allowance, _ := c.Ticket.Allowance()
-	shared := &search{Call: c, server: s, began: time.Now(), maxBytes: int64(min(allowance, maxSearchBytes))}
+	shared := &search{Call: c, server: s}
 	each.Run(len(lookups), maxConcurrentLookups, func(i int) {
 		if l := lookups[i]; l.err == nil {
 			l.err = shared.findOffset(ctx, l)
@@ -91,7 +90,7 @@ func (s *Server) prepareLookups(
 		for i, p := range topic.Partitions {
 			entries[i].Default()
 			entries[i].Partition = p.Partition
-			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0}
+			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err}
 			if lookups = append(lookups, l); err == nil && p.Timestamp == latest && len(pending) > 0 &&
 				slices.ContainsFunc(pending, transaction.OnChangelog(t.UID, p.Partition)) {
 				l.err = kerr.LeaderNotAvailable
@@ -140,16 +139,19 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 		l.response.Offset = p.Start()
 	case l.millis == latest:
 		l.response.Offset, err = s.server.ReadEnd(ctx, l.topic, l.response.Partition)
+	case l.millis == maxTimestamp && l.showsAppendTime():
+		err = s.findLastAppended(ctx, l, p)
 	case l.millis == maxTimestamp:
-		err = s.findLatestTime(ctx, l, p)
+		err = s.findHighest(ctx, l, p)
 	case l.millis <= earliestLocal && l.millis >= firstNotUploaded:
 		l.response.Offset = findTierOffset(p, l.millis)
 	case l.millis < 0:
 		err = kerr.UnsupportedVersion
-	case l.millis <= math.MaxInt64/int64(time.Millisecond):
-		for i := 0; i < len(p) && err == nil && l.response.Offset < 0; i++ {
-			err = s.searchRange(ctx, l, p[i])
-		}
+	case l.millis > math.MaxInt64/int64(millisecond): // no record can have it
+	case l.showsAppendTime():
+		err = s.findFirstAppended(ctx, l, p, storage.Time(l.millis)*millisecond)
+	default:
+		_, err = s.findFirst(ctx, l, p, storage.Time(l.millis)*millisecond)
 	}
 	return err
 }

@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/timeindex"
 	"github.com/malachilog/malachi/storage/traffic"
 )
 
@@ -443,6 +444,15 @@ func (s *Service) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offse
 		err = s.handleReadError(id, err)
 	}
 	return o, err
+}
+
+// ReadTimes returns a segment's timestamp index: see rangelog.Store.ReadTimes.
+func (s *Service) ReadTimes(id storage.SegmentID) (timeindex.Marks, error) {
+	marks, err := s.deps.Store.ReadTimes(id)
+	if s.findPrimary(id) != nil {
+		err = s.handleReadError(id, err)
+	}
+	return marks, err
 }
 
 // ClearFailed restarts the broker to recover from a storage failure. It returns storage.ErrConflict

@@ -357,9 +357,13 @@ func (v *Server) listControls(id storage.SegmentID) (out []uint64) {
 	return out
 }
 
-// OffsetAt calls Service.OffsetAt.
+// OffsetAt calls Service.OffsetAt or Service.ReadTimes.
 func (v *Server) OffsetAt(_ context.Context, req *intrav1.OffsetAtRequest) (*intrav1.OffsetAtResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.OffsetAtResponse, error) {
+		if req.GetWantTimes() {
+			marks, err := v.s.ReadTimes(id)
+			return &intrav1.OffsetAtResponse{Times: marks.ToProto()}, err
+		}
 		at, err := v.s.OffsetAt(id, storage.Time(req.GetTime()))
 		return &intrav1.OffsetAtResponse{Offset: uint64(at)}, err
 	})

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/timeindex"
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
@@ -220,6 +221,29 @@ func (r *Router) offsetAt(
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
 	return there.OffsetAt(ctx, seg.ID, at)
+}
+
+// ReadTimes returns a segment's timestamp index, which can end before or after its readable end.
+func (r *Router) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error) {
+	read := func(ctx context.Context, b storage.BrokerID) (timeindex.Marks, error) {
+		switch b {
+		case theObject:
+			return r.deps.Cold.ReadTimes(ctx, seg)
+		case r.cfg.Self:
+			return r.deps.Local.ReadTimes(seg.ID)
+		}
+		there, err := wire.NewRemote(r.deps.Peers, b)
+		if err != nil {
+			return nil, err
+		}
+		ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
+		defer cancel()
+		return there.ReadTimes(ctx, seg.ID)
+	}
+	if seg.State == metadata.SegmentOpen {
+		return read(ctx, seg.Primary())
+	}
+	return trySources(ctx, r.orderSources(seg), read)
 }
 
 // Watch wakes c when an open segment may have readable data after beyond, unless cancel is called

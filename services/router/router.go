@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // Config holds the settings of a Router.
@@ -49,6 +50,7 @@ type Local interface {
 	ControlOffsets(storage.SegmentID) []storage.Offset
 	Contact(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
+	ReadTimes(storage.SegmentID) (timeindex.Marks, error)
 	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
@@ -67,6 +69,7 @@ type Cold interface {
 		alloc func(n int) []byte,
 	) ([]reader.Batch, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
+	ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error)
 }
 
 // Deps are the collaborators of a Router. Only AppendIf may block.

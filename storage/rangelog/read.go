@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // Read returns verified, whole batches, starting with the one that contains the offset from. It
@@ -82,15 +83,33 @@ func (s *Store) readSealed(
 
 // OffsetAt returns the first offset of the segment whose batch was appended at or after at, or the
 // segment's end. It reads headers only.
-func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset, error) {
+func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (o storage.Offset, err error) {
+	err = s.withSource(id, func(src reader.Source) error {
+		o, err = src.OffsetAt(at)
+		return err
+	})
+	return o, err
+}
+
+// ReadTimes returns the timestamp index of the batches that the segment's file holds.
+func (s *Store) ReadTimes(id storage.SegmentID) (marks timeindex.Marks, err error) {
+	err = s.withSource(id, func(src reader.Source) error {
+		marks = src.Tally.Times()
+		return nil
+	})
+	return marks, err
+}
+
+// withSource calls use with the file of an open or a sealed segment.
+func (s *Store) withSource(id storage.SegmentID, use func(reader.Source) error) error {
 	r := s.lookup(id)
 	if r == nil {
 		f, err := s.sealed.Get(s.fs, id)
 		if err != nil {
-			return 0, fmt.Errorf("find time: %w", err)
+			return fmt.Errorf("find time: %w", err)
 		}
 		defer f.Release()
-		return f.OffsetAt(at)
+		return use(f.Source)
 	}
 	s.awaitWritten(r, storage.MaxOffset)
 	r.ioMu.RLock()
@@ -99,9 +118,9 @@ func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset,
 	src, stale := reader.Source{File: r.file, Tally: r.tally}, r.m.Unverified() || r.m.Damaged() != nil
 	r.mu.Unlock()
 	if stale || src.File == nil {
-		return 0, fmt.Errorf("find time in %s: %w", id, storage.ErrStaleBoot)
+		return fmt.Errorf("find time in %s: %w", id, storage.ErrStaleBoot)
 	}
-	return src.OffsetAt(at)
+	return use(src)
 }
 
 // Watch wakes c whenever more of the segment becomes readable or its state changes, until the

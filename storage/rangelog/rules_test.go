@@ -511,7 +511,7 @@ func TestNewerSegmentIsRefused(t *testing.T) {
 		f, err := m.OpenWrite(layout.FileName(segB))
 		c.check(err)
 		raw := testHeader(t, segB, 0)
-		raw[8] = 2 // a later version, with a right CRC
+		raw[8] = 3 // a later version, with a right CRC
 		_, err = f.WriteAt(resum(raw), 0)
 		c.check(errors.Join(err, f.Sync(), f.Close()))
 		before := m.Dump()

@@ -79,10 +79,16 @@ func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
 	return append(out, tally.Footer()...), tally
 }
 
-// The encoding must match a sealed segment of version 0.1.0 byte for byte.
+// The encoding must match a sealed segment of each released format byte for byte.
 func TestFrozenFile(t *testing.T) {
-	const name = "testdata/segment-v1.hex"
-	file, tally := sampleFile(t, sampleHeader(), 4, 40)
+	header := sampleHeader()
+	checkFrozenFile(t, "testdata/segment-v1.hex", header)
+	header.IndexesTimes = true
+	checkFrozenFile(t, "testdata/segment-v2.hex", header)
+}
+
+func checkFrozenFile(t *testing.T, name string, header Header) {
+	file, tally := sampleFile(t, header, 4, 40)
 	if *rewrite {
 		var b strings.Builder
 		for i := 0; i < len(file); i += 32 {
@@ -110,7 +116,7 @@ func TestFrozenFile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !reflect.DeepEqual(h, sampleHeader()) {
+	if !reflect.DeepEqual(h, header) {
 		t.Errorf("header reads as %+v", h)
 	}
 	if !reflect.DeepEqual(got, tally) || got.End != 1008 || got.DataRecords != 8 || got.Batches != 4 {
@@ -123,13 +129,13 @@ func TestFrozenFile(t *testing.T) {
 func TestNewerVersionsAreRefused(t *testing.T) {
 	inv.Covers(t, "INV-R11")
 	b := encode(t, sampleHeader())
-	b[8] = 2
+	b[8] = 3
 	if _, _, err := ParseHeader(b); !errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrNewerFormat) {
 		t.Errorf("a flipped bit in the version: %v", err)
 	}
 	binary.LittleEndian.PutUint32(b[len(b)-4:], crc32.Checksum(b[:len(b)-4], castagnoli))
 	if _, _, err := ParseHeader(b); !errors.Is(err, storage.ErrNewerFormat) {
-		t.Errorf("header of version 2: %v", err)
+		t.Errorf("header of version 3: %v", err)
 	}
 }
 
@@ -216,6 +222,7 @@ func TestRebuildFooter(t *testing.T) {
 func TestIndexFindsEveryBatch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := Header{Topic: "t", Base: storage.Offset(rapid.Uint32().Draw(t, "base"))}
+		h.IndexesTimes = rapid.Bool().Draw(t, "version 2")
 		tally := NewTally(h, 200)
 		type place struct {
 			pos  int64
@@ -223,20 +230,25 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 			time storage.Time
 		}
 		var places []place
+		var timestamps []storage.Time
 		at := storage.Time(0)
 		for range rapid.IntRange(0, 60).Draw(t, "batches") {
 			at += storage.Time(rapid.IntRange(0, 2).Draw(t, "dt"))
 			n := rapid.SampledFrom([]uint32{10, 5000, 40_000, 70_000, 200_000}).Draw(t, "bytes")
 			bh := batch.Header{
 				Kind: batch.KindData, Records: uint32(rapid.IntRange(1, 9).Draw(t, "n")), PayloadBytes: n,
-				Base: tally.End.Next(), AppendTime: at,
+				Base: tally.End.Next(), AppendTime: at, MaxTime: storage.Time(rapid.Int8().Draw(t, "timestamp")),
 			}
+			timestamps = append(timestamps, bh.MaxTime)
 			places = append(places, place{tally.Pos, bh.Base, at})
 			if err := tally.Add(&bh, make([]byte, batch.HeaderSize)); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for i, p := range places {
+			if m := tally.Times().From(p.base)[0]; m.Max < timestamps[i] {
+				t.Fatalf("batch %d has the timestamp %d, but the mark %v", i, timestamps[i], m)
+			}
 			e := tally.Seek(p.base)
 			if e.Pos > p.pos || e.Offset > p.base || p.pos-e.Pos > indexStep {
 				t.Fatalf("batch %d at %d: seek gives %d", i, p.pos, e.Pos)
@@ -248,6 +260,9 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 		back, err := ParseFooter(tally.Footer(), tally.HeaderBytes)
 		if err != nil {
 			t.Fatal(err)
+		}
+		if n := len(tally.Footer()); IndexesTimes(int64(n)) != h.IndexesTimes {
+			t.Fatalf("a footer of %d bytes is taken for the other version", n)
 		}
 		if len(back.Index) == 0 {
 			back.Index = tally.Index
@@ -294,6 +309,8 @@ func FuzzParseHeader(f *testing.F) {
 func FuzzParseFooter(f *testing.F) {
 	_, tally := sampleFile(f, sampleHeader(), 3, 20)
 	f.Add(tally.Footer())
+	_, tally2 := sampleFile(f, Header{Topic: "t", Table: make([]byte, 200), IndexesTimes: true}, 3, 20)
+	f.Add(tally2.Footer())
 	f.Add(make([]byte, 200))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		got, err := ParseFooter(b, tally.HeaderBytes)

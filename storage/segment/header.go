@@ -20,7 +20,9 @@ const (
 	headerMagic   = 0x3148474553434c4d // "MLCSEGH1"
 	footerMagic   = 0x3146474553434c4d // "MLCSEGF1"
 	trailerMagic  = 0x3154474553434c4d // "MLCSEGT1"
-	formatVersion = 1
+	firstVersion  = 1
+	timesVersion  = 2 // the footer indexes timestamps
+	formatVersion = timesVersion
 
 	headerFixed   = 88
 	lineageEntry  = 32
@@ -50,6 +52,15 @@ type Header struct {
 	CreateTime storage.Time
 	// Table is the producer table at Base (opaque here), empty where no producer is known.
 	Table []byte
+	// IndexesTimes selects format version 2, which needs feature level 21.
+	IndexesTimes bool
+}
+
+func chooseVersion(indexesTimes bool) uint16 {
+	if indexesTimes {
+		return timesVersion
+	}
+	return firstVersion
 }
 
 // Encode returns the complete header bytes. It fails with storage.ErrTooLarge or
@@ -70,7 +81,7 @@ func (h Header) Encode() ([]byte, error) {
 	le := binary.LittleEndian
 	b := make([]byte, headerFixed, total)
 	le.PutUint64(b, headerMagic)
-	le.PutUint16(b[8:], formatVersion)
+	le.PutUint16(b[8:], chooseVersion(h.IndexesTimes))
 	le.PutUint32(b[12:], uint32(total))
 	putRange(b[16:], h.ID.Range)
 	le.PutUint32(b[44:], h.ID.Seq)
@@ -136,10 +147,11 @@ func ParseHeader(b []byte) (Header, int, error) {
 	}
 	b = b[:n-4]
 	h := Header{
-		ID:         storage.SegmentID{Range: getRange(b[16:]), Seq: le.Uint32(b[44:])},
-		Base:       storage.Offset(le.Uint64(b[48:])),
-		CreateTime: storage.Time(le.Uint64(b[56:])),
-		Slice:      storage.Slice{Prefix: le.Uint32(b[64:]), Depth: b[68]},
+		ID:           storage.SegmentID{Range: getRange(b[16:]), Seq: le.Uint32(b[44:])},
+		Base:         storage.Offset(le.Uint64(b[48:])),
+		CreateTime:   storage.Time(le.Uint64(b[56:])),
+		Slice:        storage.Slice{Prefix: le.Uint32(b[64:]), Depth: b[68]},
+		IndexesTimes: le.Uint16(b[8:]) == timesVersion,
 	}
 	name := int(le.Uint16(b[72:]))
 	parents := int(le.Uint16(b[74:]))

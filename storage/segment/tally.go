@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // indexStep is the distance in bytes between sparse index entries: the first batch at or after each
@@ -18,10 +19,14 @@ const indexStep = 64 << 10
 const (
 	footerFixed  = 96
 	indexEntry   = 24
+	timeEntry    = 8
+	timesPadding = 4 // see IndexesTimes
 	trailerBytes = 16
 	footerProof  = 40 // up to the digest
 	// maxIndex bounds what a footer may claim: a segment of 16 GiB.
 	maxIndex = 16 << 30 / indexStep
+	// maxMarks bounds the result of Times, which is sent between brokers.
+	maxMarks = 1024
 )
 
 // IndexEntry says where a batch begins.
@@ -29,6 +34,9 @@ type IndexEntry struct {
 	Pos    int64 // in the file
 	Offset storage.Offset
 	Time   storage.Time // append time
+	// previousMax is the highest timestamp between the previous entry and this one. An entry cannot
+	// hold its own, because it must not change once a copy of the Tally shares it.
+	previousMax storage.Time
 }
 
 // Chain continues a data digest by one batch: xxhash64 over the digest so far and the batch's
@@ -57,11 +65,17 @@ type Tally struct {
 	HeaderBytes int64
 	// Sparse means that there are sparse batches, whose records can be older than the index says.
 	Sparse bool
+
+	indexesTimes bool
+	lastMax      storage.Time // the highest timestamp since the last index entry
 }
 
 // NewTally is the tally of a segment without batches.
 func NewTally(h Header, headerBytes int) Tally {
-	return Tally{Base: h.Base, End: storage.EndBefore(h.Base), Pos: int64(headerBytes), HeaderBytes: int64(headerBytes)}
+	return Tally{
+		Base: h.Base, End: storage.EndBefore(h.Base), Pos: int64(headerBytes), HeaderBytes: int64(headerBytes),
+		indexesTimes: h.IndexesTimes,
+	}
 }
 
 // Add counts the batch whose decoded header is h and whose encoded header begins raw. It fails with
@@ -71,7 +85,14 @@ func (t *Tally) Add(h *batch.Header, raw []byte) error {
 		return fmt.Errorf("batch at offset %d, end is %d: %w", h.Base, t.End, storage.ErrGap)
 	}
 	if t.Batches == 0 || t.Index[len(t.Index)-1].Pos/indexStep != t.Pos/indexStep {
-		t.Index = append(t.Index, IndexEntry{Pos: t.Pos, Offset: h.Base, Time: h.AppendTime})
+		t.Index = append(t.Index, IndexEntry{Pos: t.Pos, Offset: h.Base, Time: h.AppendTime, previousMax: t.lastMax})
+		if t.indexesTimes {
+			t.lastMax = timeindex.None
+		}
+	}
+	hasRecords := (h.HasData() && h.Stored() > 0) || h.IsShadow()
+	if t.indexesTimes && hasRecords {
+		t.lastMax = max(t.lastMax, h.MaxTime)
 	}
 	if t.Batches == 0 {
 		t.FirstAppend = h.AppendTime
@@ -91,13 +112,50 @@ func (t *Tally) Add(h *batch.Header, raw []byte) error {
 	return nil
 }
 
+// markAt returns the bound of the batches from an index entry to the next.
+func (t *Tally) markAt(i int) timeindex.Mark {
+	if i+1 == len(t.Index) {
+		return timeindex.Mark{End: t.End, Max: t.lastMax}
+	}
+	return timeindex.Mark{End: storage.EndBefore(t.Index[i+1].Offset), Max: t.Index[i+1].previousMax}
+}
+
+// Times returns the timestamp index. In format version 1, it has one mark for the whole segment.
+func (t *Tally) Times() (marks timeindex.Marks) {
+	if !t.indexesTimes {
+		return timeindex.Marks{{End: t.End, Max: t.MaxTime}}
+	}
+	entriesPerMark := len(t.Index)/maxMarks + 1
+	for i := range t.Index {
+		next := t.markAt(i)
+		if i%entriesPerMark == 0 {
+			marks = append(marks, next)
+		}
+		last := &marks[len(marks)-1]
+		*last = timeindex.Mark{End: next.End, Max: max(last.Max, next.Max)}
+	}
+	return marks
+}
+
+// IndexesTimes returns Header.IndexesTimes for a footer's length. The metadata has that length, so
+// an object with a corrupt header and footer can still be rebuilt exactly.
+func IndexesTimes(footerBytes int64) bool { return footerBytes%8 == timesPadding }
+
+func measureFooter(entries int, indexesTimes bool) int {
+	n := footerFixed + entries*indexEntry + trailerBytes
+	if indexesTimes {
+		n += entries*timeEntry + timesPadding
+	}
+	return n
+}
+
 // Footer returns the footer of the segment as it stands.
 func (t *Tally) Footer() []byte {
-	total := footerFixed + len(t.Index)*indexEntry + trailerBytes
+	total := measureFooter(len(t.Index), t.indexesTimes)
 	le := binary.LittleEndian
 	b := make([]byte, footerFixed, total)
 	le.PutUint64(b, footerMagic)
-	le.PutUint16(b[8:], formatVersion)
+	le.PutUint16(b[8:], chooseVersion(t.indexesTimes))
 	if t.Sparse {
 		b[10] = 1
 	}
@@ -117,6 +175,12 @@ func (t *Tally) Footer() []byte {
 		b = le.AppendUint64(b, uint64(e.Offset))
 		b = le.AppendUint64(b, uint64(e.Time))
 	}
+	if t.indexesTimes {
+		for i := range t.Index {
+			b = le.AppendUint64(b, uint64(t.markAt(i).Max))
+		}
+		b = le.AppendUint32(b, 0)
+	}
 	b = le.AppendUint32(b, uint32(total))
 	b = le.AppendUint32(b, crc32.Checksum(b, castagnoli))
 	return le.AppendUint64(b, trailerMagic)
@@ -129,7 +193,7 @@ func FooterLength(trailer []byte) (int, error) {
 		return 0, fmt.Errorf("no segment footer: %w", storage.ErrCorrupt)
 	}
 	n := int(le.Uint32(trailer))
-	if n < footerFixed+trailerBytes || n > footerFixed+maxIndex*indexEntry+trailerBytes {
+	if n < footerFixed+trailerBytes || n > measureFooter(maxIndex, true) {
 		return 0, fmt.Errorf("segment footer of %d bytes: %w", n, storage.ErrCorrupt)
 	}
 	return n, nil
@@ -156,10 +220,12 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 			v, formatVersion, storage.ErrNewerFormat)
 	}
 	count := int(le.Uint32(b[12:]))
-	if le.Uint16(b[8:]) == 0 || b[10] > 1 || b[11] != 0 {
+	indexesTimes := le.Uint16(b[8:]) == timesVersion
+	isPadded := le.Uint32(b[n-trailerBytes-timesPadding:]) == 0
+	if le.Uint16(b[8:]) == 0 || b[10] > 1 || b[11] != 0 || (indexesTimes && !isPadded) {
 		return bad("reserved bytes")
 	}
-	if n != footerFixed+count*indexEntry+trailerBytes {
+	if n != measureFooter(count, indexesTimes) {
 		return bad("index length")
 	}
 	t := Tally{
@@ -168,11 +234,16 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		FirstAppend: storage.Time(le.Uint64(b[56:])), LastAppend: storage.Time(le.Uint64(b[64:])),
 		MinTime: storage.Time(le.Uint64(b[72:])), MaxTime: storage.Time(le.Uint64(b[80:])),
 		Base: storage.Offset(le.Uint64(b[88:])), HeaderBytes: headerBytes,
-		Index: make([]IndexEntry, count), Sparse: b[10] == 1,
+		Index: make([]IndexEntry, count), Sparse: b[10] == 1, indexesTimes: indexesTimes,
 	}
 	for i := range t.Index {
 		e := b[footerFixed+i*indexEntry:]
-		t.Index[i] = IndexEntry{int64(le.Uint64(e)), storage.Offset(le.Uint64(e[8:])), storage.Time(le.Uint64(e[16:]))}
+		t.Index[i] = IndexEntry{
+			int64(le.Uint64(e)), storage.Offset(le.Uint64(e[8:])), storage.Time(le.Uint64(e[16:])), t.lastMax,
+		}
+		if indexesTimes {
+			t.lastMax = storage.Time(le.Uint64(b[footerFixed+count*indexEntry+i*timeEntry:]))
+		}
 		if p := t.Index[i]; p.Pos < headerBytes || p.Pos >= t.Pos ||
 			i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset) {
 			return bad("index order")

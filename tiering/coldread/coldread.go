@@ -161,7 +161,7 @@ func (o *Object) check() error {
 // Sizes of a footer of package segment, rounded up.
 const (
 	footerFixed = 256
-	footerEntry = 24
+	footerEntry = 32
 	footerStep  = 64 << 10
 )
 

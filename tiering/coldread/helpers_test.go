@@ -45,6 +45,7 @@ func build(t testing.TB, s spec) *made {
 	t.Helper()
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: s.seq}
 	h := segment.Header{ID: id, Topic: "t", Base: s.base, CreateTime: 1, Table: make([]byte, s.table)}
+	h.IndexesTimes = s.base%2 == 1 // so that tests meet both format versions
 	file, err := h.Encode()
 	if err != nil {
 		t.Fatal(err)

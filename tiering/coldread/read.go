@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // Read returns verified whole batches from the one containing from, below limit and up to maxBytes.
@@ -64,6 +65,18 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 		return err
 	})
 	return found, err
+}
+
+// ReadTimes returns the timestamp index in the segment's footer. Errors as Read's.
+func (r *Reader) ReadTimes(ctx context.Context, o Object) (marks timeindex.Marks, err error) {
+	if err := o.check(); err != nil {
+		return nil, fmt.Errorf("cold read: %w", err)
+	}
+	err = r.withRetryOnDamage(ctx, &o, false, func(v *view) error {
+		marks = v.t.Times()
+		return nil
+	})
+	return marks, err
 }
 
 // withRetryOnDamage runs f on the object. On damage it evicts the blocks used and retries once,

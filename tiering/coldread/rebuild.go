@@ -127,7 +127,7 @@ func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 		}
 		_, _ = in.Discard(skip)
 	}
-	t := segment.NewTally(segment.Header{Base: o.Base}, int(pos))
+	t := segment.NewTally(segment.Header{Base: o.Base, IndexesTimes: segment.IndexesTimes(o.Bytes - o.Data)}, int(pos))
 	for t.Pos < o.Data {
 		at := t.Pos
 		b, err := in.Peek(batch.HeaderSize)

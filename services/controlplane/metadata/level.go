@@ -112,6 +112,8 @@ func commandLevel(cmd Command) storage.Level {
 			return LevelCrashes
 		}
 		return LevelGroups
+	case *AddTimeMarks:
+		return LevelTimeIndex
 	case *TrimRange:
 		return LevelExactTrim
 	case *SetKeyRuns:

@@ -238,6 +238,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.dropLocal(c)
 	case *AdvanceStart:
 		return s.advanceStart(c)
+	case *AddTimeMarks:
+		return s.addTimeMarks(c)
 	case *TrimRange:
 		return s.trimRange(c)
 	case *ForgetSegments:

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/timeindex"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -158,7 +159,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 func rangeToProto(r *Range) *intrav1.RangeRecord {
 	p := &intrav1.RangeRecord{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix,
 		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment,
-		Start: uint64(r.Start), Trimmed: uint64(r.Trimmed),
+		Start: uint64(r.Start), Trimmed: uint64(r.Trimmed), Times: r.Times.ToProto(),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys), Compaction: r.Compaction.ToProto(),
 		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto()}
@@ -474,6 +475,7 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
 		Trimmed: storage.Offset(p.Trimmed), Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
 		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys),
+		Times:      timeindex.FromProto(p.Times),
 		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired)}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{Range: d.rangeID(pa.Range), End: storage.End(pa.End),

@@ -5,6 +5,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // MaxBucketURL bounds the URL of a bucket, in bytes.
@@ -184,6 +185,7 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 		return res
 	}
 	next.Start = c.Start
+	next.Times = r.Times.From(c.Start)
 	if next.Trimmed <= next.Start {
 		next.Trimmed = 0
 	}
@@ -405,6 +407,10 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 			ForgetSegments: &intrav1.ForgetSegments{TopicName: c.TopicName, TopicUid: c.Topic[:],
 				Range: rangeKey(c.Range), BeforeSeq: c.BeforeSeq},
 		}
+	case *AddTimeMarks:
+		p.Body = &intrav1.MetadataCommand_AddTimeMarks{AddTimeMarks: &intrav1.AddTimeMarks{
+			TopicName: c.TopicName, Range: rangeKey(c.Range), From: uint64(c.From), Marks: c.Marks.ToProto(),
+		}}
 	case *TrimRange:
 		p.Body = &intrav1.MetadataCommand_TrimRange{TrimRange: &intrav1.TrimRange{
 			TopicName: c.TopicName, Range: rangeKey(c.Range), Before: uint64(c.Before),
@@ -479,6 +485,12 @@ func (d *decoder) decodeTierCommand(body any) Command {
 			Topic:     storage.TopicUID(d.id(c.TopicUid)),
 			Range:     d.rangeID(c.Range),
 			BeforeSeq: c.BeforeSeq,
+		}
+	case *intrav1.MetadataCommand_AddTimeMarks:
+		c := b.AddTimeMarks
+		return &AddTimeMarks{
+			TopicName: c.TopicName, Range: d.rangeID(c.Range), From: storage.Offset(c.From),
+			Marks: timeindex.FromProto(c.Marks),
 		}
 	case *intrav1.MetadataCommand_TrimRange:
 		c := b.TrimRange

@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/timeindex"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -342,6 +343,8 @@ type Range struct {
 	Open *Segment
 	// Keys lists the key index runs in the bucket.
 	Keys KeyRuns
+	// Times bounds the timestamps of the older segments. It is derived data, so manifests omit it.
+	Times timeindex.Marks
 	// Compaction is the progress of compaction, and Retired says when it replaced which objects.
 	Compaction compaction.Range
 	Retired    compaction.Retired

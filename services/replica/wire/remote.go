@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 const (
@@ -176,6 +177,12 @@ func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.En
 func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), Time: int64(at)})
 	return storage.Offset(res.GetOffset()), r.wrapError(ctx, err)
+}
+
+// ReadTimes calls replica.Service.ReadTimes. A broker before 0.6.0 returns no marks.
+func (r *Remote) ReadTimes(ctx context.Context, id storage.SegmentID) (timeindex.Marks, error) {
+	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), WantTimes: true})
+	return timeindex.FromProto(res.GetTimes()), r.wrapError(ctx, err)
 }
 
 // ReadRaw returns up to n unverified bytes at pos of a sealed replica, and its total size.

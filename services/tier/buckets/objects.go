@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/timeindex"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/coldread"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -89,6 +90,9 @@ func (bs *Buckets) openWith(ctx context.Context, seg *metadata.Segment, gets int
 // HeaderOf reconstructs a segment's header from the metadata, as far as possible.
 func (bs *Buckets) HeaderOf(seg *metadata.Segment) segment.Header {
 	h := segment.Header{ID: seg.ID, Base: seg.Base, CreateTime: seg.CreateTime}
+	if seg.Object != nil {
+		h.IndexesTimes = segment.IndexesTimes(int64(seg.Object.Bytes - seg.Stored().DataBytes))
+	}
 	t, ok := bs.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok {
 		return h
@@ -193,6 +197,19 @@ func (bs *Buckets) findEvicted(id storage.RangeID, at storage.Offset) *metadata.
 		return nil
 	}
 	return seg
+}
+
+// ReadTimes returns the timestamp index of a sealed segment, from its object.
+func (bs *Buckets) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error) {
+	b, err := bs.ForSegment(ctx, seg)
+	if err != nil {
+		return nil, err
+	}
+	marks, err := b.Cold.ReadTimes(ctx, bs.Object(seg))
+	if err != nil {
+		bs.deps.OnReadError(ctx, seg, err)
+	}
+	return marks, err
 }
 
 // OffsetAt is the first offset of a sealed segment that was appended at or after a time, from its

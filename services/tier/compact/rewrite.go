@@ -206,10 +206,12 @@ func (p *pass) writeObject(
 ) (*metadata.Segment, error) {
 	first, last := from[0], from[len(from)-1]
 	key := tiering.Name{Segment: first.ID, Base: first.Base, Attempt: p.number}.Key(p.deps.Buckets.Cluster)
+	header := p.deps.Buckets.HeaderOf(first)
+	header.IndexesTimes = p.topics.CachedState().Level >= metadata.LevelTimeIndex
 	var tally *segment.Tally
 	options := objectstore.PutOptions{IfAbsent: true, StorageClass: p.plan.policy.StorageClass}
 	size, err := objectstore.Stream(ctx, b, key, options, func(out io.Writer) error {
-		writer, err := compaction.NewWriter(out, p.deps.Buckets.HeaderOf(first), w.rules)
+		writer, err := compaction.NewWriter(out, header, w.rules)
 		reads := objectstore.NewPipeline(ctx)
 		defer reads.Stop()
 		for i := 0; err == nil && i < len(from); i++ {

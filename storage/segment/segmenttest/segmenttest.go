@@ -69,6 +69,7 @@ func FromBatches(
 ) Sealed {
 	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", Base: base, CreateTime: 1}
+	h.IndexesTimes = id.Seq%2 == 1 // so that tests meet both format versions
 	file, err := h.Encode()
 	if err != nil {
 		t.Fatal(err)

@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -47,6 +48,7 @@ type options struct {
 	acceptUndecoded           bool
 	follow, decode            bool
 	interval                  time.Duration
+	byTimestamp               bool
 	parseFilter               func(now time.Time) (client.Filter, error)
 }
 
@@ -77,6 +79,7 @@ func New(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
 	fl.BoolVar(&o.decode, "decode", false, "write a column for each field of the values' schemas")
 	fl.BoolVar(&o.acceptUndecoded, "accept-undecoded", false,
 		"with --decode, export bytes if a schema is not registered or needs a grant")
+	fl.BoolVar(&o.byTimestamp, "by-timestamp", false, "use the records' own timestamps for the directories and --from")
 	o.parseFilter = flags.Filter(cmd)
 	return cmd
 }
@@ -88,6 +91,8 @@ func (o *options) parse(now time.Time) (cfg client.ConsumeConfig, err error) {
 		return cfg, exit.Usage("malachi export: --to is required: pass a directory or a bucket URL")
 	case o.follow && o.until != "":
 		return cfg, exit.Usage("--follow and --until are mutually exclusive")
+	case o.byTimestamp && o.until != "":
+		return cfg, exit.Usage("--until takes an append time: with --by-timestamp, use --time-until")
 	}
 	cfg.ExitAtEnd = !o.follow
 	if o.from == "latest" {
@@ -154,6 +159,11 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	if err := s.Check(ctx, topic, session.CallTimeout); err != nil {
 		return err
 	}
+	if at, notTime := values.Time(o.from, now); o.byTimestamp && notTime == nil {
+		if cfg.From, err = s.FindTimestamp(ctx, topic, at); err != nil {
+			return o.explainError(s, err)
+		}
+	}
 	bucket, err := openDestination(ctx, o.buckets, o.to)
 	if err != nil {
 		return err
@@ -179,13 +189,14 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 		decoder.ResolveFilter(ctx, s, topic, &cfg.Filter)
 		e.typed = newTable(decoder, say)
 	}
+	e.log.spec.ByTimestamp = o.byTimestamp
 	resumed, err := e.open(ctx, cfg.From)
 	if err != nil {
 		return o.explainError(s, err)
 	}
-	if !resumed {
+	if !resumed && !o.byTimestamp {
 		flags.ReportAppendTime(std.Err, "--from", o.from, now)
-	} else if cmd.Flags().Changed("from") {
+	} else if resumed && cmd.Flags().Changed("from") {
 		say("resuming the export in %s; --from applies only to a new export", o.to)
 	}
 	flags.ReportAppendTime(std.Err, "--until", o.until, now)

@@ -22,6 +22,8 @@ const (
 	sequenceVersion = 2
 	// typedVersion is that of an export with --decode, which older exporters must not continue.
 	typedVersion = 3
+	// timestampVersion is the same for --by-timestamp.
+	timestampVersion = 4
 
 	commitPrefix = "_malachi/commits/"
 	stagedPrefix = "_malachi/staged/"
@@ -52,10 +54,15 @@ type spec struct {
 	Format string `json:"format"`
 	Filter string `json:"filter"`
 	Decode bool   `json:"decode,omitempty"`
+	// ByTimestamp dates the files by the records' timestamps instead of their append times.
+	ByTimestamp bool `json:"by_timestamp,omitempty"`
 }
 
 // chooseVersion returns the version of a new export.
 func (s spec) chooseVersion() int {
+	if s.ByTimestamp {
+		return timestampVersion
+	}
 	if s.Decode {
 		return typedVersion
 	}
@@ -66,6 +73,9 @@ func (s spec) chooseVersion() int {
 func (s spec) formatArguments() string {
 	if s.Decode {
 		s.Format += " --decode"
+	}
+	if s.ByTimestamp {
+		s.Format += " --by-timestamp"
 	}
 	return strings.TrimSpace(s.Topic + " --format " + s.Format + " " + s.Filter)
 }
@@ -187,7 +197,7 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 		err = storage.ErrCorrupt
 	}
 	switch {
-	case c.Version > typedVersion:
+	case c.Version > timestampVersion:
 		return fmt.Errorf("%s has version %d: upgrade malachi to continue this export: %w",
 			key, c.Version, storage.ErrNewerFormat)
 	case err != nil || c.Version < 1 || c.Number != number || c.Cursor == "":

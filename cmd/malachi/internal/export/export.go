@@ -158,6 +158,9 @@ func (e *exporter) addRecord(record *client.Record) {
 	r.Sequence = (e.log.last.Number+1)*sequencesPerCommit + int64(e.records)
 	e.records++
 	date := r.AppendTime.Format(time.DateOnly)
+	if e.log.spec.ByTimestamp {
+		date = r.Time.Format(time.DateOnly)
+	}
 	if e.typed != nil {
 		r, size = e.typed.convert(record, &r, e.log.spec.Format)
 	}

@@ -197,7 +197,7 @@ func TestUnsafeDestinationsAreRefused(t *testing.T) {
 	}{
 		{commitKey(1), `{"version":1,"topic":"t",` + rest, nil},
 		{commitKey(1), `{"version":1,"topic":"other",` + rest, storage.ErrConflict},
-		{commitKey(1), `{"version":4,"topic":"t",` + rest, storage.ErrNewerFormat},
+		{commitKey(1), `{"version":99,"topic":"t",` + rest, storage.ErrNewerFormat},
 		{commitKey(2), `{"version":1,"topic":"t",` + rest, storage.ErrCorrupt},
 		{commitKey(1), `{"version":1,`, storage.ErrCorrupt},
 		{"date=2026-01-31/000000000002.jsonl", "{}", storage.ErrConflict},

@@ -231,9 +231,11 @@ func completeGroup(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 
 func newGroupReset(std terminal.Streams) *cobra.Command {
 	var (
-		to    string
-		skip  int32
-		reset client.GroupReset
+		to          string
+		skip        int32
+		byTimestamp bool
+		timestamp   time.Time
+		reset       client.GroupReset
 	)
 	cmd := &cobra.Command{Use: "reset TOPIC GROUP", Short: "Reset a consumer group's position",
 		Long: `Reset a consumer group's position. Creates the group if it does not exist.
@@ -253,6 +255,7 @@ grant to read that record.`,
 	fl := cmd.Flags()
 	fl.StringVar(&to, "to", "",
 		"new `POSITION`: earliest, latest, a cursor, PARTITION@OFFSET, or an append time such as 2026-01-31 or -15m")
+	fl.BoolVar(&byTimestamp, "by-timestamp", false, "compare --to with the records' own timestamps, as Kafka does")
 	fl.Var(flags.Count(&skip, 0), "skip", "skip one record of this Kafka `PARTITION`")
 	fl.BoolVar(&reset.Force, "force", false, "reset the group even if it has members")
 	fl.BoolVar(&reset.DryRun, "dry-run", false, "show the result without changing the group")
@@ -262,6 +265,10 @@ grant to read that record.`,
 		switch {
 		case skips && fl.Changed("to"):
 			return exit.Usage("--to and --skip are mutually exclusive")
+		case byTimestamp:
+			if timestamp, err = parseTime(to, now); err != nil {
+				return exit.Usage("--by-timestamp needs a time in --to: %w", err)
+			}
 		case skips:
 		case to == "":
 			return exit.Usage("malachi group reset: --to is required, such as --to earliest")
@@ -276,6 +283,11 @@ grant to read that record.`,
 			return err
 		}
 		defer s.Quit()
+		if byTimestamp {
+			if reset.To, err = s.FindTimestamp(ctx, args[0], timestamp); err != nil {
+				return exit.Failed(ctx, s.Server, "reset group", err)
+			}
+		}
 		var skipped client.Record
 		if skips { // the reset names an offset, so its retries skip nothing more
 			if skipped, err = readUncommitted(ctx, s, std, args[0], args[1], skip); err != nil {

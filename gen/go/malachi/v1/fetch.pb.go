@@ -1137,7 +1137,10 @@ type GetCursorRequest struct {
 	Delivered []*Delivered `protobuf:"bytes,4,rep,name=delivered,proto3" json:"delivered,omitempty"`
 	// Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort
 	// when the metadata has no quorum: the cursor may belong to a topic that has been deleted since.
-	AllowStale    bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// Instead of `start` and `cursor`: in each range, the first record whose own timestamp is not
+	// before this one, or else the end. A retry after UNAVAILABLE continues the search.
+	Timestamp     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1207,6 +1210,13 @@ func (x *GetCursorRequest) GetAllowStale() bool {
 	return false
 }
 
+func (x *GetCursorRequest) GetTimestamp() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Timestamp
+	}
+	return nil
+}
+
 // Progress within a partly consumed page.
 type Delivered struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1266,7 +1276,9 @@ type GetCursorResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Cursor string                 `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Base URLs of the brokers, as in GetRoutesResponse.
-	Servers       []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
+	Servers []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
+	// The request had `timestamp`. Check this, because brokers before 0.6.0 ignore that field.
+	ByTimestamp   bool `protobuf:"varint,3,opt,name=by_timestamp,json=byTimestamp,proto3" json:"by_timestamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1313,6 +1325,13 @@ func (x *GetCursorResponse) GetServers() []string {
 		return x.Servers
 	}
 	return nil
+}
+
+func (x *GetCursorResponse) GetByTimestamp() bool {
+	if x != nil {
+		return x.ByTimestamp
+	}
+	return false
 }
 
 type ReadLastRequest struct {
@@ -1640,20 +1659,22 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x06decode\x18\v \x01(\bR\x06decode\"`\n" +
 	"\x11SubscribeResponse\x12-\n" +
 	"\x04page\x18\x01 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n" +
-	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\xc7\x01\n" +
+	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\x81\x02\n" +
 	"\x10GetCursorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n" +
 	"\x05start\x18\x02 \x01(\v2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n" +
 	"\tdelivered\x18\x04 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n" +
 	"\vallow_stale\x18\x05 \x01(\bR\n" +
-	"allowStale\"O\n" +
+	"allowStale\x128\n" +
+	"\ttimestamp\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimestamp\"O\n" +
 	"\tDelivered\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x04R\x06offset\"E\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\"h\n" +
 	"\x11GetCursorResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n" +
-	"\aservers\x18\x02 \x03(\tR\aservers\"\xf3\x01\n" +
+	"\aservers\x18\x02 \x03(\tR\aservers\x12!\n" +
+	"\fby_timestamp\x18\x03 \x01(\bR\vbyTimestamp\"\xf3\x01\n" +
 	"\x0fReadLastRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n" +
@@ -1747,26 +1768,27 @@ var file_malachi_v1_fetch_proto_depIdxs = []int32{
 	3,  // 27: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
 	0,  // 28: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
 	12, // 29: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	21, // 30: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	19, // 31: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 32: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
-	7,  // 33: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	20, // 34: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	16, // 35: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
-	4,  // 36: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
-	2,  // 37: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	9,  // 38: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	11, // 39: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	14, // 40: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	3,  // 41: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	10, // 42: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	13, // 43: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	15, // 44: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	41, // [41:45] is the sub-list for method output_type
-	37, // [37:41] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	16, // 30: malachi.v1.GetCursorRequest.timestamp:type_name -> google.protobuf.Timestamp
+	21, // 31: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	19, // 32: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 33: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
+	7,  // 34: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	20, // 35: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	16, // 36: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
+	4,  // 37: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
+	2,  // 38: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	9,  // 39: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	11, // 40: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	14, // 41: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	3,  // 42: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	10, // 43: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	13, // 44: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	15, // 45: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	42, // [42:46] is the sub-list for method output_type
+	38, // [38:42] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // FetchAll reads a topic from its start, and describes each batch and gap.
@@ -102,4 +103,8 @@ func (w *World) MadeBatches(id storage.SegmentID) (out []reader.Batch) {
 
 func (r bucketReader) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
 	return r.Service.Buckets.OffsetAt(ctx, seg, at)
+}
+
+func (r bucketReader) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error) {
+	return r.Service.Buckets.ReadTimes(ctx, seg)
 }

@@ -526,6 +526,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_StorePositions
 	//	*MetadataCommand_EditSchemas
 	//	*MetadataCommand_TrimRange
+	//	*MetadataCommand_AddTimeMarks
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -899,6 +900,15 @@ func (x *MetadataCommand) GetTrimRange() *TrimRange {
 	return nil
 }
 
+func (x *MetadataCommand) GetAddTimeMarks() *AddTimeMarks {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_AddTimeMarks); ok {
+			return x.AddTimeMarks
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1052,6 +1062,10 @@ type MetadataCommand_TrimRange struct {
 	TrimRange *TrimRange `protobuf:"bytes,40,opt,name=trim_range,json=trimRange,proto3,oneof"`
 }
 
+type MetadataCommand_AddTimeMarks struct {
+	AddTimeMarks *AddTimeMarks `protobuf:"bytes,41,opt,name=add_time_marks,json=addTimeMarks,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1124,6 +1138,131 @@ func (*MetadataCommand_EditSchemas) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_TrimRange) isMetadataCommand_Body() {}
 
+func (*MetadataCommand_AddTimeMarks) isMetadataCommand_Body() {}
+
+// Extends a range's timestamp index. Level 21.
+type AddTimeMarks struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	Range     *RangeKey              `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	// The offset at which the first mark begins.
+	From          uint64      `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
+	Marks         []*TimeMark `protobuf:"bytes,4,rep,name=marks,proto3" json:"marks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddTimeMarks) Reset() {
+	*x = AddTimeMarks{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddTimeMarks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddTimeMarks) ProtoMessage() {}
+
+func (x *AddTimeMarks) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddTimeMarks.ProtoReflect.Descriptor instead.
+func (*AddTimeMarks) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *AddTimeMarks) GetTopicName() string {
+	if x != nil {
+		return x.TopicName
+	}
+	return ""
+}
+
+func (x *AddTimeMarks) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *AddTimeMarks) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *AddTimeMarks) GetMarks() []*TimeMark {
+	if x != nil {
+		return x.Marks
+	}
+	return nil
+}
+
+// The Go package storage/timeindex describes the fields.
+type TimeMark struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	End           uint64                 `protobuf:"varint,1,opt,name=end,proto3" json:"end,omitempty"`
+	MaxTime       int64                  `protobuf:"fixed64,2,opt,name=max_time,json=maxTime,proto3" json:"max_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TimeMark) Reset() {
+	*x = TimeMark{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TimeMark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TimeMark) ProtoMessage() {}
+
+func (x *TimeMark) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TimeMark.ProtoReflect.Descriptor instead.
+func (*TimeMark) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *TimeMark) GetEnd() uint64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+func (x *TimeMark) GetMaxTime() int64 {
+	if x != nil {
+		return x.MaxTime
+	}
+	return 0
+}
+
 // Hides the records of a range before an offset, which can be within any segment. Level 21.
 type TrimRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1136,7 +1275,7 @@ type TrimRange struct {
 
 func (x *TrimRange) Reset() {
 	*x = TrimRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1148,7 +1287,7 @@ func (x *TrimRange) String() string {
 func (*TrimRange) ProtoMessage() {}
 
 func (x *TrimRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1161,7 +1300,7 @@ func (x *TrimRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimRange.ProtoReflect.Descriptor instead.
 func (*TrimRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TrimRange) GetTopicName() string {
@@ -1197,7 +1336,7 @@ type SetKeyRuns struct {
 
 func (x *SetKeyRuns) Reset() {
 	*x = SetKeyRuns{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1348,7 @@ func (x *SetKeyRuns) String() string {
 func (*SetKeyRuns) ProtoMessage() {}
 
 func (x *SetKeyRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1361,7 @@ func (x *SetKeyRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeyRuns.ProtoReflect.Descriptor instead.
 func (*SetKeyRuns) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SetKeyRuns) GetTopicName() string {
@@ -1256,7 +1395,7 @@ type KeyRuns struct {
 
 func (x *KeyRuns) Reset() {
 	*x = KeyRuns{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1407,7 @@ func (x *KeyRuns) String() string {
 func (*KeyRuns) ProtoMessage() {}
 
 func (x *KeyRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1420,7 @@ func (x *KeyRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRuns.ProtoReflect.Descriptor instead.
 func (*KeyRuns) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyRuns) GetVersion() uint64 {
@@ -1315,7 +1454,7 @@ type KeyRun struct {
 
 func (x *KeyRun) Reset() {
 	*x = KeyRun{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1466,7 @@ func (x *KeyRun) String() string {
 func (*KeyRun) ProtoMessage() {}
 
 func (x *KeyRun) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1479,7 @@ func (x *KeyRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRun.ProtoReflect.Descriptor instead.
 func (*KeyRun) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyRun) GetFrom() uint64 {
@@ -1409,7 +1548,7 @@ type ChangeGroups struct {
 
 func (x *ChangeGroups) Reset() {
 	*x = ChangeGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1560,7 @@ func (x *ChangeGroups) String() string {
 func (*ChangeGroups) ProtoMessage() {}
 
 func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1573,7 @@ func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeGroups.ProtoReflect.Descriptor instead.
 func (*ChangeGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ChangeGroups) GetChanges() []*GroupChange {
@@ -1471,7 +1610,7 @@ type GroupChange struct {
 
 func (x *GroupChange) Reset() {
 	*x = GroupChange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1483,7 +1622,7 @@ func (x *GroupChange) String() string {
 func (*GroupChange) ProtoMessage() {}
 
 func (x *GroupChange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1496,7 +1635,7 @@ func (x *GroupChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupChange.ProtoReflect.Descriptor instead.
 func (*GroupChange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GroupChange) GetTopicName() string {
@@ -1624,7 +1763,7 @@ type WorkedPosition struct {
 
 func (x *WorkedPosition) Reset() {
 	*x = WorkedPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1775,7 @@ func (x *WorkedPosition) String() string {
 func (*WorkedPosition) ProtoMessage() {}
 
 func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1788,7 @@ func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkedPosition.ProtoReflect.Descriptor instead.
 func (*WorkedPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WorkedPosition) GetAt() *CursorPosition {
@@ -1698,7 +1837,7 @@ type GroupRecord struct {
 
 func (x *GroupRecord) Reset() {
 	*x = GroupRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1710,7 +1849,7 @@ func (x *GroupRecord) String() string {
 func (*GroupRecord) ProtoMessage() {}
 
 func (x *GroupRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1723,7 +1862,7 @@ func (x *GroupRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupRecord.ProtoReflect.Descriptor instead.
 func (*GroupRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupRecord) GetTopicUid() []byte {
@@ -1822,7 +1961,7 @@ type ExpireGroups struct {
 
 func (x *ExpireGroups) Reset() {
 	*x = ExpireGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +1973,7 @@ func (x *ExpireGroups) String() string {
 func (*ExpireGroups) ProtoMessage() {}
 
 func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +1986,7 @@ func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireGroups.ProtoReflect.Descriptor instead.
 func (*ExpireGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExpireGroups) GetTopicName() string {
@@ -1904,7 +2043,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1916,7 +2055,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1929,7 +2068,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupMember) GetId() []byte {
@@ -1979,7 +2118,7 @@ type GroupPosition struct {
 
 func (x *GroupPosition) Reset() {
 	*x = GroupPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1991,7 +2130,7 @@ func (x *GroupPosition) String() string {
 func (*GroupPosition) ProtoMessage() {}
 
 func (x *GroupPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2004,7 +2143,7 @@ func (x *GroupPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPosition.ProtoReflect.Descriptor instead.
 func (*GroupPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GroupPosition) GetAt() *CursorPosition {
@@ -2065,7 +2204,7 @@ type AdoptLevel struct {
 
 func (x *AdoptLevel) Reset() {
 	*x = AdoptLevel{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2216,7 @@ func (x *AdoptLevel) String() string {
 func (*AdoptLevel) ProtoMessage() {}
 
 func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2229,7 @@ func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptLevel.ProtoReflect.Descriptor instead.
 func (*AdoptLevel) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
 }
 
 // The first command of a shard. It assigns the shard's arcs of the hash ring.
@@ -2106,7 +2245,7 @@ type InitVnode struct {
 
 func (x *InitVnode) Reset() {
 	*x = InitVnode{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2257,7 @@ func (x *InitVnode) String() string {
 func (*InitVnode) ProtoMessage() {}
 
 func (x *InitVnode) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2270,7 @@ func (x *InitVnode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitVnode.ProtoReflect.Descriptor instead.
 func (*InitVnode) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InitVnode) GetVnode() uint32 {
@@ -2173,7 +2312,7 @@ type HashArc struct {
 
 func (x *HashArc) Reset() {
 	*x = HashArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2324,7 @@ func (x *HashArc) String() string {
 func (*HashArc) ProtoMessage() {}
 
 func (x *HashArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2337,7 @@ func (x *HashArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashArc.ProtoReflect.Descriptor instead.
 func (*HashArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HashArc) GetFirst() uint64 {
@@ -2242,7 +2381,7 @@ type CreateTopic struct {
 
 func (x *CreateTopic) Reset() {
 	*x = CreateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2254,7 +2393,7 @@ func (x *CreateTopic) String() string {
 func (*CreateTopic) ProtoMessage() {}
 
 func (x *CreateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2267,7 +2406,7 @@ func (x *CreateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopic.ProtoReflect.Descriptor instead.
 func (*CreateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateTopic) GetNonce() []byte {
@@ -2371,7 +2510,7 @@ type Label struct {
 
 func (x *Label) Reset() {
 	*x = Label{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2522,7 @@ func (x *Label) String() string {
 func (*Label) ProtoMessage() {}
 
 func (x *Label) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2535,7 @@ func (x *Label) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Label.ProtoReflect.Descriptor instead.
 func (*Label) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Label) GetKey() string {
@@ -2438,7 +2577,7 @@ type UpdateTopic struct {
 
 func (x *UpdateTopic) Reset() {
 	*x = UpdateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2450,7 +2589,7 @@ func (x *UpdateTopic) String() string {
 func (*UpdateTopic) ProtoMessage() {}
 
 func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2463,7 +2602,7 @@ func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopic.ProtoReflect.Descriptor instead.
 func (*UpdateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateTopic) GetName() string {
@@ -2565,7 +2704,7 @@ type DeleteTopic struct {
 
 func (x *DeleteTopic) Reset() {
 	*x = DeleteTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2577,7 +2716,7 @@ func (x *DeleteTopic) String() string {
 func (*DeleteTopic) ProtoMessage() {}
 
 func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2590,7 +2729,7 @@ func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopic.ProtoReflect.Descriptor instead.
 func (*DeleteTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DeleteTopic) GetName() string {
@@ -2638,7 +2777,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2650,7 +2789,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2663,7 +2802,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -2691,7 +2830,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2703,7 +2842,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2716,7 +2855,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -2750,7 +2889,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2762,7 +2901,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2775,7 +2914,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -2813,7 +2952,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2825,7 +2964,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2838,7 +2977,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -2953,7 +3092,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2965,7 +3104,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2978,7 +3117,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3107,7 +3246,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3119,7 +3258,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3132,7 +3271,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3208,7 +3347,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3220,7 +3359,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3233,7 +3372,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -3321,7 +3460,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3472,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3485,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -3436,7 +3575,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3448,7 +3587,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3461,7 +3600,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -3521,7 +3660,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3533,7 +3672,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3546,7 +3685,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -3626,7 +3765,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3638,7 +3777,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3651,7 +3790,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -3697,7 +3836,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3709,7 +3848,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3722,7 +3861,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -3775,7 +3914,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3926,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3939,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -3857,7 +3996,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3869,7 +4008,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3882,7 +4021,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -3948,7 +4087,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3960,7 +4099,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3973,7 +4112,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -4019,7 +4158,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4031,7 +4170,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4044,7 +4183,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -4098,7 +4237,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4110,7 +4249,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4123,7 +4262,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -4181,7 +4320,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4193,7 +4332,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4206,7 +4345,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -4238,7 +4377,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4250,7 +4389,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4263,7 +4402,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -4314,7 +4453,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4326,7 +4465,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4339,7 +4478,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -4393,7 +4532,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4405,7 +4544,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4418,7 +4557,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -4494,7 +4633,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4506,7 +4645,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4519,7 +4658,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -4585,7 +4724,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4597,7 +4736,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4610,7 +4749,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -4837,7 +4976,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4849,7 +4988,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4862,7 +5001,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -4916,7 +5055,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4928,7 +5067,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4941,7 +5080,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -5023,7 +5162,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5035,7 +5174,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5048,7 +5187,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -5112,7 +5251,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5124,7 +5263,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5137,7 +5276,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -5219,7 +5358,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5231,7 +5370,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5244,7 +5383,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -5294,7 +5433,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5306,7 +5445,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5319,7 +5458,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -5375,14 +5514,16 @@ type RangeRecord struct {
 	// From level 14.
 	Partition *RangePartition `protobuf:"bytes,16,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The offset of the last TrimRange while it is above start, or 0; from level 21.
-	Trimmed       uint64 `protobuf:"varint,17,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	Trimmed uint64 `protobuf:"varint,17,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	// From level 21.
+	Times         []*TimeMark `protobuf:"bytes,18,rep,name=times,proto3" json:"times,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5394,7 +5535,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5407,7 +5548,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -5529,6 +5670,13 @@ func (x *RangeRecord) GetTrimmed() uint64 {
 	return 0
 }
 
+func (x *RangeRecord) GetTimes() []*TimeMark {
+	if x != nil {
+		return x.Times
+	}
+	return nil
+}
+
 // A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
 // open.
 type SegmentRecords struct {
@@ -5540,7 +5688,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5552,7 +5700,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5565,7 +5713,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -5585,7 +5733,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5597,7 +5745,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5610,7 +5758,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -5668,7 +5816,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5680,7 +5828,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5693,7 +5841,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -5864,7 +6012,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5876,7 +6024,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5889,7 +6037,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -5961,7 +6109,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5973,7 +6121,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5986,7 +6134,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -6085,7 +6233,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6097,7 +6245,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6110,7 +6258,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -6148,7 +6296,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6160,7 +6308,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6173,7 +6321,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -6214,7 +6362,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6226,7 +6374,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6239,7 +6387,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -6260,7 +6408,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6272,7 +6420,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6285,7 +6433,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -6316,7 +6464,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6328,7 +6476,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6341,7 +6489,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -6476,7 +6624,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6488,7 +6636,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6501,7 +6649,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -6529,7 +6677,7 @@ type ReplaceSegments struct {
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6541,7 +6689,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6554,7 +6702,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -6589,7 +6737,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6601,7 +6749,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6614,7 +6762,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -6650,7 +6798,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6662,7 +6810,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6675,7 +6823,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -6717,7 +6865,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6729,7 +6877,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6742,7 +6890,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -6781,7 +6929,7 @@ type TopicPartitions struct {
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6793,7 +6941,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6806,7 +6954,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -6855,7 +7003,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6867,7 +7015,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6880,7 +7028,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -6919,7 +7067,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6931,7 +7079,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6944,7 +7092,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -7000,7 +7148,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7012,7 +7160,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7025,7 +7173,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -7074,7 +7222,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xa6\x14\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xf1\x14\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7119,8 +7267,18 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0fstore_positions\x18& \x01(\v2#.malachi.internal.v1.StorePositionsH\x00R\x0estorePositions\x12D\n" +
 	"\fedit_schemas\x18' \x01(\v2\x1f.malachi.internal.v1.SchemaEditH\x00R\veditSchemas\x12?\n" +
 	"\n" +
-	"trim_range\x18( \x01(\v2\x1e.malachi.internal.v1.TrimRangeH\x00R\ttrimRangeB\x06\n" +
-	"\x04body\"w\n" +
+	"trim_range\x18( \x01(\v2\x1e.malachi.internal.v1.TrimRangeH\x00R\ttrimRange\x12I\n" +
+	"\x0eadd_time_marks\x18) \x01(\v2!.malachi.internal.v1.AddTimeMarksH\x00R\faddTimeMarksB\x06\n" +
+	"\x04body\"\xab\x01\n" +
+	"\fAddTimeMarks\x12\x1d\n" +
+	"\n" +
+	"topic_name\x18\x01 \x01(\tR\ttopicName\x123\n" +
+	"\x05range\x18\x02 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x12\n" +
+	"\x04from\x18\x03 \x01(\x04R\x04from\x123\n" +
+	"\x05marks\x18\x04 \x03(\v2\x1d.malachi.internal.v1.TimeMarkR\x05marks\"7\n" +
+	"\bTimeMark\x12\x10\n" +
+	"\x03end\x18\x01 \x01(\x04R\x03end\x12\x19\n" +
+	"\bmax_time\x18\x02 \x01(\x10R\amaxTime\"w\n" +
 	"\tTrimRange\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x123\n" +
@@ -7535,7 +7693,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x02 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x03 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x04R\x03end\"\xbb\x05\n" +
+	"\x03end\x18\x04 \x01(\x04R\x03end\"\xf0\x05\n" +
 	"\vRangeRecord\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -7558,7 +7716,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"compaction\x12=\n" +
 	"\aretired\x18\x0f \x03(\v2#.malachi.internal.v1.RetiredObjectsR\aretired\x12A\n" +
 	"\tpartition\x18\x10 \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\x12\x18\n" +
-	"\atrimmed\x18\x11 \x01(\x04R\atrimmed\"P\n" +
+	"\atrimmed\x18\x11 \x01(\x04R\atrimmed\x123\n" +
+	"\x05times\x18\x12 \x03(\v2\x1d.malachi.internal.v1.TimeMarkR\x05times\"P\n" +
 	"\x0eSegmentRecords\x12>\n" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
@@ -7788,7 +7947,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -7798,214 +7957,220 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(RangeState)(0),                // 5: malachi.internal.v1.RangeState
 	(TopicState)(0),                // 6: malachi.internal.v1.TopicState
 	(*MetadataCommand)(nil),        // 7: malachi.internal.v1.MetadataCommand
-	(*TrimRange)(nil),              // 8: malachi.internal.v1.TrimRange
-	(*SetKeyRuns)(nil),             // 9: malachi.internal.v1.SetKeyRuns
-	(*KeyRuns)(nil),                // 10: malachi.internal.v1.KeyRuns
-	(*KeyRun)(nil),                 // 11: malachi.internal.v1.KeyRun
-	(*ChangeGroups)(nil),           // 12: malachi.internal.v1.ChangeGroups
-	(*GroupChange)(nil),            // 13: malachi.internal.v1.GroupChange
-	(*WorkedPosition)(nil),         // 14: malachi.internal.v1.WorkedPosition
-	(*GroupRecord)(nil),            // 15: malachi.internal.v1.GroupRecord
-	(*ExpireGroups)(nil),           // 16: malachi.internal.v1.ExpireGroups
-	(*GroupMember)(nil),            // 17: malachi.internal.v1.GroupMember
-	(*GroupPosition)(nil),          // 18: malachi.internal.v1.GroupPosition
-	(*AdoptLevel)(nil),             // 19: malachi.internal.v1.AdoptLevel
-	(*InitVnode)(nil),              // 20: malachi.internal.v1.InitVnode
-	(*HashArc)(nil),                // 21: malachi.internal.v1.HashArc
-	(*CreateTopic)(nil),            // 22: malachi.internal.v1.CreateTopic
-	(*Label)(nil),                  // 23: malachi.internal.v1.Label
-	(*UpdateTopic)(nil),            // 24: malachi.internal.v1.UpdateTopic
-	(*DeleteTopic)(nil),            // 25: malachi.internal.v1.DeleteTopic
-	(*ForgetTopic)(nil),            // 26: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 27: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 28: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 29: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 30: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 31: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 32: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 33: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 34: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 35: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 36: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 37: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 38: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 39: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 40: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 41: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 42: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 43: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 44: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 45: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 46: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 47: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 48: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 49: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 50: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 51: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 52: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 53: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 54: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 55: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 56: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 57: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 58: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 59: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 60: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 61: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 62: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 63: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 64: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 65: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 66: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 67: malachi.internal.v1.ReplaceSegments
-	(*FinishPass)(nil),             // 68: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 69: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 70: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 71: malachi.internal.v1.TopicPartitions
-	(*RangePartition)(nil),         // 72: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 73: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 74: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 75: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 76: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 77: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 78: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 79: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 80: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 81: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 82: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 83: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 84: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 85: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 86: malachi.internal.v1.ErasureRecord
+	(*AddTimeMarks)(nil),           // 8: malachi.internal.v1.AddTimeMarks
+	(*TimeMark)(nil),               // 9: malachi.internal.v1.TimeMark
+	(*TrimRange)(nil),              // 10: malachi.internal.v1.TrimRange
+	(*SetKeyRuns)(nil),             // 11: malachi.internal.v1.SetKeyRuns
+	(*KeyRuns)(nil),                // 12: malachi.internal.v1.KeyRuns
+	(*KeyRun)(nil),                 // 13: malachi.internal.v1.KeyRun
+	(*ChangeGroups)(nil),           // 14: malachi.internal.v1.ChangeGroups
+	(*GroupChange)(nil),            // 15: malachi.internal.v1.GroupChange
+	(*WorkedPosition)(nil),         // 16: malachi.internal.v1.WorkedPosition
+	(*GroupRecord)(nil),            // 17: malachi.internal.v1.GroupRecord
+	(*ExpireGroups)(nil),           // 18: malachi.internal.v1.ExpireGroups
+	(*GroupMember)(nil),            // 19: malachi.internal.v1.GroupMember
+	(*GroupPosition)(nil),          // 20: malachi.internal.v1.GroupPosition
+	(*AdoptLevel)(nil),             // 21: malachi.internal.v1.AdoptLevel
+	(*InitVnode)(nil),              // 22: malachi.internal.v1.InitVnode
+	(*HashArc)(nil),                // 23: malachi.internal.v1.HashArc
+	(*CreateTopic)(nil),            // 24: malachi.internal.v1.CreateTopic
+	(*Label)(nil),                  // 25: malachi.internal.v1.Label
+	(*UpdateTopic)(nil),            // 26: malachi.internal.v1.UpdateTopic
+	(*DeleteTopic)(nil),            // 27: malachi.internal.v1.DeleteTopic
+	(*ForgetTopic)(nil),            // 28: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 29: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 30: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 31: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 32: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 33: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 34: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 35: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 36: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 37: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 38: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 39: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 40: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 41: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 42: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 43: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 44: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 45: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 46: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 47: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 48: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 49: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 50: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 51: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 52: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 53: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 54: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 55: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 56: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 57: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 58: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 59: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 60: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 61: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 62: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 63: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 64: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 65: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 66: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 67: malachi.internal.v1.Compact
+	(*BeginPass)(nil),              // 68: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 69: malachi.internal.v1.ReplaceSegments
+	(*FinishPass)(nil),             // 70: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 71: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 72: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 73: malachi.internal.v1.TopicPartitions
+	(*RangePartition)(nil),         // 74: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 75: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 76: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 77: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 78: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 79: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 80: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 81: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 82: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 83: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 84: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 85: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 86: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 87: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 88: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
-	20,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	61,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	62,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	63,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
-	22,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
-	24,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
-	25,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	26,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	29,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	30,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	32,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	33,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	34,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	35,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	36,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	37,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	38,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	40,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	43,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	44,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	45,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	39,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
-	19,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	31,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
-	12,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
-	16,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	41,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	42,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
-	9,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	65,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	75,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	76,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	77,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	78,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	79,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
-	8,   // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
-	27,  // 36: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 37: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	10,  // 38: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	11,  // 39: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	13,  // 40: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 41: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	80,  // 42: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	14,  // 43: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	81,  // 44: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	81,  // 45: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	80,  // 46: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	17,  // 47: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	18,  // 48: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	81,  // 49: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	80,  // 50: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	21,  // 51: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 52: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	73,  // 53: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	74,  // 54: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	23,  // 55: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	73,  // 56: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	74,  // 57: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	27,  // 58: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 59: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	28,  // 60: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 61: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	29,  // 62: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	27,  // 63: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	30,  // 64: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	28,  // 65: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 66: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	28,  // 67: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	53,  // 68: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	28,  // 69: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	28,  // 70: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	28,  // 71: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	28,  // 72: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 73: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 74: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 75: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	48,  // 76: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	27,  // 77: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	48,  // 78: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	58,  // 79: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	55,  // 80: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	27,  // 81: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	48,  // 82: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 83: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	48,  // 84: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	48,  // 85: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 86: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 87: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 88: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 89: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	52,  // 90: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	51,  // 91: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	49,  // 92: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	82,  // 93: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	50,  // 94: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	53,  // 95: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 96: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 97: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	54,  // 98: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	10,  // 99: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	83,  // 100: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	84,  // 101: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	72,  // 102: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	48,  // 103: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	23,  // 104: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 105: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	57,  // 106: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	85,  // 107: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	71,  // 108: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	73,  // 109: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	74,  // 110: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	21,  // 111: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	21,  // 112: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	86,  // 113: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	66,  // 114: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	67,  // 115: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	68,  // 116: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	70,  // 117: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	27,  // 118: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	48,  // 119: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	69,  // 120: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	27,  // 121: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	122, // [122:122] is the sub-list for method output_type
-	122, // [122:122] is the sub-list for method input_type
-	122, // [122:122] is the sub-list for extension type_name
-	122, // [122:122] is the sub-list for extension extendee
-	0,   // [0:122] is the sub-list for field type_name
+	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
+	63,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	64,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	65,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	24,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
+	26,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
+	27,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
+	28,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	31,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	32,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	34,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	35,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	36,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	37,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	38,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	39,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	40,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	42,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	45,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	46,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	47,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	41,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	21,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
+	33,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	14,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
+	18,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
+	43,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	44,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
+	67,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	77,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	78,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	79,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	80,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	81,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
+	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
+	29,  // 37: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 38: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	29,  // 39: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	29,  // 40: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 41: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 42: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 43: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 44: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	82,  // 45: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 46: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	83,  // 47: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	83,  // 48: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	82,  // 49: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 50: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 51: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	83,  // 52: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	82,  // 53: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 54: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	25,  // 55: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	75,  // 56: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	76,  // 57: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	25,  // 58: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	75,  // 59: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	76,  // 60: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	29,  // 61: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	29,  // 62: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	30,  // 63: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 64: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	31,  // 65: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	29,  // 66: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	32,  // 67: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	30,  // 68: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 69: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	30,  // 70: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	55,  // 71: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	30,  // 72: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	30,  // 73: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	30,  // 74: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	30,  // 75: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	29,  // 76: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	29,  // 77: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	29,  // 78: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	50,  // 79: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	29,  // 80: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	50,  // 81: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	60,  // 82: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	57,  // 83: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	29,  // 84: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	50,  // 85: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 86: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	50,  // 87: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	50,  // 88: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	49,  // 89: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 90: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 91: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 92: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	54,  // 93: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	53,  // 94: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	51,  // 95: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	84,  // 96: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	52,  // 97: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	55,  // 98: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	29,  // 99: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 100: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	56,  // 101: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 102: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	85,  // 103: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	86,  // 104: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	74,  // 105: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 106: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	50,  // 107: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	25,  // 108: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 109: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	59,  // 110: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	87,  // 111: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	73,  // 112: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	75,  // 113: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	76,  // 114: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	23,  // 115: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 116: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	88,  // 117: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	68,  // 118: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	69,  // 119: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	70,  // 120: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	72,  // 121: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	29,  // 122: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	50,  // 123: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	71,  // 124: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	29,  // 125: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	126, // [126:126] is the sub-list for method output_type
+	126, // [126:126] is the sub-list for method input_type
+	126, // [126:126] is the sub-list for extension type_name
+	126, // [126:126] is the sub-list for extension extendee
+	0,   // [0:126] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -8055,10 +8220,11 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_StorePositions)(nil),
 		(*MetadataCommand_EditSchemas)(nil),
 		(*MetadataCommand_TrimRange)(nil),
+		(*MetadataCommand_AddTimeMarks)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[17].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[24].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[58].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[19].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[26].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[60].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -8066,15 +8232,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[66].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[67].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[68].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[69].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   68,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

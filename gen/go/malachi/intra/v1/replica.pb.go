@@ -1820,9 +1820,11 @@ func (x *SegmentEnd) GetError() *PeerError {
 }
 
 type OffsetAtRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Segment       *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	Time          int64                  `protobuf:"fixed64,2,opt,name=time,proto3" json:"time,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	Time    int64                  `protobuf:"fixed64,2,opt,name=time,proto3" json:"time,omitempty"`
+	// Asks for the timestamp index instead. Versions before 0.6.0 respond without one.
+	WantTimes     bool `protobuf:"varint,3,opt,name=want_times,json=wantTimes,proto3" json:"want_times,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1871,9 +1873,17 @@ func (x *OffsetAtRequest) GetTime() int64 {
 	return 0
 }
 
+func (x *OffsetAtRequest) GetWantTimes() bool {
+	if x != nil {
+		return x.WantTimes
+	}
+	return false
+}
+
 type OffsetAtResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Offset        uint64                 `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
+	Times         []*TimeMark            `protobuf:"bytes,2,rep,name=times,proto3" json:"times,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1913,6 +1923,13 @@ func (x *OffsetAtResponse) GetOffset() uint64 {
 		return x.Offset
 	}
 	return 0
+}
+
+func (x *OffsetAtResponse) GetTimes() []*TimeMark {
+	if x != nil {
+		return x.Times
+	}
+	return nil
 }
 
 type CopyRequest struct {
@@ -2668,12 +2685,15 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"SegmentEnd\x12\x1c\n" +
 	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
 	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\x124\n" +
-	"\x05error\x18\x03 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\"`\n" +
+	"\x05error\x18\x03 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\"\x7f\n" +
 	"\x0fOffsetAtRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x12\n" +
-	"\x04time\x18\x02 \x01(\x10R\x04time\"*\n" +
+	"\x04time\x18\x02 \x01(\x10R\x04time\x12\x1d\n" +
+	"\n" +
+	"want_times\x18\x03 \x01(\bR\twantTimes\"_\n" +
 	"\x10OffsetAtResponse\x12\x16\n" +
-	"\x06offset\x18\x01 \x01(\x04R\x06offset\"H\n" +
+	"\x06offset\x18\x01 \x01(\x04R\x06offset\x123\n" +
+	"\x05times\x18\x02 \x03(\v2\x1d.malachi.internal.v1.TimeMarkR\x05times\"H\n" +
 	"\vCopyRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\"z\n" +
 	"\fCopyResponse\x12\x14\n" +
@@ -2822,6 +2842,7 @@ var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(*ClearFailedResponse)(nil), // 44: malachi.internal.v1.ClearFailedResponse
 	(*SegmentKey)(nil),          // 45: malachi.internal.v1.SegmentKey
 	(*RangeKey)(nil),            // 46: malachi.internal.v1.RangeKey
+	(*TimeMark)(nil),            // 47: malachi.internal.v1.TimeMark
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
@@ -2846,54 +2867,55 @@ var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	30, // 19: malachi.internal.v1.EndsResponse.ends:type_name -> malachi.internal.v1.SegmentEnd
 	1,  // 20: malachi.internal.v1.SegmentEnd.error:type_name -> malachi.internal.v1.PeerError
 	45, // 21: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 22: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 23: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 24: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 25: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 26: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 27: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	6,  // 28: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 29: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 30: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 31: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 32: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 33: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 34: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 35: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 36: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 37: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 38: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
-	31, // 39: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	33, // 40: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	35, // 41: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	39, // 42: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	37, // 43: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
-	41, // 44: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	43, // 45: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 46: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	8,  // 47: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 48: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 49: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 50: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 51: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 52: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 53: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 54: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 55: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 56: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 57: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
-	32, // 58: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	34, // 59: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	36, // 60: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	40, // 61: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	38, // 62: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
-	42, // 63: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	44, // 64: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	46, // [46:65] is the sub-list for method output_type
-	27, // [27:46] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	47, // 22: malachi.internal.v1.OffsetAtResponse.times:type_name -> malachi.internal.v1.TimeMark
+	45, // 23: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 24: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 25: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 26: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	45, // 27: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 28: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	6,  // 29: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 30: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 31: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 32: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 33: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 34: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 35: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 36: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 37: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 38: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 39: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
+	31, // 40: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	33, // 41: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	35, // 42: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	39, // 43: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	37, // 44: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	41, // 45: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	43, // 46: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 47: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	8,  // 48: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 49: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 50: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 51: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 52: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 53: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 54: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 55: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 56: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 57: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	29, // 58: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
+	32, // 59: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	34, // 60: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	36, // 61: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	40, // 62: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	38, // 63: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	42, // 64: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	44, // 65: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	47, // [47:66] is the sub-list for method output_type
+	28, // [28:47] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }

@@ -1,0 +1,52 @@
+package metadata
+
+import (
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/timeindex"
+)
+
+const (
+	// LevelTimeIndex is the feature level that introduced AddTimeMarks, and timestamps in footers.
+	LevelTimeIndex storage.Level = 21
+	// maxTimeMarks limits the marks of one range. It is frozen with the level.
+	maxTimeMarks = 4096
+)
+
+// AddTimeMarks extends Range.Times over sealed offsets. A retry of a successful command conflicts.
+type AddTimeMarks struct {
+	TopicName string
+	Range     storage.RangeID
+	From      storage.Offset // at which the first mark begins
+	Marks     timeindex.Marks
+}
+
+func (*AddTimeMarks) isCommand() {}
+
+// Of implements TierCommand.
+func (c *AddTimeMarks) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
+
+// FirstUnmarked returns the offset at which the next mark of Times must begin.
+func (r *Range) FirstUnmarked() storage.Offset { return max(r.Start, r.Times.End().Next()) }
+
+func (s *state) addTimeMarks(c *AddTimeMarks) Result {
+	t, r, res := s.findLiveRange(c.TopicName, c.Range.Topic, c.Range)
+	if t == nil {
+		return res
+	}
+	// After a hole, the first mark would stand for records that its proposer has not considered.
+	marks := c.Marks.From(r.FirstUnmarked())
+	if c.From > r.FirstUnmarked() || len(marks) == 0 {
+		res.Detail = "the marks do not continue the timestamp index"
+		return res
+	}
+	for i, m := range c.Marks {
+		if m.End > r.SealedEnd || (i > 0 && m.End <= c.Marks[i-1].End) {
+			return reject(OutcomeInvalid, "the marks are out of order, or past the sealed segments")
+		}
+	}
+	next := *r
+	next.Times = r.Times.Extend(marks, maxTimeMarks)
+	t = t.withRange(&next)
+	s.put(t)
+	return topicResult(t, false)
+}
