@@ -6,6 +6,7 @@ import { type ReactNode, useState } from "react";
 import { groups, slow } from "../api/client";
 import { formatCount, plural, visibleName } from "../lib/format";
 import { parsePosition } from "../records/position";
+import { findTimestamp } from "../records/read";
 import { ActionForm } from "../ui/Dialog";
 import { Checkbox, Choice, Facts, Known, TextField } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
@@ -28,16 +29,18 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
   const [target, setTarget] = useState<(typeof targets)[number]>("Earliest");
   const [time, setTime] = useState("");
   const [offset, setOffset] = useState("");
+  const [byTimestamp, setByTimestamp] = useState(false);
   const to = parseTarget(target, time, offset);
-  const request = { topic, group, to, dryRun: true, force: true };
   const preview = useQuery({
-    queryKey: ["reset", topic, group, target, time, offset],
+    queryKey: ["reset", topic, group, target, time, offset, byTimestamp],
     queryFn: to
       ? async ({ signal }) => {
+          const value = target === "A time" && byTimestamp && (await findTimestamp(topic, Date.parse(time), signal));
+          const position = value ? ({ case: "cursor", value } as const) : to;
           // Both lags are from the same moment. One that kept growing would misstate the effect.
           const [before, after] = await Promise.all([
             groups.describeGroup({ topic, group }, { signal, ...slow }),
-            groups.resetGroup(request, { signal, ...slow }),
+            groups.resetGroup({ topic, group, to: position, dryRun: true, force: true }, { signal, ...slow }),
           ]);
           return { lagBefore: before.lag, lag: after.lag, cursor: after.cursor };
         }
@@ -67,6 +70,13 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
       />
       {target === "A time" && (
         <TextField label="Time" type="datetime-local" step={1} value={time} onChange={(e) => setTime(e.target.value)} />
+      )}
+      {target === "A time" && (
+        <Checkbox
+          label="Use the records' own timestamps, as Kafka does"
+          checked={byTimestamp}
+          onChange={(e) => setByTimestamp(e.target.checked)}
+        />
       )}
       {target === "An offset" && (
         <TextField

@@ -21,18 +21,25 @@ import { formatZone, parseTime } from "./time";
 import { Toolbar } from "./Toolbar";
 import "./records.css";
 
+/** Returns which time of a record the list shows, and jumps to. */
+function useTimeField(): "time" | "appendTime" {
+  return useParam("by") === "timestamp" ? "time" : "appendTime";
+}
+
 function useUrlQuery(topic: string): Query {
   const [from, until] = [useParam("from"), useParam("until")];
   const [key, text, header] = [useParam("key"), useParam("q"), useParam("header")];
+  const byTimestamp = useTimeField() === "time";
   return useMemo(
     () => ({
       topic,
       forwards: from !== "",
       time: parseTime(from || until),
+      byTimestamp,
       position: parsePosition(from),
       search: compileSearch({ key, text, header }),
     }),
-    [topic, from, until, key, text, header],
+    [topic, from, until, key, text, header, byTimestamp],
   );
 }
 
@@ -111,6 +118,9 @@ export function Records({ topic }: { topic: string }): ReactNode {
           {live && !state.error && <Badge tone="good">live</Badge>} {plural(rows.length, "record")}, {order}
           {search && describeProgress(query, state)}
         </span>
+        <button onClick={() => setParams({ by: query.byTimestamp ? "" : "timestamp" })}>
+          Use {query.byTimestamp ? "append times" : "timestamps"}
+        </button>
         {canLoad &&
           (loading && search ? (
             <button disabled={!feed} onClick={() => feed?.stop()}>
@@ -185,6 +195,7 @@ function Losses({ state, isSearch }: { state: FeedState; isSearch: boolean }): R
 const rowHeight = 34;
 
 function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: () => void }): ReactNode {
+  const timeField = useTimeField();
   const scroller = useRef<HTMLDivElement>(null);
   const list = useVirtualizer({
     count: props.rows.length,
@@ -210,7 +221,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
       <div className="record head" aria-hidden>
         <span>
           <span className="detail">Time in </span>
-          {formatZone(props.rows[list.range?.startIndex ?? 0]?.appendTime ?? new Date())}
+          {formatZone(props.rows[list.range?.startIndex ?? 0]?.[timeField] ?? new Date())}
         </span>
         <span>Key</span>
         <span>Value</span>
@@ -237,7 +248,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
 }
 
 const RecordRow = memo(function RecordRow({ row, withPosition }: { row: Row; withPosition: boolean }): ReactNode {
-  const time = formatTime(row.appendTime, 23);
+  const time = formatTime(row[useTimeField()], 23);
   return (
     <button className="record" onClick={() => openRecord(row)}>
       <span className="muted">

@@ -5,7 +5,7 @@ import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client
 import { fetcher, patientClient } from "../api/client";
 import type { Search } from "./filter";
 import { hasEncodedKeys, requireMatchedKeys } from "./keys";
-import { convertRecord, getCursor, readBetween, sleep, type ShownRecord } from "./read";
+import { convertRecord, findTimestamp, getCursor, readBetween, sleep, type ShownRecord } from "./read";
 
 /** What the page keeps in memory. */
 export const maxRows = 5000;
@@ -26,6 +26,8 @@ export interface Query {
   forwards: boolean;
   /** The append time at which to start, instead of an end of the topic. */
   time: Date | undefined;
+  /** `time` refers to the records' own timestamps instead. */
+  byTimestamp?: boolean;
   /** The PARTITION@OFFSET at which to start instead. It needs `forwards`, and selects that partition. */
   position: string | undefined;
   search: Search | undefined;
@@ -155,8 +157,9 @@ export class Feed {
   }
 
   async *#readOlder(signal: AbortSignal): AsyncGenerator<Row[], void> {
-    const { topic, time } = this.#query;
-    if (time) this.#start ??= await getCursor(topic, time.getTime() + 1000, signal); // includes that second
+    const { topic, time, byTimestamp } = this.#query;
+    const seek = byTimestamp ? findTimestamp : getCursor;
+    if (time) this.#start ??= await seek(topic, time.getTime() + 1000, signal); // includes that second
     while (!this.state.complete) {
       const request = { topic, before: this.#start, count: this.#pageRecords, filter: this.#filter };
       const page = await fetcher.readLast({ ...request, encoding: Encoding.DATA, decode: true }, { signal });
@@ -169,7 +172,8 @@ export class Feed {
   }
 
   async *#readNewer(signal: AbortSignal): AsyncGenerator<Row[], void> {
-    const { topic, time, position } = this.#query;
+    const { topic, time, position, byTimestamp } = this.#query;
+    if (time && byTimestamp) this.#end ??= await findTimestamp(topic, time.getTime(), signal);
     this.#end ??= position ?? (await getCursor(topic, time?.getTime() ?? "earliest", signal));
     const end = await getCursor(topic, "latest", signal);
     const request = { topic, cursor: this.#end, end, maxRecords: this.#pageRecords, filter: this.#filter };
