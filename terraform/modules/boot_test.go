@@ -20,7 +20,7 @@ import (
 )
 
 // commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the
-// first time. The broker has failed if STATUS holds an exit code.
+// first time.
 const commands = `#!/bin/bash
 name=${0##*/}
 echo "$name $*" >>"$ROOT/log"
@@ -32,7 +32,6 @@ blkid) [ "$1" = --label ] && cat "$ROOT/labelled" 2>/dev/null ;;
 mkfs.ext4) echo "${!#}" >"$ROOT/labelled" ;;
 sleep) [ "$(awk '/^sleep/ {n++} END {print n}' "$ROOT/log")" -lt 10 ] ;; # ends endless retries
 mountpoint | getent) exit 1 ;;
-systemctl) case $1 in is-failed) [ -n "$STATUS" ] ;; show) echo "$STATUS" ;; esac ;;
 esac
 `
 
@@ -235,15 +234,13 @@ func checkRenewal(t *testing.T, bin string) {
 	i, _ := boot(t, bin)
 	_, refresh, _ := strings.Cut(i.read("etc/systemd/system/malachi-refresh.service"), "ExecStart=")
 	refresh, _, _ = strings.Cut(refresh, "\n")
-	for status, starts := range map[string]bool{"": false, "2": true, "3": true, "78": false} {
-		renewed := newSecret(t, "localhost")
-		i.putSecret(renewed)
-		log, err := i.run(refresh, "STATUS="+status)
-		check(t, err)
-		i.wantSecret(renewed)
-		if strings.Contains(log, "systemctl start") != starts {
-			t.Errorf("after exit code %q, want a start: %v:\n%s", status, starts, log)
-		}
+	renewed := newSecret(t, "localhost")
+	i.putSecret(renewed)
+	log, err := i.run(refresh)
+	check(t, err)
+	i.wantSecret(renewed)
+	if strings.Contains(log, "systemctl") {
+		t.Errorf("a refresh could start a broker that was stopped:\n%s", log)
 	}
 	if got := i.read("setup"); got != "once\n" {
 		t.Errorf("setup ran again: %q", got)

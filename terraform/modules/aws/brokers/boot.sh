@@ -36,16 +36,20 @@ ExecStart=/usr/local/sbin/malachi-disk
 RequiredBy=malachi.service
 END
 
-# A running broker reloads its certificates. One that refused them (exit code 2 or 3) gets another
-# try. One that was stopped while it ran, or decommissioned, stays stopped.
+# A broker that refused its certificates (exit code 2 or 3) is restarted until valid ones arrive.
+# That is left to systemd, so that `systemctl stop` ends the attempts.
+mkdir -p /etc/systemd/system/malachi.service.d
+cat >/etc/systemd/system/malachi.service.d/certificates.conf <<'END'
+[Service]
+RestartPreventExitStatus=
+RestartPreventExitStatus=78
+END
+
+# A running broker reloads its certificates.
 cat >/usr/local/sbin/malachi-refresh <<'END'
 #!/bin/bash
 set -euo pipefail
 bash -euo pipefail /etc/malachi/refresh.sh
-systemctl is-failed --quiet malachi.service || exit 0
-case $(systemctl show --value --property ExecMainStatus malachi.service) in
-2 | 3) systemctl start --no-block malachi.service ;;
-esac
 END
 chmod 755 /usr/local/sbin/malachi-refresh
 cat >/etc/systemd/system/malachi-refresh.service <<'END'
