@@ -33,10 +33,14 @@ func (u usage) checkChange() {
 	u.f.awaitSettled()
 }
 
-// decommission removes running brokers concurrently, which must then exit without an error.
+// decommission removes running brokers concurrently, which must then exit without an error. The
+// second one is drained first.
 func (f *fixture) decommission(brokers ...*world.Broker) {
 	f.t.Helper()
-	for _, b := range brokers {
+	for i, b := range brokers {
+		if i == 1 {
+			f.setState(idOf(b), "draining")
+		}
 		f.setState(idOf(b), "decommissioning")
 	}
 	f.until("the brokers have exited", func() bool { return !slices.ContainsFunc(brokers, (*world.Broker).IsRunning) })

@@ -249,9 +249,7 @@ func newBroker(std terminal.Streams) *cobra.Command {
 activated. "malachi broker list" shows the progress.`, "draining"),
 		newDecommission(std, state("decommission", "Permanently remove a broker from the cluster",
 			`Move all replicas off a broker, then permanently remove it from the cluster.
-"malachi broker list" shows the progress.
-
-If the broker is draining, run "malachi broker activate" first.`, "decommissioning")),
+"malachi broker list" shows the progress.`, "decommissioning")),
 		state("activate", "Cancel a drain or decommission", "End a drain, or cancel an unfinished decommission.",
 			"active"),
 		newClearFailed(std))

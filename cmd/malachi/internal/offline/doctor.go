@@ -57,11 +57,12 @@ deletes, checksums, clock and lifecycle rules. Run it with the brokers'
 credentials; no broker is needed. It writes and removes about 5 MiB.
 
 Exit code 8 means that a check failed. If lifecycle rules or versioning cannot
-be read, that is reported as a warning.`,
+be read, that is a warning, or a failure with --strict.`,
 		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n" +
 			"  malachi doctor bucket dir:/mnt/backup",
 		Args: flags.OneArg("bucket's URL"),
 	}
+	strict := cmd.Flags().Bool("strict", false, "treat warnings, such as a point that was not checked, as faults")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		target, err := bucketurl.Parse(args[0])
@@ -76,6 +77,11 @@ be read, that is reported as a warning.`,
 		found, err := examineBucket(cmd.Context(), args[0])
 		if err != nil {
 			return err
+		}
+		for i := range found {
+			if *strict && found[i].Level == doctor.Warning {
+				found[i].Level = doctor.Fault
+			}
 		}
 		if err := showFindings(std, out.Value, target.String(), found); err != nil {
 			return err
