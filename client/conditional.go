@@ -121,7 +121,7 @@ func encodeRecord(r *Record) *malachiv1.Record {
 	return m
 }
 
-// sendConditional numbers a request, and resends it unchanged until it has a final result.
+// sendConditional numbers a request, and resends it until it has a final result.
 func (c *Client) sendConditional(ctx context.Context, req *malachiv1.ProduceIfRequest) ([]string, error) {
 	p := c.conditional.take()
 	defer c.conditional.put(p)
@@ -131,6 +131,7 @@ func (c *Client) sendConditional(ctx context.Context, req *malachiv1.ProduceIfRe
 	var resp *malachiv1.ProduceIfResponse
 	unknown := false
 	attempt := func(ctx context.Context, s *server) (err error) {
+		req.Retry = unknown
 		if resp, err = s.conditional.ProduceIf(ctx, req); err != nil {
 			unknown = unknown || AsError("produce", err).OutcomeUnknown
 		}

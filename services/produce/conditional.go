@@ -4,10 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
-	"slices"
-	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -26,11 +25,6 @@ const (
 	levelConditions storage.Level = 11
 	// idMemory estimates an ID in the response, with its encoded form.
 	idMemory = 160
-	// maxLookupTime ends a lookup in time for a client with the default timeout to learn the cause.
-	maxLookupTime = 5 * time.Second
-	// minLookupBytes may be scanned even above the caller's rate. A retry restarts the lookup, so
-	// a caller with a low rate could otherwise never finish one.
-	minLookupBytes = 16 << 20
 )
 
 // plausibleID matches all record IDs, which are at least 11 bytes in URL-safe base64.
@@ -42,6 +36,7 @@ type conditional struct {
 	ticket *admission.Ticket
 	key    []byte
 	lastID string // empty for if_absent
+	retry  bool   // an earlier attempt may be stored
 
 	topic       *metadata.Topic // in which the key has one place
 	tombstoneID string          // of the key's last record, if a lookup has found a tombstone
@@ -65,7 +60,7 @@ func (s *Service) ProduceIf(ctx context.Context, req *v1.ProduceIfRequest) (*v1.
 	if err := ticket.Reserve(ctx, len(req.GetRecords())*idMemory); err != nil {
 		return nil, err
 	}
-	cond := &conditional{ticket: ticket, key: key, lastID: req.GetIfLastId()}
+	cond := &conditional{ticket: ticket, key: key, lastID: req.GetIfLastId(), retry: req.GetRetry()}
 	results, err := s.Append(ctx, ticket, req.GetTopic(), Request{
 		Records: protoRecords(req.GetRecords()), Producer: req.GetProducer(), Sequence: req.GetSequence(),
 		conditional: cond, CheckRange: cond.checkRange,
@@ -207,6 +202,7 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 	for {
 		res, err := c.s.deps.AppendIf(ctx, w.segment, req)
 		if err != nil {
+			cond.retry = cond.retry || errors.Is(err, storage.ErrOutcomeUnknown)
 			return nil, err
 		}
 		cond.scanned += int(res.GetCost())
@@ -215,9 +211,13 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 			cond.ids, err = listIDs(w.data, outcome.Appended, r.Slice)
 			return outcome.Appended, err
 		case *intrav1.AppendIfResponse_LastId:
-			if !w.header.Producer.IsZero() { // the range may have stored the request and forgotten its producer
+			if !w.header.Producer.IsZero() {
 				stored := &intrav1.ForwardAnswer{Duplicate: true}
-				if ids, err := listIDs(w.data, stored, r.Slice); err != nil || slices.Contains(ids, outcome.LastId) {
+				ids, err := listIDs(w.data, stored, r.Slice)
+				if err != nil {
+					return nil, err
+				}
+				if held, err := c.holdsAttempt(ctx, ids, outcome.LastId); held || err != nil {
 					cond.ids = ids
 					return stored, err
 				}
@@ -233,53 +233,6 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 			return nil, fmt.Errorf("the primary's response has no outcome: %w", storage.ErrOutcomeUnknown)
 		}
 	}
-}
-
-// readLastID returns the ID of the key's last committed record. It returns "" only after it has
-// searched all that the topic retains. It ignores gaps: ReadLast reports one only for a declared
-// loss or a trim, which are final, and fails on any other unreadable data.
-func (c *call) readLastID(ctx context.Context) (string, error) {
-	cond := c.conditional
-	cond.readHistory = true
-	req := &v1.ReadLastRequest{
-		Topic: c.name, Count: 1, MaxValueBytes: 1, Encoding: v1.Encoding_DATA,
-		Filter: &v1.Filter{Key: rpc.Payload(cond.key, v1.Encoding_DATA)},
-	}
-	for began := time.Now(); ; {
-		page, err := c.s.deps.ReadLast(ctx, req)
-		cond.ticket.ReleaseResponse()
-		cond.scanned += int(page.GetScannedBytes())
-		cond.ticket.Charge(cond.scanned)
-		_, debt := cond.ticket.Allowance()
-		switch {
-		case err != nil && ctx.Err() != nil && req.GetBefore() != "":
-			return "", newLookupError(c.name, "the call's deadline")
-		case err != nil:
-			return "", err
-		case len(page.GetRecords()) > 0:
-			last := page.GetRecords()[0]
-			if last.GetTombstone() {
-				cond.tombstoneID = last.GetId()
-			}
-			return last.GetId(), nil
-		case !page.GetHasOlder():
-			return "", nil
-		case debt > 0 && cond.scanned >= minLookupBytes:
-			limited := newLookupError(c.name, "the caller's write rate")
-			limited.Retry = debt
-			return "", limited
-		case time.Since(began) >= maxLookupTime:
-			return "", newLookupError(c.name, "its time limit")
-		}
-		req.Before = page.GetStartCursor()
-	}
-}
-
-// newLookupError does not wrap storage.ErrUnavailable, which would repeat the lookup in this call.
-func newLookupError(topic, limit string) *rpc.Error {
-	return rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": topic},
-		"the search for the key's last record reached %s, probably because the key index of topic %s "+
-			"is still being built: try again later", limit, topic)
 }
 
 func newRefusal(lastID string, tombstone bool) error {

@@ -152,6 +152,31 @@ func TestRetryOfAForgottenProducerIsNotRefusedByItsOwnRecord(t *testing.T) {
 	}
 }
 
+func TestRetryOfAForgottenProducerFindsItsRecordBehindNewerOnes(t *testing.T) {
+	inv.Covers(t, "INV-K2")
+	const named = "the-named-record"
+	req := newIfAbsent([]byte("k"))
+	req.Producer, req.Condition = "a-forgotten-producer", &v1.ProduceIfRequest_IfLastId{IfLastId: named}
+	send := func(newestFirst ...string) (*v1.ProduceIfResponse, error) {
+		var pages []*v1.ReadLastResponse
+		for _, id := range newestFirst {
+			pages = append(pages, &v1.ReadLastResponse{HasOlder: true, Records: []*v1.FetchedRecord{{Id: id}}})
+		}
+		return newConditionalService(t, staleCluster{11, true}, pages...).ProduceIf(t.Context(), req)
+	}
+	first, err := send(named)
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Retry = true
+	if res, err := send("newer", "newer", first.GetIds()[0]); !slices.Equal(res.GetIds(), first.GetIds()) {
+		t.Errorf("the retry of a stored request: %v, %v", res, err)
+	}
+	if _, err := send("newer", "newer", named); nameOutcome(err) != "CONDITION_FAILED" {
+		t.Errorf("the retry of a request that was lost: %v", err)
+	}
+}
+
 func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
 	k, ready := []byte("k"), staleCluster{11, true}
 	ifLast := func(id string) *v1.ProduceIfRequest {

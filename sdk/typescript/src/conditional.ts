@@ -80,7 +80,7 @@ export async function produceIf(
   }
 }
 
-/** Numbers a request, and resends it unchanged until it has a final result. */
+/** Numbers a request, and resends it until it has a final result. */
 async function send(
   connection: Connection,
   topic: string,
@@ -95,12 +95,11 @@ async function send(
   const request = withRecords(create(ProduceIfRequestSchema, { topic, ...stamp }), records);
   request.condition = lastId ? { case: "ifLastId", value: lastId } : { case: "ifAbsent", value: true };
   const began = Date.now(); // it also counts while the machine is suspended
-  let unknown = false;
-  const onUnknown = (): void => void (unknown = true);
+  const onUnknown = (): void => void (request.retry = true);
   const { message } = await connection
     .unary(ConditionalService.method.produceIf, request, { signal, onUnknown })
     .catch((error: unknown) => {
-      throw explain(error as MalachiError, unknown, Date.now() - began);
+      throw explain(error as MalachiError, request.retry, Date.now() - began);
     })
     .finally(() => idle.push(stamp));
   connection.reportWarning(message.warning);

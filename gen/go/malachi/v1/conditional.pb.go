@@ -40,7 +40,10 @@ type ProduceIfRequest struct {
 	//
 	//	*ProduceIfRequest_IfLastId
 	//	*ProduceIfRequest_IfAbsent
-	Condition     isProduceIfRequest_Condition `protobuf_oneof:"condition"`
+	Condition isProduceIfRequest_Condition `protobuf_oneof:"condition"`
+	// An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
+	// attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+	Retry         bool `protobuf:"varint,7,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -124,6 +127,13 @@ func (x *ProduceIfRequest) GetIfAbsent() bool {
 		if x, ok := x.Condition.(*ProduceIfRequest_IfAbsent); ok {
 			return x.IfAbsent
 		}
+	}
+	return false
+}
+
+func (x *ProduceIfRequest) GetRetry() bool {
+	if x != nil {
+		return x.Retry
 	}
 	return false
 }
@@ -232,7 +242,7 @@ var File_malachi_v1_conditional_proto protoreflect.FileDescriptor
 const file_malachi_v1_conditional_proto_rawDesc = "" +
 	"\n" +
 	"\x1cmalachi/v1/conditional.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xda\x01\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xf0\x01\n" +
 	"\x10ProduceIfRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +
 	"\arecords\x18\x02 \x03(\v2\x12.malachi.v1.RecordR\arecords\x12\x1a\n" +
@@ -240,7 +250,8 @@ const file_malachi_v1_conditional_proto_rawDesc = "" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x1e\n" +
 	"\n" +
 	"if_last_id\x18\x05 \x01(\tH\x00R\bifLastId\x12\x1d\n" +
-	"\tif_absent\x18\x06 \x01(\bH\x00R\bifAbsentB\v\n" +
+	"\tif_absent\x18\x06 \x01(\bH\x00R\bifAbsent\x12\x14\n" +
+	"\x05retry\x18\a \x01(\bR\x05retryB\v\n" +
 	"\tcondition\"\xb2\x01\n" +
 	"\x11ProduceIfResponse\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12;\n" +

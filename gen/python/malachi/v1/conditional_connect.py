@@ -57,15 +57,14 @@ class ConditionalService(Protocol):
 
         1. Set `producer`, and give every new request a higher `sequence`, whatever the outcome of the
            previous one.
-        2. After a retryable error or an unknown outcome, resend the request unchanged, to any broker.
+        2. After a retryable error or an unknown outcome, resend the request with `retry`, to any broker.
            If an earlier attempt was stored, the response has the same IDs and sets `duplicate`, even
-           if the key has changed since. CONDITION_FAILED means that no attempt was stored.
+           if the key has changed since. CONDITION_FAILED means that the topic holds no attempt.
         3. Use a producer for one request at a time, including its retries, and do not share it with
            Produce. A newer request can make a retry of an older one fail with STALE_SEQUENCE.
         4. For concurrent calls, keep a pool of producers: take an idle one or create one, and return
            it when the call ends. Do not create one per call. A range remembers its 16,384 most recent
-           producers, and may forget those that were idle for an hour. A retry from a forgotten producer
-           can fail with CONDITION_FAILED although an earlier attempt was stored, if the key has changed.
+           producers, and may forget those that were idle for an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -144,15 +143,14 @@ class ConditionalServiceClient(ConnectClient):
 
         1. Set `producer`, and give every new request a higher `sequence`, whatever the outcome of the
            previous one.
-        2. After a retryable error or an unknown outcome, resend the request unchanged, to any broker.
+        2. After a retryable error or an unknown outcome, resend the request with `retry`, to any broker.
            If an earlier attempt was stored, the response has the same IDs and sets `duplicate`, even
-           if the key has changed since. CONDITION_FAILED means that no attempt was stored.
+           if the key has changed since. CONDITION_FAILED means that the topic holds no attempt.
         3. Use a producer for one request at a time, including its retries, and do not share it with
            Produce. A newer request can make a retry of an older one fail with STALE_SEQUENCE.
         4. For concurrent calls, keep a pool of producers: take an idle one or create one, and return
            it when the call ends. Do not create one per call. A range remembers its 16,384 most recent
-           producers, and may forget those that were idle for an hour. A retry from a forgotten producer
-           can fail with CONDITION_FAILED although an earlier attempt was stored, if the key has changed.
+           producers, and may forget those that were idle for an hour.
         """
         return await self.execute_unary(
             request=request,
@@ -195,15 +193,14 @@ class ConditionalServiceSync(Protocol):
 
         1. Set `producer`, and give every new request a higher `sequence`, whatever the outcome of the
            previous one.
-        2. After a retryable error or an unknown outcome, resend the request unchanged, to any broker.
+        2. After a retryable error or an unknown outcome, resend the request with `retry`, to any broker.
            If an earlier attempt was stored, the response has the same IDs and sets `duplicate`, even
-           if the key has changed since. CONDITION_FAILED means that no attempt was stored.
+           if the key has changed since. CONDITION_FAILED means that the topic holds no attempt.
         3. Use a producer for one request at a time, including its retries, and do not share it with
            Produce. A newer request can make a retry of an older one fail with STALE_SEQUENCE.
         4. For concurrent calls, keep a pool of producers: take an idle one or create one, and return
            it when the call ends. Do not create one per call. A range remembers its 16,384 most recent
-           producers, and may forget those that were idle for an hour. A retry from a forgotten producer
-           can fail with CONDITION_FAILED although an earlier attempt was stored, if the key has changed.
+           producers, and may forget those that were idle for an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -280,15 +277,14 @@ class ConditionalServiceClientSync(ConnectClientSync):
 
         1. Set `producer`, and give every new request a higher `sequence`, whatever the outcome of the
            previous one.
-        2. After a retryable error or an unknown outcome, resend the request unchanged, to any broker.
+        2. After a retryable error or an unknown outcome, resend the request with `retry`, to any broker.
            If an earlier attempt was stored, the response has the same IDs and sets `duplicate`, even
-           if the key has changed since. CONDITION_FAILED means that no attempt was stored.
+           if the key has changed since. CONDITION_FAILED means that the topic holds no attempt.
         3. Use a producer for one request at a time, including its retries, and do not share it with
            Produce. A newer request can make a retry of an older one fail with STALE_SEQUENCE.
         4. For concurrent calls, keep a pool of producers: take an idle one or create one, and return
            it when the call ends. Do not create one per call. A range remembers its 16,384 most recent
-           producers, and may forget those that were idle for an hour. A retry from a forgotten producer
-           can fail with CONDITION_FAILED although an earlier attempt was stored, if the key has changed.
+           producers, and may forget those that were idle for an hour.
         """
         return self.execute_unary(
             request=request,

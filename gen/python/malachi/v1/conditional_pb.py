@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .common_pb import Record
 
 
-_ProduceIfRequestFields: TypeAlias = Literal["topic", "records", "producer", "sequence", "if_last_id", "if_absent"]
+_ProduceIfRequestFields: TypeAlias = Literal["topic", "records", "producer", "sequence", "if_last_id", "if_absent", "retry"]
 
 class ProduceIfRequest(Message[_ProduceIfRequestFields]):
     """
@@ -65,9 +65,16 @@ class ProduceIfRequest(Message[_ProduceIfRequestFields]):
             ```proto
             oneof condition
             ```
+        retry:
+            An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
+            attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+
+            ```proto
+            bool retry = 7;
+            ```
     """
 
-    __slots__ = ("topic", "records", "producer", "sequence", "condition")
+    __slots__ = ("topic", "records", "producer", "sequence", "retry", "condition")
 
     if TYPE_CHECKING:
 
@@ -79,6 +86,7 @@ class ProduceIfRequest(Message[_ProduceIfRequestFields]):
             producer: str = "",
             sequence: int = 0,
             condition: Oneof[Literal["if_last_id"], str] | Oneof[Literal["if_absent"], bool] | None = None,
+            retry: bool = False,
         ) -> None:
             pass
 
@@ -87,6 +95,7 @@ class ProduceIfRequest(Message[_ProduceIfRequestFields]):
         producer: str
         sequence: int
         condition: Oneof[Literal["if_last_id"], str] | Oneof[Literal["if_absent"], bool] | None
+        retry: bool
 
 _ProduceIfResponseFields: TypeAlias = Literal["ids", "append_time", "duplicate", "server", "warning"]
 
@@ -152,7 +161,7 @@ class ProduceIfResponse(Message[_ProduceIfResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x1cmalachi/v1/conditional.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xda\x01\n\x10ProduceIfRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x1a\n\x08producer\x18\x03 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x04 \x01(\x04R\x08sequence\x12\x1e\n\nif_last_id\x18\x05 \x01(\tH\x00R\x08ifLastId\x12\x1d\n\tif_absent\x18\x06 \x01(\x08H\x00R\x08ifAbsentB\x0b\n\tcondition"\xb2\x01\n\x11ProduceIfResponse\x12\x10\n\x03ids\x18\x01 \x03(\tR\x03ids\x12;\n\x0bappend_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x03 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x04 \x01(\tR\x06server\x12\x18\n\x07warning\x18\x05 \x01(\tR\x07warning2^\n\x12ConditionalService\x12H\n\tProduceIf\x12\x1c.malachi.v1.ProduceIfRequest\x1a\x1d.malachi.v1.ProduceIfResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x1cmalachi/v1/conditional.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xf0\x01\n\x10ProduceIfRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x1a\n\x08producer\x18\x03 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x04 \x01(\x04R\x08sequence\x12\x1e\n\nif_last_id\x18\x05 \x01(\tH\x00R\x08ifLastId\x12\x1d\n\tif_absent\x18\x06 \x01(\x08H\x00R\x08ifAbsent\x12\x14\n\x05retry\x18\x07 \x01(\x08R\x05retryB\x0b\n\tcondition"\xb2\x01\n\x11ProduceIfResponse\x12\x10\n\x03ids\x18\x01 \x03(\tR\x03ids\x12;\n\x0bappend_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x03 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x04 \x01(\tR\x06server\x12\x18\n\x07warning\x18\x05 \x01(\tR\x07warning2^\n\x12ConditionalService\x12H\n\tProduceIf\x12\x1c.malachi.v1.ProduceIfRequest\x1a\x1d.malachi.v1.ProduceIfResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

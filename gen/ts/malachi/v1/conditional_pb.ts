@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/conditional.proto.
  */
 export const file_malachi_v1_conditional: GenFile = /*@__PURE__*/
-  fileDesc("ChxtYWxhY2hpL3YxL2NvbmRpdGlvbmFsLnByb3RvEgptYWxhY2hpLnYxIqIBChBQcm9kdWNlSWZSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIQCghwcm9kdWNlchgDIAEoCRIQCghzZXF1ZW5jZRgEIAEoBBIUCgppZl9sYXN0X2lkGAUgASgJSAASEwoJaWZfYWJzZW50GAYgASgISABCCwoJY29uZGl0aW9uIoUBChFQcm9kdWNlSWZSZXNwb25zZRILCgNpZHMYASADKAkSLwoLYXBwZW5kX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgDIAEoCBIOCgZzZXJ2ZXIYBCABKAkSDwoHd2FybmluZxgFIAEoCTJeChJDb25kaXRpb25hbFNlcnZpY2USSAoJUHJvZHVjZUlmEhwubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXF1ZXN0Gh0ubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChxtYWxhY2hpL3YxL2NvbmRpdGlvbmFsLnByb3RvEgptYWxhY2hpLnYxIrEBChBQcm9kdWNlSWZSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIQCghwcm9kdWNlchgDIAEoCRIQCghzZXF1ZW5jZRgEIAEoBBIUCgppZl9sYXN0X2lkGAUgASgJSAASEwoJaWZfYWJzZW50GAYgASgISAASDQoFcmV0cnkYByABKAhCCwoJY29uZGl0aW9uIoUBChFQcm9kdWNlSWZSZXNwb25zZRILCgNpZHMYASADKAkSLwoLYXBwZW5kX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgDIAEoCBIOCgZzZXJ2ZXIYBCABKAkSDwoHd2FybmluZxgFIAEoCTJeChJDb25kaXRpb25hbFNlcnZpY2USSAoJUHJvZHVjZUlmEhwubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXF1ZXN0Gh0ubWFsYWNoaS52MS5Qcm9kdWNlSWZSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceIfRequest
@@ -72,6 +72,14 @@ export type ProduceIfRequest = Message<"malachi.v1.ProduceIfRequest"> & {
     value: boolean;
     case: "ifAbsent";
   } | { case: undefined; value?: undefined };
+
+  /**
+   * An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
+   * attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+   *
+   * @generated from field: bool retry = 7;
+   */
+  retry: boolean;
 };
 
 /**
@@ -156,15 +164,14 @@ export const ConditionalService: GenService<{
    *
    * 1. Set `producer`, and give every new request a higher `sequence`, whatever the outcome of the
    *    previous one.
-   * 2. After a retryable error or an unknown outcome, resend the request unchanged, to any broker.
+   * 2. After a retryable error or an unknown outcome, resend the request with `retry`, to any broker.
    *    If an earlier attempt was stored, the response has the same IDs and sets `duplicate`, even
-   *    if the key has changed since. CONDITION_FAILED means that no attempt was stored.
+   *    if the key has changed since. CONDITION_FAILED means that the topic holds no attempt.
    * 3. Use a producer for one request at a time, including its retries, and do not share it with
    *    Produce. A newer request can make a retry of an older one fail with STALE_SEQUENCE.
    * 4. For concurrent calls, keep a pool of producers: take an idle one or create one, and return
    *    it when the call ends. Do not create one per call. A range remembers its 16,384 most recent
-   *    producers, and may forget those that were idle for an hour. A retry from a forgotten producer
-   *    can fail with CONDITION_FAILED although an earlier attempt was stored, if the key has changed.
+   *    producers, and may forget those that were idle for an hour.
    *
    * @generated from rpc malachi.v1.ConditionalService.ProduceIf
    */

@@ -92,7 +92,7 @@ class ConditionalWriter:
                 end_span(failure)
 
     async def _send(self, request: ProduceIfRequest, cancel: Cancel | None) -> list[str]:
-        """Number a request, and resend it unchanged until it has a final result."""
+        """Number a request, and resend it until it has a final result."""
         check_fork()
         if self._connection.needs_discovery:
             await self._connection.call(GET_ROUTES, GetRoutesRequest(topic=request.topic), cancel=cancel)
@@ -102,16 +102,14 @@ class ConditionalWriter:
         except IndexError:
             request.producer, request.sequence = secrets.token_hex(16), 1
         began = time.time()  # it also counts while the machine is suspended
-        unknown = False
 
         def on_unknown() -> None:
-            nonlocal unknown
-            unknown = True
+            request.retry = True
 
         try:
             response = await self._connection.call(_PRODUCE_IF, request, cancel=cancel, on_unknown=on_unknown)
         except MalachiError as error:
-            raise _explain(error, unknown, time.time() - began) from error.__cause__
+            raise _explain(error, request.retry, time.time() - began) from error.__cause__
         finally:
             idle.append((request.producer, request.sequence + 1))
         self._connection.report_warning(response.warning)

@@ -97,7 +97,8 @@ class Connection:
         """Call until success, a permanent failure, or `retry_timeout`.
 
         A `retry_timeout` of 0 allows one attempt. With `at_most_once`, the call is not repeated
-        after an unknown outcome. `on_unknown` is called for each attempt that has one.
+        after an unknown outcome. `on_unknown` is called for each attempt that has one, and may
+        change the request.
         """
         check_fork()
         self.runtime.check_caller()
@@ -119,6 +120,8 @@ class Connection:
             except MalachiError as error:
                 if on_unknown and error.outcome_unknown:
                     on_unknown()
+                    body = _encode(info, request)
+                    headers.pop("content-encoding", None)
                 error.outcome_unknown &= at_most_once
                 delay = max(backoff(failures), error.retry_delay)
                 if not error.temporary or error.outcome_unknown or time.monotonic() + delay >= deadline:
