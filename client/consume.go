@@ -191,6 +191,18 @@ func (c *Consumer) Cursor() string {
 // redelivers the records already yielded from that page.
 func (c *Consumer) CursorAtPage() string { return c.cursor }
 
+// PortableCursor asks a broker for the position of Cursor in a form that the API and all SDKs accept.
+func (c *Consumer) PortableCursor(ctx context.Context) (string, error) {
+	other, err := c.client.Consume(c.topic, ConsumeConfig{From: Cursor(c.Cursor())})
+	if err != nil {
+		return "", err
+	}
+	if err := other.resolveStart(ctx, c.client.cfg.RequestTimeout); err != nil {
+		return "", err
+	}
+	return other.cursor, nil
+}
+
 // Records yields records, and waits for new ones until ctx ends. Keys, values and header values are
 // read-only. They remain valid, and keep their page in memory.
 //

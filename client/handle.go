@@ -53,8 +53,8 @@ type HandleConfig struct {
 // in the dead-letter topic and continues. If there is none, or
 // that write fails, it returns an error and leaves the record uncommitted.
 //
-// With a dead-letter topic and feature level 8, an attempt that ends the process
-// counts too, once the group has traced the crashes to the record.
+// With a dead-letter topic and feature level 8, an attempt that ends the process or exceeds
+// WorkTimeout counts too, once the group has traced the crashes to the record.
 func (m *Member) Handle(ctx context.Context, cfg HandleConfig, handler func(context.Context, Record) error) error {
 	cfg.MaxAttempts = cmp.Or(cfg.MaxAttempts, 3)
 	cfg.MinBackoff = cmp.Or(cfg.MinBackoff, min(100*time.Millisecond, cmp.Or(cfg.MaxBackoff, time.Hour)))
@@ -164,6 +164,9 @@ func (h *handling) tryRecord(
 	ctx context.Context, m *membership, r Record, attempts int, runWork func(func()),
 ) (handled bool, _ error) {
 	failure := errCrashed
+	if attempts > 0 && h.cfg.WorkTimeout > 0 {
+		failure = fmt.Errorf("%w, or exceeded the work timeout", errCrashed)
+	}
 	backoff := pause.Backoff{First: h.limits.MinBackoff, Most: h.limits.MaxBackoff}
 	for attempts < h.limits.MaxAttempts {
 		runWork(func() { failure = h.callHandler(ctx, r) })

@@ -183,10 +183,11 @@ func (m *membership) commitRequest(ctx context.Context, req member.Request) (cra
 
 func (m *membership) sendLeave(ctx context.Context) error {
 	req := queryState(m, (*member.State).BuildRequest)
+	timedOut := errors.Is(queryState(m, (*member.State).Lost), ErrWorkTimeout)
 	limit := m.client.cfg.RequestTimeout
 	return m.client.retryFrom(ctx, m.server.Load(), "leave", limit, func(ctx context.Context, s *server) error {
 		_, err := s.groups.Leave(ctx, &malachiv1.LeaveRequest{
-			Topic: m.topic, Group: m.group, Member: req.Member,
+			Topic: m.topic, Group: m.group, Member: req.Member, TimedOut: timedOut,
 			Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
 		})
 		return err

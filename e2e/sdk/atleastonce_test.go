@@ -335,3 +335,20 @@ func TestEachIterationHasItsOwnEnd(t *testing.T) {
 	write(t, c, 1, 3, 5)
 	expectValues(t, m, 0, "1 2 3 4")
 }
+
+func TestPortableCursorIsExactWithinAPage(t *testing.T) {
+	t.Parallel()
+	_, c := startOrders(t, 1, 3)
+	consumer, err := c.Consume("orders", client.ConsumeConfig{})
+	requireOK(t, err)
+	for range consumer.Records(t.Context()) {
+		break
+	}
+	cursor, err := consumer.PortableCursor(t.Context())
+	requireOK(t, err)
+	_, err = c.Groups().ResetGroup(t.Context(), &v1.ResetGroupRequest{
+		Topic: "orders", Group: "bills", To: &v1.ResetGroupRequest_Cursor{Cursor: cursor},
+	})
+	requireOK(t, err)
+	expectValues(t, newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true}), 2, "1 2")
+}

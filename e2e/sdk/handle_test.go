@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func deleteTopic(t *testing.T, c *client.Client, name string) {
@@ -122,4 +123,27 @@ func TestStopInterruptsABackoffAndAnIdlePoll(t *testing.T) {
 	if n != 1 {
 		t.Errorf("%d records, want the unfinished one", n)
 	}
+}
+
+func TestRecordThatExceedsTheWorkTimeoutBecomesADeadLetter(t *testing.T) {
+	t.Parallel()
+	s, _ := startOrders(t, 1, 1)
+	c := s.Client(t, "dead")
+	m := newMember(t, c, "bills", client.GroupConfig{
+		ExitAtEnd: true, WorkTimeout: 500 * time.Millisecond, OnLost: func(error) {},
+	})
+	cfg, attempts := client.HandleConfig{MaxAttempts: 1, DeadLetterTopic: "dead"}, 0
+	requireOK(t, m.Handle(t.Context(), cfg, func(ctx context.Context, _ client.Record) error {
+		if attempts++; attempts > 5 {
+			return nil
+		}
+		testwait.Until(t, "the member has left", func() bool {
+			g, err := c.Groups().DescribeGroup(ctx, &v1.DescribeGroupRequest{Topic: "orders", Group: "bills"})
+			return err == nil && len(g.GetMembers()) == 0
+		})
+		return context.DeadlineExceeded
+	}))
+	dead, err := c.ConsumeGroup("dead", "audit", client.GroupConfig{ExitAtEnd: true})
+	requireOK(t, err)
+	expectValues(t, dead, 1, "0")
 }

@@ -379,3 +379,32 @@ func TestCommitAfterLeaveFails(t *testing.T) {
 		t.Errorf("a commit that records nothing answers %v", err)
 	}
 }
+
+// The job gets its share from a live member, so it waits for no range of the crashed one.
+func TestJobDoesNotEndWhileACrashedMemberHoldsRecords(t *testing.T) {
+	t.Parallel()
+	_, c := startOrders(t, 2, 200)
+	poll := func(previous *v1.PollResponse, name string) *v1.PollResponse {
+		resp, err := c.Groups().Poll(t.Context(), &v1.PollRequest{
+			Topic: "orders", Group: "bills", Name: name, SessionMs: 600_000, WantAtTail: true,
+			Member: previous.GetMember(), Cursor: previous.GetPage().GetCursor(), MaxRecords: 10,
+		})
+		requireOK(t, err)
+		return resp
+	}
+	other := poll(nil, "other")
+	poll(nil, "job")
+	for len(other.GetAssignment().GetRanges()) > 1 {
+		other = poll(other, "other")
+	}
+	var job *v1.PollResponse // its next run
+	for range 30 {
+		if job = poll(job, "job"); job.GetPage().GetAtTail() {
+			t.Fatal("the job has ended, although the other member is silent")
+		}
+	}
+	poll(poll(poll(other, "other"), "other"), "other")
+	if !poll(job, "job").GetPage().GetAtTail() {
+		t.Error("the job waits for a member that is alive")
+	}
+}

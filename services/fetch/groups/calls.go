@@ -103,13 +103,30 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 		return nil, err
 	}
 	done, err := s.parseCommit(ctx, m, req.GetCursor(), req)
-	if err == nil {
+	switch {
+	case err != nil:
+	case req.GetTimedOut():
+		err = s.commitAndEvict(ctx, m, done)
+	default:
 		err = s.commitWithRetry(ctx, m, group.Leave, m.listCommits(done))
 	}
 	if err != nil {
 		return nil, err
 	}
 	return &v1.LeaveResponse{}, nil
+}
+
+// commitAndEvict removes a member as if its session had expired after a last commit.
+func (s *Service) commitAndEvict(ctx context.Context, m *member, done group.Place) error {
+	if err := s.commitWithRetry(ctx, m, group.Act, m.listCommits(done)); err != nil {
+		return err
+	}
+	_, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{Kind: group.Evict, Beats: m.info.Beats}))
+	if err != nil { // a poll that was still in flight can have sent a heartbeat
+		return s.commitAndHeartbeat(ctx, m, group.Leave, nil)
+	}
+	s.heartbeats.forget(m)
+	return nil
 }
 
 // GetAssignment returns a member's assigned ranges.

@@ -14,6 +14,7 @@ import (
 	"hash/maphash"
 	"log/slog"
 	"slices"
+	"sync"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -74,6 +75,9 @@ type Service struct {
 	heartbeats heartbeatCache
 	lags       lagCache
 	progress   progress
+
+	livenessMu sync.Mutex
+	liveness   group.Liveness
 }
 
 // New returns the service.

@@ -187,11 +187,20 @@ func (s *Service) readPage(
 		return nil, err
 	}
 	committed := committedFrontier(m.topic, m.group)
-	// A member without ranges may yet inherit those of a member that has died.
-	if out.GetAtTail() && len(plan.Read.Positions)+len(plan.Held) == 0 {
+	mayInherit := page.GetWantAtTail() && s.mayInheritRanges(m, plan)
+	if mayInherit && out.GetAtTail() {
 		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, end)
 	}
 	resp := newPollResponse(m, out)
 	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
 	return resp, nil
+}
+
+// mayInheritRanges reports whether a member may yet get the ranges of one that has died. It is
+// called for every page, so that the answer is usually known when the member reaches its end.
+func (s *Service) mayInheritRanges(m *member, plan *group.PollPlan) bool {
+	s.livenessMu.Lock()
+	defer s.livenessMu.Unlock()
+	othersAlive := s.liveness.Observe(m.group, m.id)
+	return !othersAlive || len(plan.Read.Positions)+len(plan.Held) == 0
 }

@@ -938,7 +938,10 @@ type LeaveRequest struct {
 	// The processed records of the page after `cursor`.
 	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
 	// The cursor of the page that `delivered` refers to, as in CommitRequest.
-	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	Fetched string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	// The member leaves because a record takes too long. The group counts that like a crash, so that
+	// the record can become a dead letter. Brokers before 0.6.0 ignore this field in binary requests.
+	TimedOut      bool `protobuf:"varint,7,opt,name=timed_out,json=timedOut,proto3" json:"timed_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1013,6 +1016,13 @@ func (x *LeaveRequest) GetFetched() string {
 		return x.Fetched
 	}
 	return ""
+}
+
+func (x *LeaveRequest) GetTimedOut() bool {
+	if x != nil {
+		return x.TimedOut
+	}
+	return false
 }
 
 type LeaveResponse struct {
@@ -2265,14 +2275,15 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
 	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\x12\x18\n" +
-	"\acrashes\x18\x03 \x01(\rR\acrashes\"\xb9\x01\n" +
+	"\acrashes\x18\x03 \x01(\rR\acrashes\"\xd6\x01\n" +
 	"\fLeaveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
 	"\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n" +
 	"\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n" +
 	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
-	"\afetched\x18\x06 \x01(\tR\afetched\"\x0f\n" +
+	"\afetched\x18\x06 \x01(\tR\afetched\x12\x1b\n" +
+	"\ttimed_out\x18\a \x01(\bR\btimedOut\"\x0f\n" +
 	"\rLeaveResponse\"Z\n" +
 	"\x14GetAssignmentRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
