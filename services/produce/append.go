@@ -321,6 +321,9 @@ func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Req
 	if err := s.requireKeyIndex(ctx, t); err != nil {
 		return err
 	}
+	if err := s.readTrims(ctx, t, req.conditional); err != nil {
+		return err
+	}
 	return s.requireOnePlace(ctx, t, req.conditional)
 }
 

@@ -39,6 +39,7 @@ type conditional struct {
 	retry  bool   // an earlier attempt may be stored
 
 	topic       *metadata.Topic // in which the key has one place
+	current     *metadata.Topic // with all trims that preceded the call
 	tombstoneID string          // of the key's last record, if a lookup has found a tombstone
 	scanned     int             // bytes
 	readHistory bool
@@ -111,6 +112,15 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 		key = own
 	}
 	return key, nil
+}
+
+// readTrims sets cond.current. The cache could lack a trim that has ended in the open segment, and
+// the primary would then compare the condition with a deleted record.
+func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *conditional) (err error) {
+	if cond.current = t; s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
+		cond.current, err = s.deps.Topics.ReadTopic(ctx, t.Name)
+	}
+	return err
 }
 
 // requireOnePlace refuses a key whose writes no single primary sees.
@@ -197,7 +207,9 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 	defer func() { cond.ticket.Charge(int(w.header.PlainBytes) + cond.scanned) }()
 	req := &intrav1.AppendIfRequest{
 		Segment: rpc.SegmentKey(w.segment.ID), Batch: w.data, Key: cond.key, LastId: cond.lastID,
-		Trimmed: uint64(r.Trimmed),
+	}
+	if now := cond.current.Range(r.ID); now != nil {
+		req.Trimmed = uint64(max(r.Trimmed, now.Trimmed))
 	}
 	for {
 		res, err := c.s.deps.AppendIf(ctx, w.segment, req)

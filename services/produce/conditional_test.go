@@ -91,6 +91,44 @@ func TestIncompleteLookupIsNeverAbsent(t *testing.T) {
 	}
 }
 
+// staleTopics has a cache that never changes.
+type staleTopics struct {
+	*world
+	cached *metadata.Topic
+}
+
+func (s staleTopics) CachedTopic(string) (*metadata.Topic, bool) { return s.cached, true }
+
+func (s staleTopics) CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool) {
+	return s.cached, true
+}
+
+type currentLevel struct{ staleCluster }
+
+func (currentLevel) CachedState() *root.State { return &root.State{Level: storage.CurrentLevel} }
+
+func TestConditionKnowsATrimThatTheCacheLacks(t *testing.T) {
+	cluster := staleCluster{storage.CurrentLevel, true}
+	s := newConditionalService(t, cluster, &v1.ReadLastResponse{})
+	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil {
+		t.Fatal(err)
+	}
+	w := s.deps.Topics.(*world)
+	before, _ := w.CachedTopic("t")
+	w.must(&metadata.TrimRange{TopicName: "t", Range: before.Owners()[0].ID, Before: 1})
+	s.deps.Topics, s.deps.Cluster = staleTopics{w, before}, currentLevel{cluster}
+	var trimmed uint64
+	s.deps.AppendIf = func(
+		_ context.Context, _ *metadata.Segment, req *intrav1.AppendIfRequest,
+	) (*intrav1.AppendIfResponse, error) {
+		trimmed = req.GetTrimmed()
+		return &intrav1.AppendIfResponse{Outcome: &intrav1.AppendIfResponse_Appended{}}, nil
+	}
+	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil || trimmed != 1 {
+		t.Errorf("the primary ignores the records before offset %d: %v", trimmed, err)
+	}
+}
+
 // debtor is a caller with all grants that is above its rate.
 type debtor struct{ fakecluster.Caller }
 
