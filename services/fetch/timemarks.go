@@ -2,18 +2,22 @@ package fetch
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/timeindex"
+	"github.com/malachilog/malachi/tiering/coldread"
 )
 
 // segmentsPerMark is about how many footers a search reads at most, and how many seals share the
 // cost of one metadata command.
-var segmentsPerMark = sizes.Get("fetch.segments-per-mark", 16)
+var segmentsPerMark = sizes.Get("fetch.segments-per-mark", metadata.SegmentsPerMark)
 
 // maxMarksPerCommand lets other topics have their turn while a long history is indexed.
 const maxMarksPerCommand = 16
@@ -28,40 +32,47 @@ func (s *Service) PlanTimeMarks(
 	}
 	cmd := &metadata.AddTimeMarks{TopicName: t.Name, Range: r.ID, From: r.FirstUnmarked()}
 	for at := cmd.From; r.SealedEnd.Holds(at) && len(cmd.Marks) < maxMarksPerCommand; at = cmd.Marks.End().Next() {
-		mark, err := s.readTimeMark(ctx, t, r, at)
+		marks, err := s.readTimeMarks(ctx, t, r, at)
 		if err != nil && len(cmd.Marks) == 0 {
 			return nil, err
 		}
 		if err != nil {
 			break // the next call reports it
 		}
-		cmd.Marks = append(cmd.Marks, mark)
+		cmd.Marks = append(cmd.Marks, marks...)
 	}
 	return cmd, nil
 }
 
 // needsTimeMark also accepts the few last segments of a sealed range, because a search can pass
-// many such ranges.
+// many such ranges. An evicted segment is marked immediately, because every search would otherwise
+// need the bucket.
 func needsTimeMark(r *metadata.Range) bool {
 	unmarked := 0
 	for _, seg := range slices.Backward(r.Closed) {
 		if !seg.End.Holds(r.FirstUnmarked()) {
 			break
 		}
+		if seg.CountWithData() > 0 && seg.LocalWanted == 0 {
+			return true
+		}
 		unmarked += seg.CountWithData()
 	}
 	return unmarked >= segmentsPerMark || (unmarked > 0 && r.State == metadata.RangeSealed)
 }
 
-// readTimeMark returns one mark for the sealed segments from an offset on.
-func (s *Service) readTimeMark(
+// readTimeMarks returns the marks of the next sealed segments from an offset on: one for each, or
+// one for all if they are folded.
+func (s *Service) readTimeMarks(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, from storage.Offset,
-) (timeindex.Mark, error) {
+) (timeindex.Marks, error) {
+	isFolded := func(o storage.Offset) bool { return r.SegmentAt(o).State == metadata.SegmentFolded }
+	folded := isFolded(from)
 	var segments []*metadata.Segment
-	for r.SealedEnd.Holds(from) && len(segments) < segmentsPerMark {
+	for r.SealedEnd.Holds(from) && len(segments) < segmentsPerMark && isFolded(from) == folded {
 		seg, err := s.segmentAt(ctx, t, r, from)
 		if err != nil {
-			return timeindex.Mark{}, err
+			return nil, err
 		}
 		segments = append(segments, seg)
 		from = seg.End.Next()
@@ -74,11 +85,25 @@ func (s *Service) readTimeMark(
 			return nil
 		}
 		marks, err := s.deps.Replicas.ReadTimes(ctx, seg)
+		if err != nil && isObjectLost(err, s.confirmMissingObject(ctx, t, seg, err)) {
+			bounds[i].Max = timeindex.Unknown // the later segments must still get their marks
+			return nil
+		}
 		if end, _, _ := seg.Remaining(); err == nil && marks.End() < end {
 			return fmt.Errorf("a replica of segment %s is incomplete: %w", seg.ID, storage.ErrUnavailable)
 		}
 		bounds[i].Max = marks.Join().Max
 		return err
 	})
-	return bounds.Join(), err
+	if folded {
+		bounds = timeindex.Marks{bounds.Join()}
+	}
+	return bounds, err
+}
+
+// isObjectLost reports whether confirmMissingObject has confirmed a failure.
+func isObjectLost(failure, confirmed error) bool {
+	_, isMissing := errors.AsType[*coldread.Missing](failure)
+	final, ok := errors.AsType[*rpc.Error](confirmed)
+	return isMissing && ok && final.Reason == v1.Reason_DATA_CORRUPT
 }

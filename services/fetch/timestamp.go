@@ -27,7 +27,7 @@ import (
 // A search by timestamp moves through a range from its start, and passes an offset only with a
 // proof that it has no match. From cheapest to dearest, a proof is the result of an earlier search,
 // a mark of the range, a mark of a segment's footer, or the record itself. A missing index
-// therefore makes a search slower, but never wrong.
+// therefore makes a search slower, but never wrong. See passLost for the one exception.
 
 // TimeQuery asks for the first record whose timestamp is at least Least.
 type TimeQuery struct {
@@ -60,7 +60,7 @@ func (s *Service) SearchRange(
 		search.Passed = timeindex.Mark{End: storage.EndBefore(r.FirstVisible()), Max: timeindex.None}
 	}
 	err := search.run(ctx)
-	s.searched.add(key, search.Passed)
+	s.searched.add(key, *cmp.Or(search.proven, &search.Passed))
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		return search.TimeResult, rpc.Fail(v1.Reason_UNAVAILABLE, nil,
 			"the search by timestamp in topic %s has not finished: retry to continue it", t.Name)
@@ -76,6 +76,8 @@ type timeSearch struct {
 	topic  *metadata.Topic
 	r      *metadata.Range
 	ticket *admission.Ticket
+	// proven, if not nil, is how far the search had come before passLost.
+	proven *timeindex.Mark
 }
 
 func (ts *timeSearch) run(ctx context.Context) error {
@@ -108,7 +110,7 @@ func (ts *timeSearch) searchSegment(ctx context.Context, seg *metadata.Segment, 
 	}
 	marks, err := ts.s.deps.Replicas.ReadTimes(ctx, seg)
 	if err != nil {
-		return ts.s.confirmMissingObject(ctx, ts.topic, seg, err)
+		return ts.passLost(ctx, seg, err)
 	}
 	for err == nil && !ts.Found {
 		if ts.Passed = marks.Skip(ts.Passed, ts.Least); ts.Passed.End >= end {
@@ -122,6 +124,21 @@ func (ts *timeSearch) searchSegment(ctx context.Context, seg *metadata.Segment, 
 		err = ts.readPage(ctx, to)
 	}
 	return err
+}
+
+// passLost returns nil if a segment's object went missing before it was indexed, and the segment
+// was sealed before the wanted time. Nobody can read its records, and only timestamps from its
+// future could match, so it must not fail every search of its range.
+func (ts *timeSearch) passLost(ctx context.Context, seg *metadata.Segment, failure error) error {
+	err := ts.s.confirmMissingObject(ctx, ts.topic, seg, failure)
+	marks := ts.r.Times.From(ts.Passed.End.Next())
+	isIndexed := len(marks) > 0 && marks[0].Max != timeindex.Unknown
+	if !isObjectLost(failure, err) || isIndexed || seg.SealTime >= ts.Least {
+		return err
+	}
+	ts.proven = cmp.Or(ts.proven, new(ts.Passed)) // the object can return
+	ts.Passed.Max = max(ts.Passed.Max, seg.SealTime)
+	return nil
 }
 
 // readPage examines the next batches before an end.

@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -74,6 +75,94 @@ func TestSearchByTimestampReadsFewObjectsOfALongHistory(t *testing.T) {
 		was, got := w.Topic(topic.UID).Ranges()[0], loaded.TopicByUID(topic.UID).Ranges()[0]
 		if got.Trimmed != was.Trimmed || !slices.Equal(got.Times, was.Times) {
 			t.Errorf("a snapshot has the trim %d and the marks %v", got.Trimmed, got.Times)
+		}
+	})
+}
+
+// sealNow seals a record with the current time as its timestamp, and lets a minute pass.
+func sealNow(w *World, topic *metadata.Topic) storage.Time {
+	now := storage.Time(time.Now().UnixNano())
+	w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{Time: now}))
+	Pass(time.Minute)
+	return now
+}
+
+// markTimes does one step of the job that indexes timestamps, and returns the range's marks.
+func markTimes(w *World, topic *metadata.Topic) int {
+	now := w.Topic(topic.UID)
+	cmd, err := w.Brokers[BrokerA].Fetcher().PlanTimeMarks(w.T.Context(), now, now.Ranges()[0])
+	if err != nil {
+		w.T.Fatal(err)
+	}
+	if cmd != nil {
+		w.MustApply(cmd)
+	}
+	return len(w.Topic(topic.UID).Ranges()[0].Times)
+}
+
+// searchAfterRestart returns an offset, or -1 if the search fails.
+func searchAfterRestart(w *World, topic *metadata.Topic, least storage.Time) int {
+	s, now := w.Restart().Fetcher(), w.Topic(topic.UID)
+	got, err := s.SearchRange(w.T.Context(), admission.Internal(), now, now.Ranges()[0], fetch.TimeQuery{Least: least})
+	if err != nil {
+		w.T.Log(err)
+		return -1
+	}
+	return int(got.Passed.End)
+}
+
+func TestSearchForALocalRecordNeedsNoBucket(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		w.StartAll()
+		old := sealNow(w, topic)
+		sealNow(w, topic)
+		sealNow(w, topic)
+		w.Await("folded", func() bool { return w.CountFolded(topic) == 2 && w.Tiered() })
+		w.Do(func() { w.Policy.Delay = 24 * time.Hour })
+		recent := sealNow(w, topic)
+		markTimes(w, topic)
+		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403})
+		if a, b := searchAfterRestart(w, topic, recent), searchAfterRestart(w, topic, old); a != 3 || b != -1 {
+			t.Errorf("got offset %d for a recent time, and %d for an old one", a, b)
+		}
+	})
+}
+
+func TestFoldedSegmentsShareTheirMarks(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.Fold.PageEntries = 64
+		topic := w.CreateTopic("orders", 1)
+		var times []storage.Time
+		for range 33 {
+			times = append(times, sealNow(w, topic))
+		}
+		w.StartAll()
+		markTimes(w, topic)
+		before := markTimes(w, topic)
+		w.Await("folded", func() bool { return w.CountFolded(topic) == 32 })
+		if after := markTimes(w, topic); before != 32 || after > 8 || searchAfterRestart(w, topic, times[20]) != 20 {
+			t.Errorf("%d marks have become %d, or the search is wrong", before, after)
+		}
+	})
+}
+
+func TestSearchPassesAnOldObjectThatIsMissing(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.Fold.Segments = 100
+		topic := w.CreateTopic("orders", 1)
+		w.StartAll()
+		old, recent := sealNow(w, topic), sealNow(w, topic)
+		w.Await("evicted", func() bool { return w.Evicted(topic) })
+		first := w.Brokers[BrokerA].LiveSegments(w.Topic(topic.UID))[0]
+		DeleteKeysWith(t, w.Store, w.KeyOf(first))
+		for range 2 {
+			if a, b := searchAfterRestart(w, topic, recent), searchAfterRestart(w, topic, old); a != 1 || b != -1 {
+				t.Errorf("got offset %d for a recent time, and %d for the time of the missing object", a, b)
+			}
+			if markTimes(w, topic) == 0 {
+				t.Error("the index stops at the missing object")
+			}
 		}
 	})
 }

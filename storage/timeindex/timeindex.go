@@ -17,6 +17,9 @@ import (
 // None is the bound of offsets that have no record.
 const None storage.Time = math.MinInt64
 
+// Unknown is the bound of offsets whose records could not be read.
+const Unknown storage.Time = math.MaxInt64
+
 // Mark says that no record from the previous mark up to End has a timestamp above Max.
 type Mark struct {
 	End storage.End
@@ -63,14 +66,26 @@ func (m Marks) Join() Mark {
 	return all
 }
 
+// JoinBetween returns m with one mark for all that lie between two ends. m begins at first.
+func (m Marks) JoinBetween(first, from, to storage.End) Marks {
+	i, j := 0, len(m)-len(m.From(to.Next()))
+	if first < from { // a mark begins where the previous one ends
+		i = sort.Search(len(m), func(i int) bool { return m[i].End >= from }) + 1
+	}
+	if j-i < 2 {
+		return m
+	}
+	return slices.Concat(m[:i], Marks{m[i:j].Join()}, m[j:])
+}
+
 // Extend returns m and more as at most limit marks, which must be at least 2. It joins the
-// neighbors with the fewest offsets. The result is part of the Raft log's meaning and must not
-// change.
+// neighbors with the fewest offsets, except among the newest eighth. The result is part of the Raft
+// log's meaning and must not change.
 func (m Marks) Extend(more Marks, limit int) Marks {
 	m = slices.Concat(m, more)
 	for len(m) > limit {
 		best := 2
-		for i := 3; i < len(m); i++ {
+		for i := 3; i < len(m)-limit/8; i++ {
 			if m[i].End-m[i-2].End < m[best].End-m[best-2].End {
 				best = i
 			}

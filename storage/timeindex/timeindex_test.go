@@ -23,5 +23,11 @@ func TestJoinedMarksSkipNoMatch(t *testing.T) {
 		if len(marks) > limit || got > want || (len(times) <= limit && got != want) {
 			t.Fatalf("%v lead to offset %d, want %d", marks, got, want)
 		}
+		ends := rapid.SliceOfN(rapid.Uint64Max(45), 2, 2).Draw(t, "ends")
+		joined := marks.JoinBetween(0, storage.End(ends[0]), storage.End(ends[1]))
+		got = int(joined.Skip(Mark{storage.End(from), None}, storage.Time(least)).End)
+		if got > want || joined.Join() != marks.Join() {
+			t.Fatalf("%v lead to offset %d, want %d", joined, got, want)
+		}
 	})
 }

@@ -111,7 +111,7 @@ func (s *state) fold(c *Fold) Result {
 		res.Outcome, res.Detail = OutcomeInvalid, "the folded entry does not match the entries that it replaces"
 		return res
 	}
-	return s.replaceEntries(t, r, from, to, shareControls(old, c.Entry)...)
+	return s.replaceEntries(t, r.withJoinedMarks(old), from, to, shareControls(old, c.Entry)...)
 }
 
 func (s *state) unfold(c *Unfold) Result {

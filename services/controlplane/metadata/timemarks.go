@@ -10,6 +10,8 @@ const (
 	LevelTimeIndex storage.Level = 21
 	// maxTimeMarks limits the marks of one range. It is frozen with the level.
 	maxTimeMarks = 4096
+	// SegmentsPerMark is how many folded segments share a mark. It is frozen with the level.
+	SegmentsPerMark = 16
 )
 
 // AddTimeMarks extends Range.Times over sealed offsets. A retry of a successful command conflicts.
@@ -49,4 +51,22 @@ func (s *state) addTimeMarks(c *AddTimeMarks) Result {
 	t = t.withRange(&next)
 	s.put(t)
 	return topicResult(t, false)
+}
+
+// withJoinedMarks returns r with fewer marks for entries that are being folded. Until then each
+// segment has its own mark, so that a search for a local record reads nothing from the bucket.
+func (r *Range) withJoinedMarks(entries []*Segment) *Range {
+	next := *r
+	for len(entries) > 0 {
+		n := 0
+		for n < min(len(entries), SegmentsPerMark) && entries[n].State != SegmentFolded {
+			n++
+		}
+		if n > 0 {
+			from := storage.EndBefore(entries[0].Base)
+			next.Times = next.Times.JoinBetween(storage.EndBefore(r.Start), from, entries[n-1].End)
+		}
+		entries = entries[max(n, 1):]
+	}
+	return &next
 }

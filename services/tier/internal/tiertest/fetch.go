@@ -106,5 +106,12 @@ func (r bucketReader) OffsetAt(ctx context.Context, seg *metadata.Segment, at st
 }
 
 func (r bucketReader) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeindex.Marks, error) {
+	if seg.Object == nil {
+		var marks timeindex.Marks
+		for _, b := range r.MadeBatches(seg.ID) {
+			marks = append(marks, timeindex.Mark{End: b.Header.End(), Max: b.Header.MaxTime})
+		}
+		return marks, nil
+	}
 	return r.Service.Buckets.ReadTimes(ctx, seg)
 }
