@@ -35,7 +35,7 @@ func (s *Service) TrimTopic(ctx context.Context, req *v1.TrimTopicRequest) (*v1.
 	}
 	return &v1.TrimTopicResponse{
 		Deleted:      &v1.SegmentSum{Segments: int64(did.Segments), Bytes: did.Bytes},
-		OpenSegments: int32(did.Open), Offsets: did.Offsets, Uid: did.UID.String(),
+		OpenSegments: int32(did.Open), Offsets: did.Offsets, Uid: did.UID.String(), HiddenOffsets: did.Hidden,
 	}, nil
 }
 
@@ -43,7 +43,9 @@ func parseTrim(req *v1.TrimTopicRequest) (trim tier.Trim, err error) {
 	if err := validName(req.GetTopic()); err != nil {
 		return trim, err
 	}
-	trim = tier.Trim{Topic: req.GetTopic(), All: req.GetAll(), DryRun: req.GetDryRun()}
+	trim = tier.Trim{
+		Topic: req.GetTopic(), All: req.GetAll(), DryRun: req.GetDryRun(), BucketOptional: req.GetBucketOptional(),
+	}
 	if trim.UID, err = parseOptionalUID(req.GetUid()); err != nil {
 		return trim, err
 	}

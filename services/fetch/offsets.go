@@ -37,7 +37,7 @@ func (s *Service) ReadRange(
 }
 
 // SeekRange returns the first retained offset of a range that was appended at or after a time, or
-// else the range's end.
+// else the range's end. After an error, it returns an offset that only earlier records precede.
 func (s *Service) SeekRange(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time,
 ) (storage.Offset, error) {

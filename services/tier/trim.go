@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/retention"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
 )
 
 // Roll seals a topic's non-empty open segments and returns their number. Errors:
@@ -32,15 +34,18 @@ func (s *Service) Roll(ctx context.Context, name string) (sealed int, err error)
 func (s *Service) findNonEmptyOpen(
 	ctx context.Context, t *metadata.Topic,
 ) (open []storage.SegmentID, offsets uint64, err error) {
-	for _, r := range t.Ranges() {
-		if r.Open == nil {
-			continue
+	ranges := t.Ranges()
+	ends, errs := make([]storage.End, len(ranges)), make([]error, len(ranges))
+	each.Run(len(ranges), maxConcurrentBounds, func(i int) {
+		if ranges[i].Open != nil {
+			ends[i], errs[i] = s.readCommitted(ctx, ranges[i].Open)
 		}
-		end, err := s.readCommitted(ctx, r.Open)
-		if err != nil {
-			return nil, 0, err
-		}
-		if end.Holds(r.Open.Base) {
+	})
+	if err := cmp.Or(errs...); err != nil {
+		return nil, 0, err
+	}
+	for i, r := range ranges {
+		if end := ends[i]; r.Open != nil && end.Holds(r.Open.Base) {
 			open = append(open, r.Open.ID)
 			offsets += uint64(end.Next() - r.Open.Base)
 		}
@@ -76,6 +81,8 @@ type Trim struct {
 	DryRun bool
 	// KafkaOffsets, instead of Before, selects the records below an offset of a partition.
 	KafkaOffsets map[int32]int64
+	// BucketOptional lets an exact trim succeed before its buckets record it.
+	BucketOptional bool
 }
 
 // Trimmed describes what a trim deleted, or would delete.
@@ -87,8 +94,9 @@ type Trimmed struct {
 
 // Trim deletes records from the front of a topic's ranges. Below metadata.LevelExactTrim, it takes
 // only whole sealed segments, and compares a time with their seals. On success the topic's buckets
-// record that, so a restore does not undo it. It is safe to repeat. Errors:
-// storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
+// record that, so a restore does not undo it. A range in which the bound cannot be found still
+// loses the segments that are known to precede it, and the call then fails. It is safe to repeat.
+// Errors: storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
 // ErrInvalid, ErrUnavailable, ErrOutcomeUnknown.
 func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) {
 	t, err := s.readTrimmable(ctx, trim)
@@ -97,10 +105,8 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	}
 	trim.UID, out.UID = t.UID, t.UID
 	// The bound is fixed first, so that the records which arrive during the seals stay.
-	bound, err := s.resolveBound(ctx, t, trim)
-	if err != nil {
-		return out, err
-	}
+	bound, unresolved := s.resolveBound(ctx, t, trim)
+	bound.SkipsPages = bound.IsExact && trim.BucketOptional
 	var open []storage.SegmentID
 	var openOffsets uint64
 	if trim.All {
@@ -120,8 +126,8 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		bound.Prepare = s.Compact.SaveProducers
 	}
 	out.Expired, err = s.Retention.ExpireBefore(ctx, t, bound, trim.DryRun)
-	if trim.DryRun {
-		out.Open = len(open)
+	if trim.DryRun && trim.All {
+		out.Open, out.Hidden = len(open), 0 // the open segments would be sealed and deleted
 	}
 	if trim.DryRun && !bound.IsExact {
 		out.Offsets += openOffsets
@@ -130,7 +136,17 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	// Also if nothing was deleted, because this may repeat a trim that failed here.
-	if err := s.recordTrim(ctx, trim); err != nil {
+	if bound.IsExact && trim.BucketOptional {
+		s.tryRecordTrim(ctx, t, trim)
+	} else {
+		err = s.recordTrim(ctx, trim)
+	}
+	switch {
+	case unresolved != nil:
+		return out, fmt.Errorf("topic %s is trimmed only in part, by %d offsets, because a range could not be "+
+			"searched (%s): repeat the trim when that range is readable: %w",
+			t.Name, out.Offsets, storage.Text(unresolved), storage.ErrUnavailable)
+	case err != nil:
 		return out, fmt.Errorf("topic %s is trimmed, but a restore would bring the records back, because its manifest "+
 			"could not be written (%s): repeat the trim when the bucket is available: %w",
 			t.Name, storage.Text(err), storage.ErrUnavailable)
@@ -139,6 +155,7 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 }
 
 // resolveBound converts a request into an offset for each range, if the feature level allows that.
+// After an error the bound is still safe, but selects too little.
 func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim) (retention.Bound, error) {
 	bound := retention.Bound{
 		IsExact: s.Topics.CachedState().Level >= metadata.LevelExactTrim, IsKafka: trim.KafkaOffsets != nil,
@@ -149,6 +166,8 @@ func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim
 		}
 		return bound, nil
 	}
+	ctx, cancel := limitStep(ctx, maxBoundTime)
+	defer cancel()
 	ranges := t.Ranges()
 	offsets, errs := make([]storage.Offset, len(ranges)), make([]error, len(ranges))
 	each.Run(len(ranges), maxConcurrentBounds, func(i int) {
@@ -161,11 +180,18 @@ func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim
 	return bound, cmp.Or(errs...)
 }
 
-// maxConcurrentBounds limits the ranges whose replicas a trim asks at a time.
-const maxConcurrentBounds = 32
+const (
+	// maxConcurrentBounds limits the ranges whose replicas a trim asks at a time.
+	maxConcurrentBounds = 32
+	maxBoundTime        = time.Minute
+	// With Trim.BucketOptional, a bucket gets maxRecordTime. After a failure it is left alone for
+	// recordPause, so that a request for many topics waits only once.
+	maxRecordTime, recordPause = 5 * time.Second, 10 * time.Second
+)
 
 // findFirstKept returns the offset at which a trim ends in a range. It is never past the committed
-// end, because the trim would then hide records that are written later.
+// end, because the trim would then hide records that are written later. After an error, the
+// offset is a lower bound.
 func (s *Service) findFirstKept(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, trim Trim,
 ) (storage.Offset, error) {
@@ -173,13 +199,25 @@ func (s *Service) findFirstKept(
 	if trim.KafkaOffsets != nil {
 		wanted = storage.Offset(max(trim.KafkaOffsets[r.Partition.Number]-r.Partition.Base, 0))
 	} else if !trim.All {
-		return s.deps.Seek(ctx, t, r, trim.Before)
+		return s.seekFirstKept(ctx, t, r, trim.Before)
 	}
 	if r.Open == nil || wanted <= r.SealedEnd.Next() {
 		return min(wanted, r.SealedEnd.Next()), nil
 	}
 	end, err := s.readCommitted(ctx, r.Open)
-	return min(wanted, end.Next()), err
+	return min(wanted, max(end, r.SealedEnd).Next()), err
+}
+
+// seekFirstKept is findFirstKept for a time. A failed search has still passed the segments that
+// were sealed before that time.
+func (s *Service) seekFirstKept(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, before storage.Time,
+) (storage.Offset, error) {
+	first, err := s.deps.Seek(ctx, t, r, before)
+	if r.Open != nil && first >= r.Open.Base && r.Open.CreateTime > before+storage.Time(tiering.MaxSkew) {
+		return first, nil // the open segment is too new to matter, so it need not be readable
+	}
+	return first, err
 }
 
 func (s *Service) readCommitted(ctx context.Context, open *metadata.Segment) (storage.End, error) {
@@ -209,6 +247,29 @@ func (s *Service) recordTrim(ctx context.Context, trim Trim) error {
 	}
 	s.recordedTrims.Store(trim.UID, t.MetaVersion)
 	return nil
+}
+
+// tryRecordTrim leaves the manifest to the background job if the bucket is slow or unavailable.
+func (s *Service) tryRecordTrim(ctx context.Context, t *metadata.Topic, trim Trim) {
+	bucket := s.Topics.Policy(t).Bucket
+	if failed, ok := s.failedRecords.Load(bucket); ok && time.Since(failed.(time.Time)) < recordPause {
+		return
+	}
+	ctx, cancel := limitStep(ctx, maxRecordTime)
+	defer cancel()
+	if err := s.recordTrim(ctx, trim); err != nil {
+		s.failedRecords.Store(bucket, time.Now())
+		s.log.WarnContext(ctx, "failed to record a trim in the bucket, so a restore would undo it; will retry",
+			"topic", t.Name, "error", err)
+	}
+}
+
+// limitStep gives a step at most half of the call's time, so that the next steps can still run.
+func limitStep(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	return context.WithTimeout(ctx, limit)
 }
 
 // readTrimmable reads the topic, and checks that it may be trimmed.

@@ -75,8 +75,8 @@ func (s service) trimTopic(
 	if len(offsets) == 0 {
 		return t, nil
 	}
-	if _, err := kafka.CallNative(ctx, c, api.AdminServiceTrimTopicProcedure, s.Native.TrimTopic,
-		&v1.TrimTopicRequest{Topic: t.Name, Uid: t.UID.String(), BeforeKafkaOffsets: offsets}); err != nil {
+	req := &v1.TrimTopicRequest{Topic: t.Name, Uid: t.UID.String(), BeforeKafkaOffsets: offsets, BucketOptional: true}
+	if _, err := kafka.CallNative(ctx, c, api.AdminServiceTrimTopicProcedure, s.Native.TrimTopic, req); err != nil {
 		return nil, err
 	}
 	return s.Server.ReadTopic(ctx, t.Name)

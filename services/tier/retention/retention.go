@@ -86,8 +86,9 @@ func (s *Service) retentionLoop(ctx context.Context) {
 		if !s.topics.Leads(t.UID) {
 			return storage.Never
 		}
+		hiddenDue := s.deleteHidden(ctx, t)
 		if next := s.findNextDue(t); next != due.Again {
-			return next
+			return min(next, hiddenDue)
 		}
 		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && s.warnings.Allow("enforce") {
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)

@@ -1,9 +1,12 @@
 package retention
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -13,6 +16,15 @@ import (
 type Expired struct {
 	Segments       int
 	Bytes, Offsets uint64
+	// Hidden counts the offsets that stay stored although no reader gets them.
+	Hidden uint64
+}
+
+func (e *Expired) add(more Expired) {
+	e.Segments += more.Segments
+	e.Bytes += more.Bytes
+	e.Offsets += more.Offsets
+	e.Hidden += more.Hidden
 }
 
 // Bound selects the segments that were sealed before Time or, if Offsets is not nil, those that are
@@ -22,6 +34,8 @@ type Bound struct {
 	Offsets map[storage.RangeID]storage.Offset
 	// IsExact also hides the remaining records below Offsets, which must all be committed.
 	IsExact bool
+	// SkipsPages leaves a folded entry that is selected in part to deleteHidden.
+	SkipsPages bool
 	// IsKafka means that a Kafka client has named the offsets, and expects them as the new starts.
 	IsKafka bool
 	// Prepare, if not nil, must succeed before the start of a range is advanced.
@@ -46,37 +60,42 @@ type rangeTrim struct {
 	trimmed storage.Offset // 0 unless records after start must be hidden
 }
 
+// maxConcurrentTrims limits the ranges that are trimmed at a time.
+const maxConcurrentTrims = 32
+
 // ExpireBefore deletes what a bound selects from the front of each range.
-// t must come from a linearizable read. If a page is unreadable, nothing is deleted.
+// t must come from a linearizable read. If a page is unreadable, an exact trim hides its records,
+// and any other trim deletes nothing.
 func (s *Service) ExpireBefore(
 	ctx context.Context, t *metadata.Topic, before Bound, dryRun bool,
-) (total Expired, err error) {
+) (total Expired, _ error) {
 	for {
-		var plans []rangeTrim
-		for _, r := range t.Ranges() {
-			plan, err := s.planTrim(ctx, t, r, before)
-			if err != nil {
-				return total, err
-			}
-			if before.IsExact {
-				plan.hideRest(r, before)
-			}
-			if plan.start > r.Start || plan.trimmed > 0 {
-				plans = append(plans, plan)
-			}
+		plans, err := s.planTrims(ctx, t, before)
+		if err != nil {
+			return total, err
 		}
-		for _, plan := range plans {
+		total.Hidden = 0
+		// If the trim is interrupted, no key may have lost its newer records and kept older ones.
+		for _, generation := range groupByGeneration(t, plans) {
+			errs := make([]error, len(generation))
 			if !dryRun {
-				if err = s.applyTrim(ctx, t, plan, before); err != nil {
-					break
+				each.Run(len(generation), maxConcurrentTrims, func(i int) {
+					errs[i] = s.applyTrim(ctx, t, generation[i], before)
+				})
+			}
+			for i, plan := range generation {
+				if errs[i] == nil {
+					total.add(plan.Expired)
 				}
 			}
-			total = Expired{total.Segments + plan.Segments, total.Bytes + plan.Bytes, total.Offsets + plan.Offsets}
+			if err = cmp.Or(errs...); err != nil {
+				break
+			}
 		}
 		if !errors.Is(err, storage.ErrConflict) {
 			return total, err
 		}
-		// Entries were folded in between. The ranges that are done yield no plan again.
+		// Entries were folded in between. The ranges that are done yield empty plans.
 		now, readErr := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 		if readErr != nil {
 			return total, readErr
@@ -84,8 +103,70 @@ func (s *Service) ExpireBefore(
 		if now.UID != t.UID || now.MetaVersion == t.MetaVersion {
 			return total, err
 		}
-		t, err = now, nil
+		t = now
 	}
+}
+
+// planTrims returns a plan for each range, in the topic's order.
+func (s *Service) planTrims(ctx context.Context, t *metadata.Topic, before Bound) ([]rangeTrim, error) {
+	ranges := t.Ranges()
+	plans, errs := make([]rangeTrim, len(ranges)), make([]error, len(ranges))
+	each.Run(len(ranges), maxConcurrentTrims, func(i int) {
+		r, plan := ranges[i], &plans[i]
+		if !before.IsExact {
+			*plan, errs[i] = planTrim(ctx, t, r, before, s.deps.ReadPage)
+			return
+		}
+		*plan, _ = planTrim(ctx, t, r, before, s.deps.Fold.ReadPage) // deleteHidden retries the page
+		plan.hideRest(r, before)
+		plan.Hidden = uint64(max(plan.start, plan.trimmed, r.FirstVisible()) - plan.start)
+	})
+	return plans, cmp.Or(errs...)
+}
+
+// groupByGeneration puts the plan of each range into a later group than the plans of its ancestors.
+func groupByGeneration(t *metadata.Topic, plans []rangeTrim) (groups [][]rangeTrim) {
+	generations := make(map[storage.RangeID]int, len(plans))
+	for _, plan := range plans { // a range follows its parents
+		n := generations[plan.id]
+		if n == len(groups) {
+			groups = append(groups, nil)
+		}
+		groups[n] = append(groups[n], plan)
+		for _, child := range t.Range(plan.id).Children {
+			generations[child] = max(generations[child], n+1)
+		}
+	}
+	return groups
+}
+
+// deleteHidden deletes the sealed segments whose records a trim has all hidden, and returns when
+// the topic is due again. t can come from the cache, because no trim is ever undone.
+func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.Time {
+	next, hidden := storage.Never, Bound{Offsets: map[storage.RangeID]storage.Offset{}}
+	for _, r := range t.Ranges() {
+		if r.Trimmed == 0 {
+			continue
+		}
+		if s.topics.Paused() || s.topics.ClockFault() != "" {
+			return due.Again
+		}
+		plan, err := planTrim(ctx, t, r, hidden, s.deps.Fold.ReadPage)
+		// Producers can still retry, and the next segment loads their table from the last one.
+		if last := r.LastWithData(); last != nil && last.Base < plan.start && len(t.FindHeirs(r, nil)) > 0 {
+			if expiry := last.SealTime.Add(storage.Time(s.topics.ProducerExpiry)); expiry > s.topics.Now() {
+				plan.start = last.Base
+				next = min(next, expiry)
+			}
+		}
+		if err = cmp.Or(s.applyTrim(ctx, t, plan, hidden), err); err != nil {
+			next = due.Again
+			if ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) && s.warnings.Allow("hidden") {
+				s.log.WarnContext(ctx, "failed to delete trimmed segments; will retry", "topic", t.Name, "error", err)
+			}
+		}
+	}
+	return next
 }
 
 func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
@@ -112,16 +193,19 @@ func (s *Service) deleteSegments(ctx context.Context, t *metadata.Topic, plan ra
 	return s.AdvanceStart(ctx, t, plan.id, plan.start)
 }
 
-func (s *Service) planTrim(ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound) (rangeTrim, error) {
+// planTrim selects whole segments. After an error, the plan ends before the unreadable page.
+func planTrim(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound, read pageReader,
+) (rangeTrim, error) {
 	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.IsKafka || topics.FindLanes(t, r) != nil}
 	for _, seg := range r.Closed {
 		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
 		}
-		if f := seg.Folded(); f == nil || !before.covers(r, f.FirstSeal, seg.Base+1) {
+		if f := seg.Folded(); f == nil || before.SkipsPages || !before.covers(r, f.FirstSeal, seg.Base+1) {
 			break
 		}
-		page, err := s.deps.ReadPage(ctx, seg)
+		page, err := read(ctx, seg)
 		if err != nil {
 			return plan, err
 		}

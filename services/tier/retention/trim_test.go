@@ -1,6 +1,7 @@
 package retention_test
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"testing/synctest"
@@ -152,6 +153,89 @@ func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 			if err != nil || did.Offsets != want.offsets || r.Start != want.start || r.Trimmed != want.trimmed {
 				t.Fatalf("deleted %+v, which leaves %+v, want %+v: %v", did, r, want, err)
 			}
+		}
+	})
+}
+
+func TestTrimFreesOlderSegmentsOfARangeThatCannotBeSearched(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = metadata.LevelExactTrim
+		w.StartAll()
+		topic := w.FoldedTopic("orders", 4)
+		last, s := topic.Ranges()[0].LastWithData(), w.Restart().Service
+		w.Store.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: w.KeyOf(last)})
+		_, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, Before: last.SealTime})
+		r := w.Topic(topic.UID).Ranges()[0]
+		if !errors.Is(err, storage.ErrUnavailable) || r.Start != last.Base || r.Trimmed != 0 {
+			t.Errorf("the range starts at %d and %d, want %d and an error: %v", r.Start, r.Trimmed, last.Base, err)
+		}
+	})
+}
+
+func TestHiddenSegmentIsDeletedWhenItsProducersHaveExpired(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 2)
+		whole, part := w.Seal(topic, 0, 3, BrokerA), w.Seal(topic, 1, 3, BrokerA)
+		w.MustApply(&metadata.TrimRange{TopicName: topic.Name, Range: whole.ID.Range, Before: whole.End.Next()})
+		w.MustApply(&metadata.TrimRange{TopicName: topic.Name, Range: part.ID.Range, Before: part.End.Next() - 1})
+		w.StartAll()
+		for _, want := range []storage.Offset{0, whole.End.Next()} {
+			Pass(31 * time.Minute)
+			if r := w.Topic(topic.UID).Owners(); r[0].Start != want || r[1].Start != 0 {
+				t.Fatalf("the ranges start at %d and %d, want %d and 0", r[0].Start, r[1].Start, want)
+			}
+		}
+	})
+}
+
+func TestKafkaTrimNeedsNoBucket(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = metadata.LevelExactTrim
+		w.StartAll()
+		topic := w.FoldedTopic("orders", 4)
+		convert(w, topic, 1)
+		second := w.Brokers[BrokerA].LiveSegments(topic)[1]
+		s, first := w.Restart().Service, second.Base+1
+		w.Store.Inject(memstore.Fault{Kind: memstore.HangBefore})
+		ctx, cancel := context.WithTimeout(t.Context(), 6*time.Second)
+		defer cancel()
+		trim := tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: int64(first)}, BucketOptional: true}
+		did, err := s.Trim(ctx, trim)
+		start := w.Topic(topic.UID).Partition(0).Start()
+		if err != nil || ctx.Err() != nil || start != int64(first) || did.Hidden != uint64(first) {
+			t.Fatalf("deleted %+v, and the partition starts at %d: %v, %v", did, start, err, ctx.Err())
+		}
+		w.Store.Heal()
+		w.Await("freed and recorded", func() bool {
+			m, _, err := manifest.NewestReadable(t.Context(), w.Store, ClusterID, topic.UID)
+			return err == nil && m.Ranges[0].Start == second.Base && m.Ranges[0].Trimmed == first
+		})
+	})
+}
+
+func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		const ranges = 64
+		w.Root.Level = metadata.LevelExactTrim
+		w.Policy.Tiering = false
+		topic := w.CreateTopic("orders", ranges)
+		parent := w.Seal(topic, 0, 1, BrokerA).ID.Range
+		w.MustApply(&metadata.ReplaceRanges{TopicName: topic.Name, Topic: topic.UID, Ranges: []storage.RangeID{parent}})
+		for i := range ranges + 1 {
+			w.Seal(topic, i, 1, BrokerA)
+		}
+		w.BeforeTier = func(cmd metadata.TierCommand) error {
+			<-time.After(time.Second)
+			if _, id := cmd.Of(); id == parent {
+				return storage.ErrUnavailable
+			}
+			return nil
+		}
+		w.StartAll()
+		began := time.Now()
+		did, err := w.Brokers[BrokerB].Service.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true})
+		if took := time.Since(began); err == nil || did.Segments != ranges-1 || took > 2*time.Second {
+			t.Errorf("deleted %+v in %v, want all but the parent and its children: %v", did, took, err)
 		}
 	})
 }

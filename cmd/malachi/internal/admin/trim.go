@@ -103,6 +103,10 @@ Below feature level 21, a trim deletes only whole sealed segments.`,
 			verb = "would delete"
 		}
 		terminal.Say(std.Err, "%s %s", verb, describeTrim(&req, resp))
+		if n := int(resp.GetHiddenOffsets()); n > 0 {
+			terminal.Say(std.Err, "the bytes of up to %s stay until retention or a later trim deletes the rest of "+
+				"their segments; `malachi topic erase` removes a key sooner", terminal.Count(n, "deleted record"))
+		}
 		if out.Value == "none" {
 			return nil
 		}

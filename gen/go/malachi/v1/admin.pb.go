@@ -2016,8 +2016,11 @@ type TrimTopicRequest struct {
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// In each listed Kafka partition, delete the records below this offset.
 	BeforeKafkaOffsets map[int32]int64 `protobuf:"bytes,6,rep,name=before_kafka_offsets,json=beforeKafkaOffsets,proto3" json:"before_kafka_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Succeed even if the bucket cannot record the trim now, as Kafka's DeleteRecords does. Until it
+	// has, a restore brings the records back. It is ignored below feature level 21.
+	BucketOptional bool `protobuf:"varint,7,opt,name=bucket_optional,json=bucketOptional,proto3" json:"bucket_optional,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TrimTopicRequest) Reset() {
@@ -2092,6 +2095,13 @@ func (x *TrimTopicRequest) GetBeforeKafkaOffsets() map[int32]int64 {
 	return nil
 }
 
+func (x *TrimTopicRequest) GetBucketOptional() bool {
+	if x != nil {
+		return x.BucketOptional
+	}
+	return false
+}
+
 type TrimTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sealed segments that were deleted as a whole, or would be.
@@ -2101,7 +2111,10 @@ type TrimTopicResponse struct {
 	// Number of offsets that were deleted, or would be. Each record takes one.
 	Offsets uint64 `protobuf:"varint,3,opt,name=offsets,proto3" json:"offsets,omitempty"`
 	// The topic's UID.
-	Uid           string `protobuf:"bytes,4,opt,name=uid,proto3" json:"uid,omitempty"`
+	Uid string `protobuf:"bytes,4,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Number of deleted offsets whose bytes stay until the rest of their segment is deleted,
+	// including the offsets of earlier trims.
+	HiddenOffsets uint64 `protobuf:"varint,5,opt,name=hidden_offsets,json=hiddenOffsets,proto3" json:"hidden_offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2162,6 +2175,13 @@ func (x *TrimTopicResponse) GetUid() string {
 		return x.Uid
 	}
 	return ""
+}
+
+func (x *TrimTopicResponse) GetHiddenOffsets() uint64 {
+	if x != nil {
+		return x.HiddenOffsets
+	}
+	return 0
 }
 
 type ListSegmentsRequest struct {
@@ -5917,22 +5937,24 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x10RollTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
 	"\x11RollTopicResponse\x12\x1a\n" +
-	"\bsegments\x18\x01 \x01(\x05R\bsegments\"\xc8\x02\n" +
+	"\bsegments\x18\x01 \x01(\x05R\bsegments\"\xf1\x02\n" +
 	"\x10TrimTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x122\n" +
 	"\x06before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12f\n" +
-	"\x14before_kafka_offsets\x18\x06 \x03(\v24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x1aE\n" +
+	"\x14before_kafka_offsets\x18\x06 \x03(\v24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x12'\n" +
+	"\x0fbucket_optional\x18\a \x01(\bR\x0ebucketOptional\x1aE\n" +
 	"\x17BeforeKafkaOffsetsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x96\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xbd\x01\n" +
 	"\x11TrimTopicResponse\x120\n" +
 	"\adeleted\x18\x01 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x12#\n" +
 	"\ropen_segments\x18\x02 \x01(\x05R\fopenSegments\x12\x18\n" +
 	"\aoffsets\x18\x03 \x01(\x04R\aoffsets\x12\x10\n" +
-	"\x03uid\x18\x04 \x01(\tR\x03uid\"}\n" +
+	"\x03uid\x18\x04 \x01(\tR\x03uid\x12%\n" +
+	"\x0ehidden_offsets\x18\x05 \x01(\x04R\rhiddenOffsets\"}\n" +
 	"\x13ListSegmentsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n" +
 	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12#\n" +

@@ -120,6 +120,11 @@ func (w *World) Watch() *watch.Watcher { return w.changes.Watch() }
 
 // Tier implements tier.ControlPlane.
 func (w *World) Tier(_ context.Context, cmd metadata.TierCommand) (*metadata.Segment, error) {
+	if w.BeforeTier != nil {
+		if err := w.BeforeTier(cmd); err != nil {
+			return nil, err
+		}
+	}
 	r, err := w.Apply(cmd)
 	return r.Segment, err
 }

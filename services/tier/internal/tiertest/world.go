@@ -69,8 +69,9 @@ type World struct {
 	Coordinator        storage.BrokerID
 	Brokers            map[storage.BrokerID]*Broker
 	nonces             uint64
-	LoseResponse       func(metadata.Command) bool // the answer to such a command is lost
-	LosePolicyResponse func() bool                 // is the same for an update of a policy
+	LoseResponse       func(metadata.Command) bool      // the answer to such a command is lost
+	BeforeTier         func(metadata.TierCommand) error // can delay or fail a command
+	LosePolicyResponse func() bool                      // is the same for an update of a policy
 	Made               map[storage.SegmentID]segmenttest.Sealed
 	Clock              string        // what all brokers say of their clocks
 	Ahead              time.Duration // offset of the clock for seal times
