@@ -327,3 +327,28 @@ func TestGrantsApplyToKafkaTransactions(t *testing.T) {
 	c.wantNumbered("own", 1)
 	wantError(t, cmp.Or(p.k.BeginTransaction(), p.send(numbered("other", 0))), kerr.TopicAuthorizationFailed)
 }
+
+func TestTopicBecomesElasticBetweenTransactions(t *testing.T) {
+	t.Parallel()
+	runWithBothProtocols(t, func(t *testing.T, c *cluster, protocol kgo.Opt, _ bool) {
+		convert := func(partitions int32) error {
+			_, err := c.native.Admin().UpdateTopic(t.Context(),
+				&v1.UpdateTopicRequest{Name: "out", KafkaPartitions: &partitions})
+			return err
+		}
+		check(t, convert(5))
+		p := c.connectTransactor("x", protocol)
+		p.begin(spread("out", 0, 100, 5)...)
+		if err := convert(0); err == nil || !strings.Contains(err.Error(), "malachi transaction list") {
+			t.Fatalf("a conversion during a transaction: %v", err)
+		}
+		check(t, p.end(kgo.TryCommit))
+		for i, partitions := range []int32{0, 2} {
+			check(t, convert(partitions))
+			p = c.connectTransactor("x", protocol)
+			p.begin(spread("out", 100*(i+1), 100*(i+2), 1)...)
+			check(t, p.end(kgo.TryCommit))
+			c.wantNumbered("out", 100*(i+2))
+		}
+	})
+}

@@ -103,12 +103,6 @@ func (r *run) restoreDamaged(s step) string {
 		now.Partitioner != before.Partitioner || now.ActiveRanges != before.ActiveRanges {
 		r.violate("topics", "a restore has changed %v to %v", before, now)
 	}
-	if t.Transactional && isPartitioned(t) {
-		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
-		if !r.isRefused(err) {
-			r.violate("conversion", "the transactional topic %s has become elastic after its restore", t.Name)
-		}
-	}
 	if s[3] == "hole" && lost < listedRounds {
 		r.requireLoss(t)
 	}

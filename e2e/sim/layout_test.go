@@ -52,9 +52,10 @@ func (r *run) setPartitions(s step) string {
 	case s[3] == "kafka" && n > 0 && isPartitioned(t):
 		r.addPartitionsWithKafka(t.Name, int32(n))
 	case n == 0:
+		unfinished := call(r, r.client.Transactions().ListTransactions, &v1.ListTransactionsRequest{}).GetTransactions()
 		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
-		if r.must(t.CheckElastic(r.isRefused(err))); err != nil {
-			return "the topic is transactional"
+		if r.must(t.CheckElastic(r.isRefused(err), len(unfinished))); err != nil {
+			return "a transaction is unfinished"
 		}
 	default:
 		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})

@@ -102,6 +102,8 @@ type Deps struct {
 	ClockFault func() string
 	// GuardLayout is transactions.Service.GuardLayout.
 	GuardLayout resize.Guard
+	// GuardConversion is transactions.Service.GuardConversion.
+	GuardConversion resize.Guard
 	// Fetch reads a page of a topic for the caller.
 	Fetch func(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
 }

@@ -120,7 +120,10 @@ func (s *Service) resizeTopic(
 			return nil, err
 		}
 	}
-	job := resize.Job{Topic: t, Coordinator: s.deps.Peers, ReadTopic: s.readTopic, Guard: s.deps.GuardLayout}
+	job := resize.Job{
+		Topic: t, Coordinator: s.deps.Peers, ReadTopic: s.readTopic,
+		Guard: s.deps.GuardLayout, GuardConversion: s.deps.GuardConversion,
+	}
 	var err error
 	if req.KafkaPartitions != nil {
 		err = job.Run(ctx, resize.ToPartitions(int(req.GetKafkaPartitions())))

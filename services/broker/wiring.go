@@ -238,8 +238,8 @@ func (b *Broker) wireAPI() {
 		Buckets:      b.cfg.BucketAllowlist(),
 		OwnBucket:    b.tier.Topics.Bucket,
 		ClockFault:   b.tier.Topics.ClockFault,
-		GuardLayout:  b.transactions.GuardLayout,
-		Fetch:        pages.Fetch,
+		GuardLayout:  b.transactions.GuardLayout, GuardConversion: b.transactions.GuardConversion,
+		Fetch: pages.Fetch,
 	})
 	b.services = rpc.Services{
 		Produce:     appender,

@@ -70,6 +70,9 @@ func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []
 		return
 	}
 	r, err := s.findTransaction(ctx, p.Call, req, who, writes)
+	for i := 0; err == nil && i < len(writes); i++ {
+		err = s.deps.Transactions.ConfirmPartitions(ctx, &r, writes[i].target.UID)
+	}
 	if err == nil {
 		err = s.deps.Transactions.CheckRoom(&r)
 	}

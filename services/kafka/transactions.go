@@ -247,6 +247,8 @@ func (s *Server) prepareTarget(ctx context.Context, t *metadata.Topic, numbers [
 	}
 	if t.Partitions.Count > 0 {
 		target.Partitions = numbers
+	} else if t.IsPinned() && t.Transactions.Has(topicconfig.Output) { // without the role, EnsureRole refuses it
+		return target, fmt.Errorf("topic %s has not finished becoming elastic: %w", t.Name, storage.ErrUnavailable)
 	}
 	if err := s.deps.Transactions.CheckPolicy(ctx, t, target); err != nil {
 		return target, err

@@ -3,6 +3,7 @@ package transactions
 import (
 	"context"
 	"errors"
+	"math"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -34,6 +35,78 @@ func (s *Service) GuardLayout(
 	}
 	return s.Coordinator.WithLayoutLock(ctx, transaction.Target{Topic: t.UID, Name: t.Name},
 		int32(t.Partitions.Count), func() error { return add(ctx, version) })
+}
+
+// GuardConversion runs the step that takes a topic's partitions away, unless a transaction has
+// records for them. t must be current. Errors: storage.ErrConflict, those of convert, and retryable
+// ones.
+func (s *Service) GuardConversion(
+	ctx context.Context, t *metadata.Topic, convert func(ctx context.Context, unlessUpdatedAfter uint64) error,
+) error {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return convert(ctx, 0) // the topic's shard refuses it if a transaction sets the role first
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	defer cancel()
+	state, err := s.cp.ReadState(ctx)
+	if err != nil {
+		return err
+	}
+	if state.Level < metadata.LevelLayoutFence { // older brokers ignore the lock
+		return &controlplane.LevelError{Needs: metadata.LevelLayoutFence, Cluster: state.Level}
+	}
+	if err := s.EnsureStaging(ctx); err != nil { // a restore brings back only the role
+		return err
+	}
+	return s.Coordinator.WithElasticLock(ctx, transaction.Target{Topic: t.UID, Name: t.Name},
+		func() error { return convert(ctx, t.MetaVersion) })
+}
+
+// maxConfirmed limits Service.confirmed. A miss costs one read of the metadata.
+const maxConfirmed = 8192
+
+// confirmation identifies a target of a Kafka transaction.
+type confirmation struct {
+	who    transaction.Identity
+	serial uint64
+	topic  storage.TopicUID
+}
+
+// ConfirmPartitions must succeed before an open Kafka transaction stages records for one of its
+// topics. Errors: those of transaction.Coordinator.ConfirmPartitions.
+func (s *Service) ConfirmPartitions(ctx context.Context, r *transaction.Record, topic storage.TopicUID) error {
+	key, target := confirmation{r.Identity, r.Serial, topic}, r.FindTarget(topic)
+	if len(target.Partitions) == 0 || s.isConfirmed(key) {
+		return nil
+	}
+	if err := s.confirmTarget(ctx, *target); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.confirmed.Put(key, true); s.confirmed.Len() > maxConfirmed {
+		s.confirmed.RemoveOldest()
+	}
+	return nil
+}
+
+func (s *Service) isConfirmed(key confirmation) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.confirmed.Get(key)
+}
+
+func (s *Service) confirmTarget(ctx context.Context, target transaction.Target) error {
+	return s.Coordinator.ConfirmPartitions(target, func() (int, error) {
+		switch t, err := s.cp.ReadTopic(ctx, target.Name); {
+		case errors.Is(err, storage.ErrTopicNotFound), err == nil && t.UID != target.Topic:
+			return math.MaxInt, nil // the publication skips a deleted topic
+		case err != nil:
+			return 0, err
+		default:
+			return t.Partitions.Count, nil
+		}
+	})
 }
 
 // FenceLayout repeats the topic's role, which is an update that changes no setting.

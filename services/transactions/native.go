@@ -156,6 +156,8 @@ type native struct {
 	checkMember func(context.Context) error
 	// placedBy has the topics that must get no partition before the publication.
 	placedBy []*metadata.Topic
+	// pinned has the targets with partitions, whose topics must not become elastic.
+	pinned []transaction.Target
 }
 
 // prepare reads the topics linearizably: a publication would skip a deleted topic of the same name.
@@ -192,6 +194,9 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 		}
 		plan.Targets, n.parts = append(plan.Targets, target), append(n.parts, parts)
 		n.warning = cmp.Or(n.warning, warning)
+		if len(target.Partitions) > 0 {
+			n.pinned = append(n.pinned, target)
+		}
 		if len(target.Partitions) > 0 && followsSplits(t, writes[i].GetRecords()) {
 			n.placedBy = append(n.placedBy, t)
 		}
@@ -205,7 +210,7 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 			return plan, err
 		}
 	}
-	if n.checkMember != nil || len(n.placedBy) > 0 {
+	if n.checkMember != nil || len(n.pinned) > 0 {
 		plan.Check = n.check
 	}
 	plan.Stage = n.stage
@@ -224,6 +229,15 @@ func (n *native) check(ctx context.Context) error {
 	for _, t := range n.placedBy {
 		if err := n.s.checkLayout(ctx, t); err != nil {
 			return rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
+		}
+	}
+	for _, target := range n.pinned {
+		err := n.s.confirmTarget(ctx, target)
+		if errors.Is(err, transaction.ErrPartitionsGone) {
+			err = transaction.ErrLayoutChanging // a retry places the records again
+		}
+		if err != nil {
+			return rpc.Annotate(err, "topic "+target.Name, "topic", target.Name)
 		}
 	}
 	if n.checkMember == nil {

@@ -23,6 +23,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
@@ -113,6 +114,7 @@ type Service struct {
 
 	mu         sync.Mutex
 	publishers map[transaction.Commit]*publisher
+	confirmed  lru.Map[confirmation, bool]
 }
 
 // New returns the service. It does no I/O.
@@ -144,7 +146,7 @@ func (s *Service) EnsureRole(ctx context.Context, t *metadata.Topic, role topicc
 	}
 	updated, err := s.cp.UpdateTopic(ctx,
 		controlplane.TopicUpdate{Name: t.Name, UID: t.UID, Update: topicconfig.Update{Transactions: role}})
-	if err == nil && updated.Partitions.Count < t.Partitions.Count { // the role prevents that from now on
+	if err == nil && updated.Partitions.Count < t.Partitions.Count {
 		return fmt.Errorf("topic %s has just been made elastic: %w", t.Name, storage.ErrUnavailable)
 	}
 	return err

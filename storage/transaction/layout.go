@@ -26,14 +26,26 @@ import (
 const lockPrefix = PrivatePrefix + "/add-partitions/"
 
 // ErrLayoutChanging means that a transaction must place its records again.
-var ErrLayoutChanging = fmt.Errorf("the topic is getting more partitions: retry: %w", storage.ErrUnavailable)
+var ErrLayoutChanging = fmt.Errorf("the topic's partitions are changing: retry: %w", storage.ErrUnavailable)
 
 // WithLayoutLock calls add while no native transaction has records for the current partitions,
 // whose number is count. Env.FenceLayout must fence add from the start of this call. Errors:
 // ErrBusy, and those of add.
 func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int32, add func() error) error {
-	id, who := fmt.Sprintf("%s%x", lockPrefix, c.Random()), newIdentity(c.Random())
-	inDoubt := false // the partition can still be added, so the lock stays until its timeout
+	return c.withLock(ctx, lockPrefix, topic, add, func() error {
+		return c.Await(ctx, func(r *Record) bool {
+			t := r.FindTarget(topic.Topic)
+			isPinned := r.Native && t != nil && len(t.Partitions) > 0
+			// After a recovery, a commit can itself be waiting for a lost partition.
+			return isPinned && slices.Max(t.Partitions) < count
+		})
+	})
+}
+
+// withLock stores a lock, and then calls change if admit allows it.
+func (c Coordinator) withLock(ctx context.Context, prefix string, topic Target, change, admit func() error) error {
+	id, who := fmt.Sprintf("%s%x", prefix, c.Random()), newIdentity(c.Random())
+	inDoubt := false // the change can still be applied, so the lock stays until its timeout
 	defer func() {
 		if !inDoubt {
 			c.Detach(func(ctx context.Context) { c.abandon(ctx, id, who, 0) })
@@ -47,17 +59,12 @@ func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int
 	if _, err := c.change(ctx, id, take); err != nil {
 		return err
 	}
-	err := c.Await(ctx, func(r *Record) bool {
-		t := r.FindTarget(topic.Topic)
-		isPinned := r.Native && t != nil && len(t.Partitions) > 0
-		// After a recovery, a commit can itself be waiting for a lost partition.
-		return isPinned && slices.Max(t.Partitions) < count
-	})
+	err := admit()
 	if err != nil {
 		return err
 	}
 	inDoubt = true // also after a panic
-	err = add()
+	err = change()
 	inDoubt = err != nil && !isPermanentRefusal(err)
 	return err
 }
@@ -73,7 +80,8 @@ func isPermanentRefusal(err error) bool {
 
 // fenceLockHolder must succeed before an unfinished record is ended by force.
 func (c Coordinator) fenceLockHolder(ctx context.Context, r *Record) error {
-	if !strings.HasPrefix(r.ID, lockPrefix) || len(r.Targets) == 0 {
+	isLock := strings.HasPrefix(r.ID, lockPrefix) || strings.HasPrefix(r.ID, elasticPrefix)
+	if !isLock || len(r.Targets) == 0 {
 		return nil
 	}
 	return c.FenceLayout(ctx, r.Targets[0])
@@ -82,13 +90,20 @@ func (c Coordinator) fenceLockHolder(ctx context.Context, r *Record) error {
 // CheckLayoutUnlocked returns ErrLayoutChanging if a topic has a lock. The table must reflect the
 // record of the caller's transaction.
 func (t *Table) CheckLayoutUnlocked(topic storage.TopicUID) error {
-	for r := range t.Unfinished(lockPrefix) {
-		if !strings.HasPrefix(r.ID, lockPrefix) {
+	if t.hasLock(lockPrefix, topic) {
+		return ErrLayoutChanging
+	}
+	return nil
+}
+
+func (t *Table) hasLock(prefix string, topic storage.TopicUID) bool {
+	for r := range t.Unfinished(prefix) {
+		if !strings.HasPrefix(r.ID, prefix) {
 			break
 		}
 		if r.FindTarget(topic) != nil {
-			return ErrLayoutChanging
+			return true
 		}
 	}
-	return nil
+	return false
 }

@@ -7,7 +7,7 @@
 //   - coordinator.go serves Kafka's calls, and native.go the native one.
 //   - staging.go labels the staged batches, and publication.go copies them.
 //   - lanes.go keeps a blocked topic from stopping the commits of others.
-//   - layout.go orders transactions with the addition of partitions.
+//   - layout.go orders transactions with the addition of partitions, and elastic.go with their end.
 //   - barrier.go makes the next owner of a position wait for the transactions that can move it.
 //
 // Every change of a record is a compare-and-swap, and a publication is repeatable, so any number of
@@ -291,6 +291,8 @@ func (r *Record) addTargets(more []Target) (changed bool, _ error) {
 		case known != nil && len(known.Partitions) == 0 && len(t.Partitions) > 0:
 			// One range could get two batches of a round, and would drop the second.
 			return false, fmt.Errorf("topic %s got partitions during the transaction: abort it: %w", t.Name, ErrState)
+		case known != nil && len(known.Partitions) > 0 && len(t.Partitions) == 0:
+			return false, ErrPartitionsGone // the publication would leave out the batches
 		case known != nil && !slices.ContainsFunc(t.Partitions, func(n int32) bool { return !known.Has(n) }):
 			continue
 		case !changed:

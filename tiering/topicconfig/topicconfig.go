@@ -34,7 +34,7 @@ type Roles uint32
 
 const (
 	// Output means that transactions write to the topic. Its ranges then never forget their lanes,
-	// and it cannot be made elastic.
+	// and making it elastic needs a lock.
 	Output Roles = 1 << iota
 	// Input means that transactions commit positions of its consumer groups. The next owner of a
 	// position then waits for those.

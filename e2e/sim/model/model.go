@@ -241,11 +241,11 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 	t.Partitions, t.Murmur2 = partitions, murmur2
 }
 
-// CheckElastic checks the outcome of a request to make the topic elastic. Errors: *Violation.
-func (t *Topic) CheckElastic(refused bool) error {
-	if refused && !t.Transactional || !refused && t.Transactional && !t.damaged {
-		return Violate("conversion", "%s is transactional: %v, but its conversion was refused: %v",
-			t.Name, t.Transactional, refused)
+// CheckElastic checks the outcome of a request to make the topic elastic, given the number of
+// unfinished transactions before it. Errors: *Violation.
+func (t *Topic) CheckElastic(refused bool, unfinished int) error {
+	if refused && (!t.Transactional || unfinished == 0) {
+		return Violate("conversion", "no transaction is writing to %s, but its conversion was refused", t.Name)
 	}
 	return nil
 }

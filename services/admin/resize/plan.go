@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Round lists replacements that can run concurrently, as the fields of metadata.ReplaceRanges.
@@ -37,9 +36,6 @@ func ToPartitions(n int) Goal {
 	return func(t *metadata.Topic) (Round, error) {
 		only := [][]storage.RangeID{{t.Owners()[0].ID}}
 		switch count := t.Partitions.Count; {
-		case n == 0 && t.IsPinned() && t.Transactions.Has(topicconfig.Output):
-			return Round{}, fmt.Errorf("transactions have written to topic %s, so it cannot be made elastic: "+
-				"copy it to an elastic topic with `malachi copy`: %w", t.Name, storage.ErrConflict)
 		case n == 0 && t.IsPinned() && len(t.Owners()) > 1:
 			return Round{planResizeStep(t.Owners(), 0), new(uint32(0))}, nil
 		case n == 0 && t.IsPinned():

@@ -21,7 +21,7 @@ type Coordinator interface {
 	Repartition(ctx context.Context, partitions uint32, unlessUpdatedAfter uint64, ids ...storage.RangeID) error
 }
 
-// Guard runs a round that adds a partition to a partitioned topic. It chooses
+// Guard runs a round that changes the partitions of a partitioned topic. It chooses
 // metadata.ReplaceRanges.UnlessUpdatedAfter.
 type Guard func(
 	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessUpdatedAfter uint64) error,
@@ -31,7 +31,8 @@ type Guard func(
 type Job struct {
 	Coordinator Coordinator
 	ReadTopic   func(ctx context.Context, name string) (*metadata.Topic, error)
-	Guard       Guard
+	// Guard is for adding a partition, and GuardConversion for making the topic elastic.
+	Guard, GuardConversion Guard
 
 	// Run updates these. Topic must come from a linearizable read.
 	Topic          *metadata.Topic
@@ -46,7 +47,10 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 		if err != nil || len(round.Steps) == 0 {
 			return err
 		}
-		failure := j.guardRound(ctx, round)
+		began, failure := j.guardRound(ctx, round)
+		if !began && errors.Is(failure, storage.ErrConflict) {
+			return failure // the guard's refusal, which a busy topic would otherwise repeat without end
+		}
 		next, err := j.ReadTopic(ctx, t.Name)
 		switch {
 		case err != nil:
@@ -64,13 +68,19 @@ func (j *Job) Run(ctx context.Context, goal Goal) error {
 	}
 }
 
-func (j *Job) guardRound(ctx context.Context, round Round) error {
-	if round.Partitions == nil || *round.Partitions <= 1 {
-		return j.applyRound(ctx, round, 0)
+func (j *Job) guardRound(ctx context.Context, round Round) (began bool, err error) {
+	if round.Partitions == nil || j.Topic.Partitions.Count == 0 {
+		return true, j.applyRound(ctx, round, 0)
 	}
-	return j.Guard(ctx, j.Topic, func(ctx context.Context, unlessUpdatedAfter uint64) error {
+	guard := j.Guard
+	if *round.Partitions == 0 {
+		guard = j.GuardConversion
+	}
+	err = guard(ctx, j.Topic, func(ctx context.Context, unlessUpdatedAfter uint64) error {
+		began = true
 		return j.applyRound(ctx, round, unlessUpdatedAfter)
 	})
+	return began, err
 }
 
 func (j *Job) applyRound(ctx context.Context, round Round, unlessUpdatedAfter uint64) error {

@@ -126,7 +126,8 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version",
 		}
 	}
-	if c.Transactions.Has(topicconfig.Output) && t.IsPinned() && t.Partitions.Count == 0 {
+	becomesOutput := c.Transactions.Has(topicconfig.Output) && !t.Transactions.Has(topicconfig.Output)
+	if becomesOutput && t.IsPinned() && t.Partitions.Count == 0 {
 		return reject(OutcomeInvalid, "the topic has not finished becoming elastic: run `malachi topic update "+t.Name+
 			" --kafka-partitions 0`")
 	}
