@@ -279,7 +279,13 @@ const (
 	hour = storage.Time(3600e9)
 	// An idle record stays for maxIdle, or for minIdle if it is private or room is short.
 	minIdle, maxIdle = hour, 7 * 24 * hour
+	// minIdleIfDisposable replaces minIdle while room is short. It outlasts the retries of a commit.
+	minIdleIfDisposable = hour / 12
 )
+
+// isDisposable reports whether a Kafka ID has had one start, and at most one transaction. By
+// default, Flink takes such an ID for each subtask and checkpoint.
+func (r *Record) isDisposable() bool { return !r.Native && r.Serial <= 2 }
 
 // ListExpired returns up to limit records that are due for Expire. While room is short, those are
 // also the oldest of the user who has most.
@@ -294,7 +300,7 @@ func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
 	excess := t.total.bytes - MaxBytes/2
 	for r := range t.All("") {
 		switch idle := now - r.Time; {
-		case r.State != Idle || idle <= minIdle:
+		case r.State != Idle, idle <= minIdleIfDisposable, idle <= minIdle && !r.isDisposable():
 		case idle > maxIdle || strings.HasPrefix(r.ID, PrivatePrefix):
 			due, excess = append(due, r), excess-r.Size()
 		case excess > 0 && r.Owner == largest:

@@ -256,6 +256,33 @@ func TestFullTableKeepsItsRunningProducers(t *testing.T) {
 	expect(t, "begin in a full table", err, nil)
 }
 
+func TestDisposableIDsDoNotFillTheTable(t *testing.T) {
+	s, c := newShard()
+	commit := func(id string, transactions int) Record {
+		who := initID(t, c, id, Identity{})
+		for range transactions {
+			begin(t, c, id, who)
+			_, err := c.End(t.Context(), id, who, true, false)
+			expect(t, "commit", err, nil)
+		}
+		return s.table.Find(id)
+	}
+	reused, sink := commit("billing", 2), commit("sink", 1)
+	reused.Owner, sink.Owner = 1, 1
+	expect(t, "store", s.store(reused), nil)
+	for minute := range storage.Time(15) {
+		sink.Time = minute * hour / 60
+		for n := range 2000 { // the bytes of over 100 usual IDs a second
+			sink.ID = fmt.Sprintf("%02d%0490d", minute, n)
+			expect(t, "a new ID", s.store(sink), nil)
+		}
+		s.table = s.table.Expire(s.table.ListExpired(sink.Time, MaxBytes))
+	}
+	if s.table.Find("billing").Stamp == 0 {
+		t.Error("an ID that is reused has expired within an hour")
+	}
+}
+
 func TestIdleProducersKeepTheirStagingPartitions(t *testing.T) {
 	s, c := newShard()
 	used := map[int32]bool{}
