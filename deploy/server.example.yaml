@@ -246,6 +246,10 @@ transaction_max_bytes: 2GiB
 # How long objects stay in the bucket after their segment or topic is deleted.
 delete_grace: 24h
 
+# Count a single broker's downtime toward the age of records, as a cluster always does. Set it only
+# if the clock is right at every start: a clock that is ahead then expires records early.
+count_downtime: false
+
 # How many metadata entries of evicted segments are folded into a page together, 2 to 2048. Unless
 # the policy sets a local retention, it is also how many of each range's newest small segments keep
 # their local copies. Lower values save memory and cost more requests. Needs feature level 5.

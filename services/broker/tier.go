@@ -162,7 +162,7 @@ func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
 // newClockGuard may be called as soon as the data directory is open. The guard uses the other
 // services only once the broker runs.
 func (b *Broker) newClockGuard() *clock.Guard {
-	return clock.NewGuard(clock.Deps{
+	return clock.NewGuard(clock.Config{CountDowntime: b.cfg.CountDowntime}, clock.Deps{
 		Dir: b.dir, Logger: b.log,
 		Brokers: func() int { return len(b.cp.CachedState().Brokers) },
 		Skews: func() (skews []time.Duration) {

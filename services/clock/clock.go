@@ -19,6 +19,12 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
+// Config holds the settings of a Guard.
+type Config struct {
+	// CountDowntime trusts the clock at a start, however far it is from the last saved time.
+	CountDowntime bool
+}
+
 // Deps are the collaborators of a Guard.
 type Deps struct {
 	Dir *datadir.Dir
@@ -42,8 +48,12 @@ type Guard struct {
 }
 
 // NewGuard returns a guard that measures jumps from now on.
-func NewGuard(deps Deps) *Guard {
-	return &Guard{deps: deps, baseline: baseline{start: time.Now(), last: deps.Dir.Marker().Time}}
+func NewGuard(cfg Config, deps Deps) *Guard {
+	g := &Guard{deps: deps, baseline: baseline{start: time.Now()}}
+	if !cfg.CountDowntime {
+		g.baseline.last = deps.Dir.Marker().Time
+	}
+	return g
 }
 
 // baseline holds the reference times for detecting a jump.
@@ -130,7 +140,7 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 		}
 	}
 	g.deps.Logger.InfoContext(ctx, "the clock jumped or the broker was down; retention does not count this time",
-		"by", by.Round(time.Second))
+		"by", by.Round(time.Second), "what_to_do", "set count_downtime if the clock is right at every start")
 	g.mu.Lock()
 	g.baseline = baseline{start: now}
 	g.mu.Unlock()

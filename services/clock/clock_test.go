@@ -1,11 +1,16 @@
 package clock
 
 import (
+	"context"
+	"crypto/rand"
+	"log/slog"
 	"testing"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/datadir"
+	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
 // A long outage is indistinguishable from a clock that was slow, regardless of later uptime.
@@ -51,6 +56,27 @@ func TestOnlyAMajorityAgreesOnTheTime(t *testing.T) {
 	} {
 		if got, agreed := findAgreedOffset(c.brokers, c.skews); agreed != c.agreed || (agreed && got != c.want) {
 			t.Errorf("%s: offset %v, agreed %v", name, got, agreed)
+		}
+	}
+}
+
+func TestDowntimeCountsOnlyOnRequest(t *testing.T) {
+	for _, counts := range []bool{false, true} {
+		dir, err := datadir.Open(memfs.New(memfs.Options{}), rand.Reader)
+		if err == nil {
+			_, err = dir.Update(func(m *datadir.Marker) { m.Time = storage.Time(time.Now().Add(-time.Hour).UnixNano()) })
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		shifted := false
+		g := NewGuard(Config{CountDowntime: counts}, Deps{
+			Dir: dir, Logger: slog.New(slog.DiscardHandler),
+			Brokers: func() int { return 1 }, Skews: func() []time.Duration { return nil },
+			ShiftTimes: func(context.Context, storage.Time, time.Duration) error { shifted = true; return nil },
+		})
+		if err := g.CompensateJump(t.Context()); err != nil || shifted == counts || g.Fault() != "" {
+			t.Errorf("count_downtime %v: shifted %v, fault %q: %v", counts, shifted, g.Fault(), err)
 		}
 	}
 }

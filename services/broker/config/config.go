@@ -143,6 +143,8 @@ type Config struct {
 	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted.
 	// Default 24 h.
 	DeleteGrace time.Duration
+	// CountDowntime makes a single broker count its downtime toward the age of records.
+	CountDowntime bool
 	// FoldSegments is how many entries of evicted segments are folded into a page together, and how
 	// many of a range's newest small segments keep their local copies by default. Default 64.
 	FoldSegments int

@@ -158,6 +158,7 @@ var settings = []setting{
 	{"schema_registry_user", stringSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.User })},
 	{"schema_registry_password", stringSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.Password })},
 	{"delete_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
+	{"count_downtime", boolSetter(func(c *serverConfig) *bool { return &c.CountDowntime })},
 	{"fold_segments", intSetter(func(c *serverConfig) *int { return &c.FoldSegments })},
 	{"fold_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.FoldAfter })},
 	{"drain_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DrainGrace })},
