@@ -61,10 +61,11 @@ func TestOnlyAMajorityAgreesOnTheTime(t *testing.T) {
 }
 
 func TestDowntimeCountsOnlyOnRequest(t *testing.T) {
+	stopped := storage.Time(time.Now().Add(-time.Hour).UnixNano())
 	for _, counts := range []bool{false, true} {
 		dir, err := datadir.Open(memfs.New(memfs.Options{}), rand.Reader)
 		if err == nil {
-			_, err = dir.Update(func(m *datadir.Marker) { m.Time = storage.Time(time.Now().Add(-time.Hour).UnixNano()) })
+			_, err = dir.Update(func(m *datadir.Marker) { m.Time = stopped })
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -99,8 +99,8 @@ type staleTopics struct {
 
 func (s staleTopics) CachedTopic(string) (*metadata.Topic, bool) { return s.cached, true }
 
-func (s staleTopics) CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool) {
-	return s.cached, true
+func (s staleTopics) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	return s.cached, nil
 }
 
 type currentLevel struct{ staleCluster }

@@ -279,7 +279,7 @@ const (
 	hour = storage.Time(3600e9)
 	// An idle record stays for maxIdle, or for minIdle if it is private or room is short.
 	minIdle, maxIdle = hour, 7 * 24 * hour
-	// minIdleIfDisposable replaces minIdle while room is short. It outlasts the retries of a commit.
+	// minIdleIfDisposable replaces minIdle while room is short. It outlasts a commit's retries.
 	minIdleIfDisposable = hour / 12
 )
 

@@ -205,7 +205,7 @@ func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 	case c.Partitions == nil:
 		allowed = true
 	case *c.Partitions == 0 && t.Transactions.Has(topicconfig.Output) && count > 0 && c.UnlessUpdatedAfter == 0:
-		// Only the holder of a lock sets that condition: see transaction.Coordinator.WithElasticLock.
+		// Only a lock's holder sets that condition: see transaction.Coordinator.WithElasticLock.
 		return "transactions have written to the topic, so it cannot be made elastic"
 	case *c.Partitions == 0:
 		allowed = t.IsPinned() && (merges || len(t.owners) == 1)
