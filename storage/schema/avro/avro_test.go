@@ -81,6 +81,8 @@ var values = []struct{ schema, json, payload string }{
 		"\x00\x00",
 	},
 	{`{"type":"bytes","logicalType":"decimal","precision":64,"scale":127}`, `"AQ=="`, "\x01"},
+	{`"bytes"`, `"BmFiYw=="`, "\x08\x06abc"},
+	{price, `5.12`, "\x00\x02\x00"},
 	{price, `-0.05`, "\xfb"},
 	{price, `1.28`, "\x00\x80"},
 	{price, `-1.28`, "\x80"},
@@ -117,6 +119,18 @@ func TestValuesAreDecodedAndEncoded(t *testing.T) {
 			payload,
 		) != "x"+c.payload {
 			t.Errorf("%s: encoded %q, %v; want %q", c.schema, payload, err, c.payload)
+		}
+	}
+}
+
+func TestBytesWithALengthKeepTheirValue(t *testing.T) {
+	for _, c := range []struct{ schema, payload, want string }{
+		{`"bytes"`, "\x04\x00\xff", `"AP8="`}, {`"bytes"`, "\x00", `""`}, {`"bytes"`, "\x80\x00", `"gAA="`},
+		{price, "\x02\xfb", `-0.05`}, {price, "\x04\x00\x80", `1.28`},
+	} {
+		s, _ := Compile(&schema.Source{Text: c.schema})
+		if got, err := s.AppendJSON(nil, []byte(c.payload), new(schema.Budget)); string(got) != c.want {
+			t.Errorf("%s, %q: got %s, %v", c.schema, c.payload, got, err)
 		}
 	}
 }

@@ -32,7 +32,7 @@ func (n *node) AppendJSON(dst, payload []byte, b *schema.Budget) ([]byte, error)
 type decoder struct {
 	in     []byte
 	budget *schema.Budget
-	isRaw  bool // the whole schema is bytes
+	isRaw  bool // the whole payload is bytes without a length
 
 	prints   bool
 	flattens bool
@@ -41,12 +41,18 @@ type decoder struct {
 }
 
 func (d *decoder) readWhole(n *node) error {
-	d.isRaw = n.kind == kindBytes
+	d.isRaw = n.kind == kindBytes && !hasLength(d.in)
 	err := d.read(n)
 	if err == nil && len(d.in) > 0 {
 		err = schema.Mismatchf("%d bytes follow the record", len(d.in))
 	}
 	return err
+}
+
+// hasLength reports whether a payload starts with the length of its rest, in the shortest form.
+func hasLength(payload []byte) bool {
+	length, size := binary.Varint(payload)
+	return size > 0 && length == int64(len(payload)-size) && (size == 1 || payload[size-1] != 0)
 }
 
 func (d *decoder) read(n *node) (err error) {

@@ -171,10 +171,14 @@ func (e *encoder) writeFloat(n *node, value any) error {
 
 func (e *encoder) writeBytes(n *node, value any) error {
 	b, err := e.parseBytes(n, value)
+	_, isDecimal := n.logical.(decimalType)
+	for e.isRaw && isDecimal && hasLength(b) { // repeating the sign keeps the value for every reader
+		b = append([]byte{byte(int8(b[0]) >> 7)}, b...)
+	}
 	switch {
 	case err != nil:
 		return err
-	case e.isRaw:
+	case e.isRaw && !hasLength(b): // otherwise the decoder would drop the start
 	case n.kind == kindBytes:
 		e.writeLong(len(b))
 	case len(b) != n.size:
