@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -87,6 +88,21 @@ func (c *Client) ListVersions(ctx context.Context, subject string, deleted bool)
 // GetVersion returns a version by its number or Latest. deleted also finds a soft-deleted one.
 func (c *Client) GetVersion(ctx context.Context, subject string, number int32, deleted bool) (Version, error) {
 	return c.callVersion(ctx, http.MethodGet, versionPath(subject, number)+option("deleted", deleted), nil)
+}
+
+// GetRegistered returns the text of a version as it was registered, so a Protobuf descriptor stays
+// one. Other registries ignore that format or fail on it, and the result is then v.Text.
+func (c *Client) GetRegistered(ctx context.Context, v *Version) (string, error) {
+	if v.Type != "PROTOBUF" {
+		return v.Text, nil
+	}
+	path := versionPath(v.Subject, v.Number) + "?deleted=true&format=registered"
+	got, err := c.callVersion(ctx, http.MethodGet, path, nil)
+	e, isAnswer := errors.AsType[*Error](err)
+	if isAnswer && e.Status <= http.StatusNotImplemented && e.Status != http.StatusTooManyRequests {
+		return v.Text, nil
+	}
+	return got.Text, err
 }
 
 // GetSchema returns the schema with an ID.

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/schemaclient"
 )
 
 // Unlike the built-in registry, others have small IDs, which can collide, and schemas with rules.
@@ -52,4 +53,26 @@ func TestImportReportsTakenIDsAndRules(t *testing.T) {
 	pages["/subjects/a/versions/3"] = `{"id":1,"schema":"\"string\""}`
 	run(exit.Conflict, "a 3 1 the ID 1", "import", "--from", from)
 	run(exit.OK, "BACKWARD READWRITE", "config", "a")
+}
+
+func TestImportAsksForDescriptorsAsRegistered(t *testing.T) {
+	// Confluent's registry fails on a format that it does not know.
+	for status, want := range map[int]string{http.StatusOK: "descriptor", http.StatusInternalServerError: "text"} {
+		other := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			switch {
+			case r.URL.Path == "/subjects/a/versions":
+				io.WriteString(w, `[1]`)
+			case r.URL.Query().Get("format") == "registered":
+				w.WriteHeader(status)
+				io.WriteString(w, `{"error_code":500,"schema":"descriptor"}`)
+			default:
+				io.WriteString(w, `{"schemaType":"PROTOBUF","schema":"text"}`)
+			}
+		}))
+		t.Cleanup(other.Close)
+		h, err := readHistory(t.Context(), schemaclient.New(other.Client(), other.URL), "a")
+		if err != nil || h.versions[0].Text != want {
+			t.Errorf("status %d: got %+v, %v", status, h.versions, err)
+		}
+	}
 }

@@ -173,6 +173,9 @@ func readContents(ctx context.Context, registry *schemaclient.Client) (c content
 func readHistory(ctx context.Context, registry *schemaclient.Client, name string) (h *history, err error) {
 	h = &history{name: name}
 	h.versions, err = readVersions(ctx, registry, name, true)
+	for i := 0; err == nil && i < len(h.versions); i++ {
+		h.versions[i].Text, err = registry.GetRegistered(ctx, &h.versions[i].Version)
+	}
 	if err == nil || schemaclient.HasCode(err, schemaclient.SubjectNotFound) {
 		h.config, err = readConfig(ctx, registry, name)
 	}
