@@ -30,7 +30,7 @@ type decoding struct {
 }
 
 // startDecoding returns nil unless the request asks for it. It replaces the request's filter.
-func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
+func (s *Service) startDecoding(ctx context.Context, topic string, r *request) *decoding {
 	hasKey := r.Filter != nil && r.Filter.DecodedKey != nil
 	if !r.decode && !hasKey {
 		return nil
@@ -54,7 +54,7 @@ func (s *Service) startDecoding(ctx context.Context, r *request) *decoding {
 		}
 	}
 	if d.report.MatchedKeys = hasKey; hasKey {
-		d.key.Text = f.DecodedKey
+		d.key = schema.Key{Text: f.DecodedKey, Topic: topic}
 		f.MatchKey = func(r *batch.Record) bool { return d.matchKey(r, defers) }
 	}
 	f.IsSpent, r.Filter = d.isSpent, &f
@@ -82,7 +82,7 @@ func (d *decoding) countFailure(err error) {
 func (d *decoding) renew() {
 	if d != nil {
 		d.decoder, d.text = d.newDecoder(), nil
-		d.key = schema.Key{Text: d.key.Text}
+		d.key = schema.Key{Text: d.key.Text, Topic: d.key.Topic}
 	}
 }
 

@@ -70,7 +70,7 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding RAW: want TEXT, JSON or DATA")
 	}
 	p := &lastPage{ticket: admission.From(ctx), encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
-	p.decoding = s.startDecoding(ctx, &r)
+	p.decoding = s.startDecoding(ctx, req.GetTopic(), &r)
 	p.filter, p.scanner = r.Filter, filter.NewScanner(r.Filter)
 	p.budget.left, _ = p.ticket.Allowance()
 	if p.count, err = parseLimit("count", req.GetCount(), defaultLastRecords, maxLastRecords); err != nil {

@@ -25,7 +25,7 @@ func (s *Service) fetchPage(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, r request,
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
-	page.decoding = s.startDecoding(ctx, &r)
+	page.decoding = s.startDecoding(ctx, t.Name, &r)
 	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.place = placeOf(t, in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
 	report := s.finishDecoding(page.decoding, ticket)

@@ -44,14 +44,28 @@ func (s *Service) EncodeJson(ctx context.Context, req *v1.EncodeJsonRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	var b schema.Budget
-	data, err := s.gate(ctx, compiled).
-		AppendPayload(schema.AppendPrefix(nil, k.ID), []byte(req.GetJson()), req.GetMessage(), &b)
-	admission.From(ctx).Charge(b.Steps() * schema.StepBytes)
+	compiled = s.gate(ctx, compiled)
+	compiled.TypeName = req.GetMessage()
+	data, text := schema.AppendPrefix(nil, k.ID), []byte(req.GetJson())
+	start := len(data)
+	if topic := req.GetKeyOfTopic(); topic != "" {
+		key, d := schema.Key{Text: text, Topic: topic}, s.NewDecoder(ctx)
+		data, err = key.AppendPayload(data, d, &compiled)
+		admission.From(ctx).Charge(d.Steps * schema.StepBytes)
+	} else {
+		var b schema.Budget
+		data, err = compiled.AppendPayload(data, text, compiled.TypeName, &b)
+		admission.From(ctx).Charge(b.Steps() * schema.StepBytes)
+	}
 	if errors.Is(err, storage.ErrInvalid) {
 		return nil, rpc.Fail(v1.Reason_INVALID_RECORD, nil, "the JSON does not fit schema %d: %v", k.ID, err)
+	} else if err != nil {
+		return nil, err
 	}
-	return &v1.EncodeJsonResponse{Data: data, Id: int32(k.ID)}, err
+	return &v1.EncodeJsonResponse{
+		Data: data, Id: int32(k.ID), PrefixBytes: int32(schema.CountPrefixBytes(data, k.Type)),
+		TypeName: schema.NameType(compiled.Schema, data[start:]),
+	}, nil
 }
 
 // findNamed returns a schema that the caller may see, and its version if a subject names it.

@@ -24,7 +24,7 @@ var errHidden = errors.New("it is not registered, or the caller has no grant for
 func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 	var since time.Time
 	patience, misses := maxLookupTime, 0
-	return &schema.Decoder{Find: func(name schema.Name) (schema.Compiled, error) {
+	find := func(name schema.Name) (schema.Compiled, error) {
 		began := time.Now()
 		if since.IsZero() && s.UsesOutside() {
 			since = began.Add(-maxMissAge)
@@ -49,5 +49,22 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		}
 		compiled, err := s.compile(hasty, k)
 		return s.gate(ctx, compiled), err
-	}}
+	}
+	findLatest := func(subject string) (schema.Compiled, error) {
+		if !MaySee(ctx, subject) {
+			return schema.Compiled{}, nil
+		}
+		began := time.Now()
+		hasty, cancel := context.WithTimeout(ctx, patience)
+		defer cancel()
+		v, err := s.registry.FindVersion(hasty, subject, registry.Latest)
+		patience -= time.Since(began)
+		if errors.Is(err, registry.ErrSubjectNotFound) || errors.Is(err, registry.ErrVersionNotFound) {
+			return schema.Compiled{}, nil
+		} else if err != nil {
+			return schema.Compiled{}, err
+		}
+		return find(schema.Name{ID: v.ID})
+	}
+	return &schema.Decoder{Find: find, FindLatest: findLatest}
 }

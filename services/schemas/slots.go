@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
 var errBusy = fmt.Errorf("the broker is busy with other schemas or large records: %w", storage.ErrOverloaded)
@@ -109,6 +110,19 @@ func (g *gated) NameType(payload []byte) string {
 		return namer.NameType(payload)
 	}
 	return ""
+}
+
+// NameOnlyType implements schema.TypeNamer.
+func (g *gated) NameOnlyType() string { return schema.NameType(g.Schema, nil) }
+
+// NameMessage implements shape.Describer, as all formats do.
+func (g *gated) NameMessage(payload []byte) string {
+	return g.Schema.(shape.Describer).NameMessage(payload)
+}
+
+// Describe implements shape.Describer.
+func (g *gated) Describe(message string) *shape.Type {
+	return g.Schema.(shape.Describer).Describe(message)
 }
 
 // Validate implements schema.Schema.

@@ -18,6 +18,9 @@ const StepBytes = 8
 // These bound the schemas that a Decoder remembers, and so keeps in memory.
 const maxNames, maxWeight = 1024, 512 << 10
 
+// lookupSteps is the cost of finding a subject, which no cache holds.
+const lookupSteps = 16 << 10
+
 // ErrNoFrame is the result of decoding bytes that do not name a schema.
 var ErrNoFrame = errors.New("it is not in the wire format of a schema registry")
 
@@ -49,11 +52,15 @@ type Decoder struct {
 	// Find returns a schema, or the reason why it is not available. It is usually asked once
 	// for each.
 	Find func(Name) (Compiled, error)
+	// FindLatest, if not nil, returns the latest version of a subject. Its Schema is nil if the
+	// caller sees no such subject. It is not asked again after an error.
+	FindLatest func(subject string) (Compiled, error)
 	// Steps is the work so far.
 	Steps int
 
-	known  map[Name]lookup
-	weight int
+	known     map[Name]lookup
+	weight    int
+	latestErr error
 }
 
 type lookup struct {
@@ -84,6 +91,19 @@ func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header stri
 	}
 	payload, err := frame.payloadFor(found.Type)
 	return payload, found.Compiled, err
+}
+
+// findLatest returns only errors for which IsPending is true.
+func (d *Decoder) findLatest(subject string) (Compiled, error) {
+	if d.FindLatest == nil || d.latestErr != nil {
+		return Compiled{}, d.latestErr
+	}
+	d.Steps += lookupSteps
+	latest, err := d.FindLatest(subject)
+	if err != nil {
+		d.latestErr = lookupError{fmt.Errorf("subject %.200q: %w", subject, err)}
+	}
+	return latest, d.latestErr
 }
 
 // AppendJSON appends a key or value as JSON, or returns dst with the reason why it cannot. The

@@ -119,3 +119,16 @@ func parsePrefix(b []byte) (f Frame, ok bool) {
 func AppendPrefix(dst []byte, id ID) []byte {
 	return binary.BigEndian.AppendUint32(append(dst, byID), uint32(id))
 }
+
+// CountPrefixBytes returns how much of a valid key or value with a prefix would be in a header.
+func CountPrefixBytes(data []byte, of Type) int {
+	if of != Protobuf {
+		return idPrefixBytes
+	}
+	indexes, size := binary.Varint(data[idPrefixBytes:])
+	for range indexes {
+		_, n := binary.Varint(data[idPrefixBytes+size:])
+		size += n
+	}
+	return idPrefixBytes + size
+}

@@ -2,11 +2,14 @@ package schema
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
 // maxSpellingBytes bounds what a Key remembers. Each spelling counts at least spellingOverhead.
@@ -18,6 +21,8 @@ const maxSpellingBytes, spellingOverhead = 256 << 10, 256
 type Key struct {
 	// Text is JSON, or a string without its quotes. A key that has no schema must equal it.
 	Text []byte
+	// Topic leads to the subject whose defaults complete the keys of older versions.
+	Topic string
 
 	spellings map[keyType][]byte
 	bytes     int
@@ -56,12 +61,12 @@ func (k *Key) spell(d *Decoder, s *Compiled) ([]byte, error) {
 	if text, isKnown := k.spellings[of]; isKnown {
 		return text, nil
 	}
-	var b Budget
-	text, err := AppendKey(nil, s.Schema, k.Text, s.TypeName, &b)
+	text, err := k.AppendPayload(nil, d, s)
 	if err == nil {
+		var b Budget
 		text, err = s.AppendJSON(nil, text, &b)
+		d.Steps += b.Steps() + len(text)/StepBytes
 	}
-	d.Steps += b.Steps() + (len(k.Text)+len(text))/StepBytes
 	switch {
 	case IsPending(err):
 		return nil, err
@@ -78,6 +83,86 @@ func (k *Key) spell(d *Decoder, s *Compiled) ([]byte, error) {
 	}
 	k.spellings[of] = normalizeJSON(text)
 	return k.spellings[of], nil
+}
+
+// AppendPayload appends the key as the type s.TypeName of a schema stores it. Errors: those of a
+// Schema, and those for which IsPending is true.
+func (k *Key) AppendPayload(dst []byte, d *Decoder, s *Compiled) ([]byte, error) {
+	var b Budget
+	defer func() { d.Steps += b.Steps() + len(k.Text)/StepBytes }()
+	out, misfit := AppendKey(dst, s.Schema, k.Text, s.TypeName, &b)
+	name := cmp.Or(s.TypeName, NameType(s.Schema, nil))
+	mayLackFields := s.Type != JSON && name != "" && jsontext.Value(k.Text).Kind() == '{'
+	if !errors.Is(misfit, storage.ErrInvalid) || !mayLackFields {
+		return out, misfit
+	}
+	for _, subject := range []string{k.Topic + "-key", k.Topic + "-" + name, name} { // the three naming strategies
+		latest, err := d.findLatest(subject)
+		if err != nil {
+			return dst, err
+		} else if latest.Schema == nil || latest.ID == s.ID {
+			continue
+		}
+		if out, err := k.appendOlder(dst, s.Schema, latest.Schema, name, &b); err == nil || IsPending(err) {
+			return out, err
+		}
+	}
+	return dst, misfit
+}
+
+var errOtherKey = Mismatchf("the latest version reads it as another key")
+
+// appendOlder leaves out the fields that an older version of a type lacks. That is the same key
+// only if the latest version, which fills in its defaults, encodes both alike.
+func (k *Key) appendOlder(dst []byte, older, latest Schema, name string, b *Budget) ([]byte, error) {
+	want, err := latest.AppendPayload(nil, k.Text, name, b)
+	describer, hasShape := older.(shape.Describer)
+	if err != nil || !hasShape || NameType(latest, want) != name {
+		return dst, cmp.Or(err, errOtherKey)
+	}
+	text, err := latest.AppendJSON(nil, want, b)
+	if err == nil {
+		text, err = keepFields(text, describer.Describe(name), b)
+	}
+	if err != nil {
+		return dst, err
+	}
+	if got, err := latest.AppendPayload(nil, text, name, b); err != nil || !bytes.Equal(got, want) {
+		return dst, cmp.Or(err, errOtherKey)
+	}
+	return older.AppendPayload(dst, text, name, b)
+}
+
+// keepFields returns decoded JSON without the fields that a record and its nested records lack.
+func keepFields(text jsontext.Value, t *shape.Type, b *Budget) ([]byte, error) {
+	if text.Kind() != '{' {
+		return text, nil
+	}
+	alternatives := t.ListAlternatives()
+	steps := len(t.Branches) + len(text)/StepBytes
+	for _, one := range alternatives {
+		steps += len(one.Fields)
+	}
+	if err := b.Spend(steps); err != nil {
+		return nil, err
+	}
+	var given map[string]jsontext.Value
+	record := shape.Merge(alternatives)
+	if record.Kind != shape.Record {
+		return text, nil
+	} else if json.Unmarshal(text, &given) != nil {
+		return nil, errOtherKey
+	}
+	kept := map[string]jsontext.Value{}
+	for _, f := range record.Fields {
+		if value, isGiven := given[f.Name]; isGiven {
+			var err error
+			if kept[f.Name], err = keepFields(value, f.Type, b); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return json.Marshal(kept)
 }
 
 // normalizeJSON sorts names, and removes spaces and needless escapes, in place. Numbers stay as

@@ -8,6 +8,7 @@
 package schema
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"unicode/utf8"
@@ -87,11 +88,21 @@ type Schema interface {
 	CheckReads(writer Schema, b *Budget) error
 }
 
-// TypeNamer is a compiled schema that can hold several types of record.
+// TypeNamer is a compiled schema whose types have names.
 type TypeNamer interface {
 	// NameType returns the full name of a payload's Protobuf message, or of its branch in an Avro
 	// union of records. It returns "" for the only top-level type of a schema.
 	NameType(payload []byte) string
+	// NameOnlyType returns the name that NameType omits, or "" if that type has none.
+	NameOnlyType() string
+}
+
+// NameType returns the full name of a payload's type, or "" if it has none, like a string.
+func NameType(s Schema, payload []byte) string {
+	if namer, ok := s.(TypeNamer); ok {
+		return cmp.Or(namer.NameType(payload), namer.NameOnlyType())
+	}
+	return ""
 }
 
 // Warner is a compiled schema that can say what some clients or topics cannot do with it.

@@ -40,7 +40,7 @@ func (n *node) describeKind() *shape.Type {
 	t := &shape.Type{Kind: shapeKinds[n.kind]}
 	switch logical := n.logical.(type) {
 	case timeType:
-		t.Kind = timeKinds[logical.layout]
+		t.Kind, t.PerSecond = timeKinds[logical.layout], logical.perSecond
 	case decimalType:
 		t.Kind, t.Precision, t.Scale = shape.Decimal, logical.precision, logical.scale
 	case uuidType:

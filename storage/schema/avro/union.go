@@ -171,6 +171,17 @@ func (n *node) NameType(payload []byte) string {
 	return n.branches[i].name
 }
 
+// NameOnlyType implements schema.TypeNamer.
+func (n *node) NameOnlyType() string {
+	if n.records == 1 {
+		n = n.branches[slices.IndexFunc(n.branches, func(branch *node) bool { return branch.kind == kindRecord })]
+	}
+	if n.kind == kindRecord || n.kind == kindEnum || n.kind == kindFixed {
+		return n.name
+	}
+	return ""
+}
+
 // readUnion counts no level, because a branch is never a union.
 func (d *decoder) readUnion(n *node) error {
 	i, err := d.takeIndex(len(n.branches), "branches")

@@ -62,3 +62,36 @@ func TestKeyWithoutItsSchemaIsUndecided(t *testing.T) {
 		t.Errorf("got %v, %v", isMatch, err)
 	}
 }
+
+func TestOlderKeyHasTheDefaultsOfTheLatestVersion(t *testing.T) {
+	compile := func(id schema.ID, name, more string) schema.Compiled {
+		s, err := Compile(&schema.Source{Type: schema.Avro, Text: `{"type":"record","name":"` + name + `","fields":[
+			{"name":"in","type":{"type":"record","name":"In","fields":[{"name":"id","type":"int"}` + more + `]}}]}`})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return schema.Compiled{Schema: s, ID: id, Type: schema.Avro}
+	}
+	latest := compile(2, "K", `,{"name":"shop","type":"string","default":"a"}`)
+	for _, c := range []struct {
+		subject, storedType, shop string
+		failure                   error
+		want                      bool
+	}{
+		{"t-key", "K", "a", nil, true}, {"t-K", "K", "a", nil, true}, {"K", "K", "a", nil, true},
+		{"t-key", "K", "b", nil, false}, {"t-key", "Other", "a", nil, false},
+		{"t-key", "K", "a", errors.New("down"), false},
+	} {
+		d := &schema.Decoder{
+			Find: func(schema.Name) (schema.Compiled, error) { return compile(1, c.storedType, ""), nil },
+			FindLatest: func(subject string) (schema.Compiled, error) {
+				return map[string]schema.Compiled{c.subject: latest}[subject], c.failure
+			},
+		}
+		key := schema.Key{Text: []byte(`{"in":{"id":1,"shop":"` + c.shop + `"}}`), Topic: "t"}
+		got, err := key.Match(d, append(schema.AppendPrefix(nil, 1), 2), nil)
+		if got != c.want || schema.IsPending(err) != (c.failure != nil) {
+			t.Errorf("%+v: got %v, %v", c, got, err)
+		}
+	}
+}

@@ -30,7 +30,14 @@ type compiled struct {
 	dynamic  bool
 	steps    int
 	warnings []string
+	title    string
 }
+
+// NameType implements schema.TypeNamer.
+func (*compiled) NameType([]byte) string { return "" }
+
+// NameOnlyType implements schema.TypeNamer. Serializers name subjects after the title too.
+func (c *compiled) NameOnlyType() string { return c.title }
 
 // ListWarnings implements schema.Warner.
 func (c *compiled) ListWarnings() []string { return c.warnings }
@@ -53,6 +60,7 @@ func Compile(source *schema.Source) (schema.Schema, error) {
 	if err != nil {
 		return nil, err
 	}
+	c.title = root.Title
 	for _, text := range slices.Sorted(maps.Keys(l.patterns)) {
 		if p := l.patterns[text]; p != nil && p.unsupported != nil && len(c.warnings) < schema.MaxWarnings {
 			c.warnings = append(c.warnings, storage.Text(p.unsupported))

@@ -42,6 +42,14 @@ func (f *file) NameType(payload []byte) string {
 	return m.name
 }
 
+// NameOnlyType implements schema.TypeNamer.
+func (f *file) NameOnlyType() string {
+	if len(f.top) != 1 {
+		return ""
+	}
+	return f.top[0].name
+}
+
 // nameTypeField returns "" if the records of a message get no field for their type.
 func (f *file) nameTypeField(m *message) string {
 	if f.isOnlyType(m) || m.form != formPlain {

@@ -73,6 +73,8 @@ type Type struct {
 	Kind Kind
 	// Precision and Scale are those of a Decimal.
 	Precision, Scale int
+	// PerSecond is the unit of a time that can also be given as a number, or 0.
+	PerSecond int64
 	// Fields are those of a Record.
 	Fields []Field
 	// IsDecimal marks a Record whose fields value and scale are those of confluent.type.Decimal.

@@ -274,7 +274,10 @@ type EncodeJsonRequest struct {
 	// JSON text, in the form that `decode` returns.
 	Json string `protobuf:"bytes,2,opt,name=json,proto3" json:"json,omitempty"`
 	// The full name of a Protobuf message; empty means the schema's first.
-	Message       string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	Message string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	// If set, `json` is a key of this topic, as in `Filter.decoded_key`. A string needs no quotes, and
+	// an older version leaves out the fields that have their default in the latest one.
+	KeyOfTopic    string `protobuf:"bytes,4,opt,name=key_of_topic,json=keyOfTopic,proto3" json:"key_of_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -330,11 +333,23 @@ func (x *EncodeJsonRequest) GetMessage() string {
 	return ""
 }
 
+func (x *EncodeJsonRequest) GetKeyOfTopic() string {
+	if x != nil {
+		return x.KeyOfTopic
+	}
+	return ""
+}
+
 type EncodeJsonResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key or value, which starts with the schema's ID.
-	Data          []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	Id            int32  `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
+	Id   int32  `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	// The bytes at the start of `data` that are left out if a header names the schema. Older brokers
+	// return 0.
+	PrefixBytes int32 `protobuf:"varint,3,opt,name=prefix_bytes,json=prefixBytes,proto3" json:"prefix_bytes,omitempty"`
+	// The full name of the Avro type or Protobuf message, or the title of a JSON Schema, if any.
+	TypeName      string `protobuf:"bytes,4,opt,name=type_name,json=typeName,proto3" json:"type_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -383,6 +398,20 @@ func (x *EncodeJsonResponse) GetId() int32 {
 	return 0
 }
 
+func (x *EncodeJsonResponse) GetPrefixBytes() int32 {
+	if x != nil {
+		return x.PrefixBytes
+	}
+	return 0
+}
+
+func (x *EncodeJsonResponse) GetTypeName() string {
+	if x != nil {
+		return x.TypeName
+	}
+	return ""
+}
+
 var File_malachi_v1_schema_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_schema_proto_rawDesc = "" +
@@ -407,14 +436,18 @@ const file_malachi_v1_schema_proto_rawDesc = "" +
 	"\aversion\x18\x05 \x01(\x05R\aversion\":\n" +
 	"\x10ReferencedSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04text\x18\x02 \x01(\tR\x04text\"q\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\"\x93\x01\n" +
 	"\x11EncodeJsonRequest\x12.\n" +
 	"\x06schema\x18\x01 \x01(\v2\x16.malachi.v1.SchemaNameR\x06schema\x12\x12\n" +
 	"\x04json\x18\x02 \x01(\tR\x04json\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"8\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\x12 \n" +
+	"\fkey_of_topic\x18\x04 \x01(\tR\n" +
+	"keyOfTopic\"x\n" +
 	"\x12EncodeJsonResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x05R\x02id2\xb0\x01\n" +
+	"\x02id\x18\x02 \x01(\x05R\x02id\x12!\n" +
+	"\fprefix_bytes\x18\x03 \x01(\x05R\vprefixBytes\x12\x1b\n" +
+	"\ttype_name\x18\x04 \x01(\tR\btypeName2\xb0\x01\n" +
 	"\rSchemaService\x12M\n" +
 	"\tGetSchema\x12\x1c.malachi.v1.GetSchemaRequest\x1a\x1d.malachi.v1.GetSchemaResponse\"\x03\x90\x02\x01\x12P\n" +
 	"\n" +

@@ -192,7 +192,7 @@ class ReferencedSchema(Message[_ReferencedSchemaFields]):
         name: str
         text: str
 
-_EncodeJsonRequestFields: TypeAlias = Literal["schema", "json", "message"]
+_EncodeJsonRequestFields: TypeAlias = Literal["schema", "json", "message", "key_of_topic"]
 
 class EncodeJsonRequest(Message[_EncodeJsonRequestFields]):
     """
@@ -217,9 +217,16 @@ class EncodeJsonRequest(Message[_EncodeJsonRequestFields]):
             ```proto
             string message = 3;
             ```
+        key_of_topic:
+            If set, `json` is a key of this topic, as in `Filter.decoded_key`. A string needs no quotes, and
+            an older version leaves out the fields that have their default in the latest one.
+
+            ```proto
+            string key_of_topic = 4;
+            ```
     """
 
-    __slots__ = ("schema", "json", "message")
+    __slots__ = ("schema", "json", "message", "key_of_topic")
 
     if TYPE_CHECKING:
 
@@ -229,14 +236,16 @@ class EncodeJsonRequest(Message[_EncodeJsonRequestFields]):
             schema: SchemaName | None = None,
             json: str = "",
             message: str = "",
+            key_of_topic: str = "",
         ) -> None:
             pass
 
         schema: SchemaName | None
         json: str
         message: str
+        key_of_topic: str
 
-_EncodeJsonResponseFields: TypeAlias = Literal["data", "id"]
+_EncodeJsonResponseFields: TypeAlias = Literal["data", "id", "prefix_bytes", "type_name"]
 
 class EncodeJsonResponse(Message[_EncodeJsonResponseFields]):
     """
@@ -255,9 +264,22 @@ class EncodeJsonResponse(Message[_EncodeJsonResponseFields]):
             ```proto
             int32 id = 2;
             ```
+        prefix_bytes:
+            The bytes at the start of `data` that are left out if a header names the schema. Older brokers
+            return 0.
+
+            ```proto
+            int32 prefix_bytes = 3;
+            ```
+        type_name:
+            The full name of the Avro type or Protobuf message, or the title of a JSON Schema, if any.
+
+            ```proto
+            string type_name = 4;
+            ```
     """
 
-    __slots__ = ("data", "id")
+    __slots__ = ("data", "id", "prefix_bytes", "type_name")
 
     if TYPE_CHECKING:
 
@@ -266,15 +288,19 @@ class EncodeJsonResponse(Message[_EncodeJsonResponseFields]):
             *,
             data: bytes = b"",
             id: int = 0,
+            prefix_bytes: int = 0,
+            type_name: str = "",
         ) -> None:
             pass
 
         data: bytes
         id: int
+        prefix_bytes: int
+        type_name: str
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/schema.proto\x12\nmalachi.v1"d\n\nSchemaName\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04guid\x18\x02 \x01(\x0cR\x04guid\x12\x18\n\x07subject\x18\x03 \x01(\tR\x07subject\x12\x18\n\x07version\x18\x04 \x01(\x05R\x07version"B\n\x10GetSchemaRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema"\xa3\x01\n\x11GetSchemaResponse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12<\n\nreferences\x18\x04 \x03(\x0b2\x1c.malachi.v1.ReferencedSchemaR\nreferences\x12\x18\n\x07version\x18\x05 \x01(\x05R\x07version":\n\x10ReferencedSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text"q\n\x11EncodeJsonRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema\x12\x12\n\x04json\x18\x02 \x01(\tR\x04json\x12\x18\n\x07message\x18\x03 \x01(\tR\x07message"8\n\x12EncodeJsonResponse\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12\x0e\n\x02id\x18\x02 \x01(\x05R\x02id2\xb0\x01\n\rSchemaService\x12M\n\tGetSchema\x12\x1c.malachi.v1.GetSchemaRequest\x1a\x1d.malachi.v1.GetSchemaResponse"\x03\x90\x02\x01\x12P\n\nEncodeJson\x12\x1d.malachi.v1.EncodeJsonRequest\x1a\x1e.malachi.v1.EncodeJsonResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/schema.proto\x12\nmalachi.v1"d\n\nSchemaName\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04guid\x18\x02 \x01(\x0cR\x04guid\x12\x18\n\x07subject\x18\x03 \x01(\tR\x07subject\x12\x18\n\x07version\x18\x04 \x01(\x05R\x07version"B\n\x10GetSchemaRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema"\xa3\x01\n\x11GetSchemaResponse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12<\n\nreferences\x18\x04 \x03(\x0b2\x1c.malachi.v1.ReferencedSchemaR\nreferences\x12\x18\n\x07version\x18\x05 \x01(\x05R\x07version":\n\x10ReferencedSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text"\x93\x01\n\x11EncodeJsonRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema\x12\x12\n\x04json\x18\x02 \x01(\tR\x04json\x12\x18\n\x07message\x18\x03 \x01(\tR\x07message\x12 \n\x0ckey_of_topic\x18\x04 \x01(\tR\nkeyOfTopic"x\n\x12EncodeJsonResponse\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12\x0e\n\x02id\x18\x02 \x01(\x05R\x02id\x12!\n\x0cprefix_bytes\x18\x03 \x01(\x05R\x0bprefixBytes\x12\x1b\n\ttype_name\x18\x04 \x01(\tR\x08typeName2\xb0\x01\n\rSchemaService\x12M\n\tGetSchema\x12\x1c.malachi.v1.GetSchemaRequest\x1a\x1d.malachi.v1.GetSchemaResponse"\x03\x90\x02\x01\x12P\n\nEncodeJson\x12\x1d.malachi.v1.EncodeJsonRequest\x1a\x1e.malachi.v1.EncodeJsonResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [],
     {
         "SchemaName": SchemaName,

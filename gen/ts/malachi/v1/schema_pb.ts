@@ -10,7 +10,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/schema.proto.
  */
 export const file_malachi_v1_schema: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL3NjaGVtYS5wcm90bxIKbWFsYWNoaS52MSJICgpTY2hlbWFOYW1lEgoKAmlkGAEgASgFEgwKBGd1aWQYAiABKAwSDwoHc3ViamVjdBgDIAEoCRIPCgd2ZXJzaW9uGAQgASgFIjoKEEdldFNjaGVtYVJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lIn4KEUdldFNjaGVtYVJlc3BvbnNlEgoKAmlkGAEgASgFEgwKBHR5cGUYAiABKAkSDAoEdGV4dBgDIAEoCRIwCgpyZWZlcmVuY2VzGAQgAygLMhwubWFsYWNoaS52MS5SZWZlcmVuY2VkU2NoZW1hEg8KB3ZlcnNpb24YBSABKAUiLgoQUmVmZXJlbmNlZFNjaGVtYRIMCgRuYW1lGAEgASgJEgwKBHRleHQYAiABKAkiWgoRRW5jb2RlSnNvblJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lEgwKBGpzb24YAiABKAkSDwoHbWVzc2FnZRgDIAEoCSIuChJFbmNvZGVKc29uUmVzcG9uc2USDAoEZGF0YRgBIAEoDBIKCgJpZBgCIAEoBTKwAQoNU2NoZW1hU2VydmljZRJNCglHZXRTY2hlbWESHC5tYWxhY2hpLnYxLkdldFNjaGVtYVJlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFNjaGVtYVJlc3BvbnNlIgOQAgESUAoKRW5jb2RlSnNvbhIdLm1hbGFjaGkudjEuRW5jb2RlSnNvblJlcXVlc3QaHi5tYWxhY2hpLnYxLkVuY29kZUpzb25SZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z");
+  fileDesc("ChdtYWxhY2hpL3YxL3NjaGVtYS5wcm90bxIKbWFsYWNoaS52MSJICgpTY2hlbWFOYW1lEgoKAmlkGAEgASgFEgwKBGd1aWQYAiABKAwSDwoHc3ViamVjdBgDIAEoCRIPCgd2ZXJzaW9uGAQgASgFIjoKEEdldFNjaGVtYVJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lIn4KEUdldFNjaGVtYVJlc3BvbnNlEgoKAmlkGAEgASgFEgwKBHR5cGUYAiABKAkSDAoEdGV4dBgDIAEoCRIwCgpyZWZlcmVuY2VzGAQgAygLMhwubWFsYWNoaS52MS5SZWZlcmVuY2VkU2NoZW1hEg8KB3ZlcnNpb24YBSABKAUiLgoQUmVmZXJlbmNlZFNjaGVtYRIMCgRuYW1lGAEgASgJEgwKBHRleHQYAiABKAkicAoRRW5jb2RlSnNvblJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lEgwKBGpzb24YAiABKAkSDwoHbWVzc2FnZRgDIAEoCRIUCgxrZXlfb2ZfdG9waWMYBCABKAkiVwoSRW5jb2RlSnNvblJlc3BvbnNlEgwKBGRhdGEYASABKAwSCgoCaWQYAiABKAUSFAoMcHJlZml4X2J5dGVzGAMgASgFEhEKCXR5cGVfbmFtZRgEIAEoCTKwAQoNU2NoZW1hU2VydmljZRJNCglHZXRTY2hlbWESHC5tYWxhY2hpLnYxLkdldFNjaGVtYVJlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFNjaGVtYVJlc3BvbnNlIgOQAgESUAoKRW5jb2RlSnNvbhIdLm1hbGFjaGkudjEuRW5jb2RlSnNvblJlcXVlc3QaHi5tYWxhY2hpLnYxLkVuY29kZUpzb25SZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z");
 
 /**
  * Names a schema by exactly one of `id`, `guid` and `subject`.
@@ -156,6 +156,14 @@ export type EncodeJsonRequest = Message<"malachi.v1.EncodeJsonRequest"> & {
    * @generated from field: string message = 3;
    */
   message: string;
+
+  /**
+   * If set, `json` is a key of this topic, as in `Filter.decoded_key`. A string needs no quotes, and
+   * an older version leaves out the fields that have their default in the latest one.
+   *
+   * @generated from field: string key_of_topic = 4;
+   */
+  keyOfTopic: string;
 };
 
 /**
@@ -180,6 +188,21 @@ export type EncodeJsonResponse = Message<"malachi.v1.EncodeJsonResponse"> & {
    * @generated from field: int32 id = 2;
    */
   id: number;
+
+  /**
+   * The bytes at the start of `data` that are left out if a header names the schema. Older brokers
+   * return 0.
+   *
+   * @generated from field: int32 prefix_bytes = 3;
+   */
+  prefixBytes: number;
+
+  /**
+   * The full name of the Avro type or Protobuf message, or the title of a JSON Schema, if any.
+   *
+   * @generated from field: string type_name = 4;
+   */
+  typeName: string;
 };
 
 /**
