@@ -33,3 +33,14 @@ func TestRefusalMarksTheOtherRecordsOfItsBatch(t *testing.T) {
 		}
 	}
 }
+
+func TestRefusedRetryKeepsItsUnknownOutcome(t *testing.T) {
+	p := pendingBatch{entries: make([]entry, 2)}
+	p.recordFailure(&Error{OutcomeUnknown: true})
+	p.recordFailure(&Error{Metadata: map[string]string{"record_index": "1"}})
+	for i, e := range p.entries {
+		if !errors.Is(e.failed, ErrOutcomeUnknown) {
+			t.Errorf("record %d: %+v", i, e.failed)
+		}
+	}
+}

@@ -26,6 +26,7 @@ import (
 	"strings"
 	"testing"
 	"time"
+	_ "time/tzdata" // for scripts that set TZ
 
 	"github.com/rogpeppe/go-internal/testscript"
 

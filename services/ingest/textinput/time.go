@@ -34,6 +34,12 @@ func TimeField(object []byte, path string) (time.Time, error) {
 	return parseTime(text, path)
 }
 
+// assumedZone names the location of a time whose text has no zone.
+const assumedZone = "assumed UTC"
+
+// LacksZone reports whether this package took a time as UTC because its text has no zone.
+func LacksZone(t time.Time) bool { return t.Location().String() == assumedZone }
+
 // RecognizeTime accepts the formats of TimeField, in any year.
 func RecognizeTime(text []byte) (_ time.Time, ok bool) {
 	switch text = bytes.TrimSpace(text); {
@@ -70,6 +76,9 @@ func parseCalendarTime(text string) (time.Time, bool) {
 	if m := rfc3339Variant.FindStringSubmatch(text); m != nil {
 		t, err := time.Parse(time.RFC3339, m[1]+"-"+m[2]+"-"+m[3]+"T"+cmp.Or(m[4], "00:00")+cmp.Or(m[5], ":00")+
 			cmp.Or(m[6], "+00")+":"+cmp.Or(m[7], "00"))
+		if last := text[len(text)-1]; m[6] == "" && last <= '9' { // neither an offset nor a name
+			t = t.In(time.FixedZone(assumedZone, 0))
+		}
 		return t, err == nil
 	}
 	for _, layout := range []string{"02/Jan/2006:15:04:05 -0700", "Mon, 02 Jan 2006 15:04:05 GMT", time.RFC1123Z} {

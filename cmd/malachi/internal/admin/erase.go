@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -44,6 +45,7 @@ shows when it is complete, and which copies it cannot reach.`,
 	fl := cmd.Flags()
 	text := fl.String("key", "", "the key to erase")
 	encoded := fl.String("key-base64", "", "the key in base64, for a binary or empty key")
+	keyType := fl.String("key-type", "", "full `NAME` of the key's record or message, if several types have this key")
 	acceptUndecoded := fl.Bool("accept-undecoded", false, "erase even if the schemas of some keys are not available")
 	wait := fl.Bool("wait", false, "wait until the erasure is complete")
 	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
@@ -55,6 +57,8 @@ shows when it is complete, and which copies it cannot reach.`,
 			return exit.Usage("--key-base64: %w", err)
 		case (*text != "") == fl.Changed("key-base64"): // an unset shell variable must not look like success
 			return exit.Usage("pass either a non-empty --key or --key-base64")
+		case *text == "" && *keyType != "":
+			return exit.Usage("--key-type needs --key")
 		case *text != "":
 			key = []byte(*text)
 		}
@@ -66,7 +70,9 @@ shows when it is complete, and which copies it cannot reach.`,
 			return err
 		}
 		defer s.Quit()
-		e := &eraser{session: s, std: std, topic: args[0], key: key, acceptUndecoded: *acceptUndecoded}
+		e := &eraser{
+			session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
+		}
 		forms, err := e.findForms(cmd.Context(), *text == "")
 		if err != nil {
 			return err
@@ -90,12 +96,13 @@ type eraser struct {
 	std             terminal.Streams
 	topic           string
 	key             []byte
+	keyType         string
 	acceptUndecoded bool
 }
 
 // findForms returns at least one form to erase. isStored means that the key is given as its bytes.
 func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, error) {
-	hasSchemas := codec.HasEncodedKeys(ctx, e.session, e.topic)
+	hasSchemas := e.keyType != "" || codec.HasEncodedKeys(ctx, e.session, e.topic)
 	if hasSchemas && !isStored {
 		return e.resolveKey(ctx)
 	} else if hasSchemas {
@@ -124,18 +131,28 @@ func (e *eraser) warnOfAbsence() {
 // resolveKey fails unless the forms hold all records of the key, and no others.
 func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 	resolver := codec.NewResolver(ctx, e.session, e.topic, e.key)
+	resolver.Type = e.keyType
 	stop := showElapsed(e.std, func() string { return "searching for the encodings of the key" })
 	forms, err := resolver.FindForms(ctx, false)
 	stop()
 	if err == nil && len(forms) == 0 {
 		e.warnOfAbsence()
-		guess, _ := resolver.GuessForm(ctx) // the text of a misfit is a plain key
-		forms = append(forms, guess)
+	}
+	if err == nil {
+		forms, err = resolver.AddHiddenForms(ctx, forms)
+	}
+	if err == nil && len(forms) == 0 {
+		if e.keyType != "" {
+			return nil, exit.Usage("nothing was erased: the key fits no type with the full name %s", e.keyType)
+		}
+		forms = []codec.Form{{Key: e.key}}
 	}
 	if err == nil {
 		err = resolver.CheckExclusive(ctx, forms)
 	}
-	if err != nil {
+	if errors.Is(err, codec.ErrSeveralTypes) {
+		return nil, fmt.Errorf("nothing was erased (--key-type chooses a type): %w", err)
+	} else if err != nil {
 		return nil, fmt.Errorf("nothing was erased (--key-base64 erases stored bytes without a scan): %w", err)
 	}
 	if err := resolver.CheckComplete(); err != nil && !e.acceptUndecoded {
@@ -159,7 +176,7 @@ func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (start
 		return resp, err
 	}
 	if len(forms) > 1 {
-		terminal.Say(e.std.Err, "the key is stored in %d encodings, and each needs an erasure", len(forms))
+		terminal.Say(e.std.Err, "the key can be stored in %d encodings, and each needs an erasure", len(forms))
 	}
 	if !yes {
 		if _, err := erase(forms[0].Key, true); err != nil {
@@ -208,6 +225,7 @@ func (e *eraser) await(
 		terminal.Say(e.std.Err, "the records are not erased yet: see `malachi topic describe %s`", e.topic)
 	}
 	terminal.Say(e.std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
+	terminal.Say(e.std.Err, "The key itself stays in a tombstone, until retention or tombstone_retention removes that.")
 	st.Erasures = all
 	return st, nil
 }

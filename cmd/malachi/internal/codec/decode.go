@@ -29,6 +29,9 @@ const (
 // ErrNoSchema stops a Decoder that has NeedsSchemas.
 var ErrNoSchema = errors.New("a record names a schema that is not available")
 
+// missingError is a schema that is not registered, or needs a grant.
+type missingError struct{ error }
+
 // Decoder turns keys and values into JSON. It is for one goroutine. The methods Decode and Err do
 // nothing if it is nil.
 type Decoder struct {
@@ -39,6 +42,9 @@ type Decoder struct {
 	OnOutage func(error)
 	// NeedsSchemas stops the decoder at a schema that is not registered, or needs a grant.
 	NeedsSchemas bool
+	// MayHaveBinaryKeys exempts the prefixes of keys from NeedsSchemas. A number of 8 bytes often
+	// looks like one.
+	MayHaveBinaryKeys bool
 
 	inner  schema.Decoder
 	report *Report
@@ -55,35 +61,58 @@ type Decoder struct {
 
 // NewDecoder returns a decoder that asks the session's brokers for schemas, until ctx ends.
 func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decoder {
-	return NewDecoderWith(ctx, report, func(name schema.Name) (schema.Compiled, error) {
+	d := NewDecoderWith(ctx, report, func(name schema.Name) (schema.Compiled, error) {
 		compiled, _, err := fetchSchema(ctx, s, toSchemaName(name))
 		return compiled, err
 	})
+	d.inner.FindLatest = func(subject string) (schema.Compiled, error) {
+		return d.retryLookup(ctx, func() (schema.Compiled, error) {
+			compiled, _, err := fetchSchema(ctx, s, &v1.SchemaName{Subject: subject})
+			if isAbsent(err) {
+				err = nil
+			}
+			return compiled, err
+		})
+	}
+	return d
 }
 
 // NewDecoderWith is NewDecoder for another source of schemas.
 func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name) (schema.Compiled, error)) *Decoder {
 	d := &Decoder{Patience: 2 * time.Minute, report: report, now: time.Now}
 	d.inner.Find = func(name schema.Name) (schema.Compiled, error) {
-		for began, isFirst := d.now(), true; d.err == nil; isFirst = false {
-			compiled, err := fetch(name)
-			if err == nil {
-				return compiled, nil
-			}
-			if reason := d.judgeFailure(ctx, err, d.now().Sub(began)); reason != nil {
-				if d.failedAt.IsZero() {
-					d.failedAt = d.now()
-				}
-				return schema.Compiled{}, reason
-			}
-			if isFirst && d.OnOutage != nil {
-				d.OnOutage(err)
-			}
-			_ = pause.For(ctx, retryDelay) // the next call reports a cancellation
-		}
-		return schema.Compiled{}, d.err
+		return d.retryLookup(ctx, func() (schema.Compiled, error) { return fetch(name) })
 	}
 	return d
+}
+
+func (d *Decoder) retryLookup(ctx context.Context, fetch func() (schema.Compiled, error)) (schema.Compiled, error) {
+	for began, isFirst := d.now(), true; d.err == nil; isFirst = false {
+		compiled, err := fetch()
+		if err == nil {
+			return compiled, nil
+		}
+		if reason := d.judgeFailure(ctx, err, d.now().Sub(began)); reason != nil {
+			if d.failedAt.IsZero() {
+				d.failedAt = d.now()
+			}
+			return schema.Compiled{}, reason
+		}
+		if isFirst && d.OnOutage != nil {
+			d.OnOutage(err)
+		}
+		_ = pause.For(ctx, retryDelay) // the next call reports a cancellation
+	}
+	return schema.Compiled{}, d.err
+}
+
+// stopIfMissing applies NeedsSchemas to the error of the part that was prepared last.
+func (d *Decoder) stopIfMissing(err error, header string) {
+	_, isMissing := errors.AsType[missingError](err)
+	mayBeBinary := d.MayHaveBinaryKeys && header == schema.KeyHeader && len(d.headers) == 0
+	if isMissing && d.NeedsSchemas && !mayBeBinary && d.err == nil {
+		d.err = fmt.Errorf("%w (%w)", ErrNoSchema, err)
+	}
 }
 
 // judgeFailure returns why a schema is not available, or nil to ask again. It stops the decoder
@@ -102,10 +131,8 @@ func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Durat
 		if !e.Temporary() || waited >= d.Patience {
 			d.err = err
 		}
-	case !e.Temporary() && d.NeedsSchemas:
-		d.err = fmt.Errorf("%w (%s)", ErrNoSchema, e.Message)
 	case !e.Temporary():
-		return errors.New(e.Message)
+		return missingError{errors.New(e.Message)}
 	case d.isRegistryDown || waited >= registryPatience: // INV-Y5
 		d.isRegistryDown = true
 		return errors.New(e.Message)
@@ -156,6 +183,12 @@ func (d *Decoder) ResolveValue(r *client.Record) ([]byte, schema.Compiled, error
 	return d.inner.Resolve(r.Value, d.prepare(r, schema.ValueHeader), schema.ValueHeader)
 }
 
+// NameOnlyType returns the name of a schema's only type, or "" if it has none or is not available.
+func (d *Decoder) NameOnlyType(id int32) string {
+	_, s, _ := d.inner.Resolve(schema.AppendPrefix(nil, schema.ID(id)), nil, "")
+	return schema.NameType(s.Schema, nil)
+}
+
 func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, header string) ([]byte, *client.SchemaUse) {
 	headers := d.prepare(r, header)
 	text, s, err := d.inner.AppendJSON((*buffer)[:0], data, headers, header)
@@ -164,6 +197,7 @@ func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, head
 	}
 	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type), Message: s.TypeName}
 	if err != nil {
+		d.stopIfMissing(err, header)
 		text, use.Error = data, exit.Message(err)
 	}
 	return text, use
@@ -172,7 +206,8 @@ func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, head
 // prepare forgets old failures, and returns the headers that can name a schema.
 func (d *Decoder) prepare(r *client.Record, header string) []batch.RecordHeader {
 	if !d.failedAt.IsZero() && d.now().Sub(d.failedAt) > failureTTL {
-		d.inner, d.failedAt, d.isRegistryDown = schema.Decoder{Find: d.inner.Find}, time.Time{}, false
+		d.inner = schema.Decoder{Find: d.inner.Find, FindLatest: d.inner.FindLatest}
+		d.failedAt, d.isRegistryDown = time.Time{}, false
 	}
 	d.headers = appendHeaders(d.headers[:0], r, header)
 	return d.headers

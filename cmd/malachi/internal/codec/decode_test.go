@@ -1,6 +1,7 @@
 package codec
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"testing"
@@ -66,4 +67,20 @@ func TestSubjectsCanContainAnAtSign(t *testing.T) {
 			t.Errorf("%s: %s, %v", text, got, err)
 		}
 	}
+}
+
+func TestProbeWithoutAnAnswerAssumesSchemas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for code, want := range map[connect.Code]bool{
+			connect.CodeUnavailable: true, connect.CodeNotFound: false, connect.CodePermissionDenied: false,
+		} {
+			fail := func(context.Context) (bool, error) { return false, &client.Error{Code: code} }
+			if runProbe(t.Context(), fail) != want {
+				t.Errorf("%s: want %v", code, want)
+			}
+		}
+		if !runProbe(t.Context(), func(ctx context.Context) (bool, error) { <-ctx.Done(); return false, nil }) {
+			t.Error("a timeout counts as a topic without schemas")
+		}
+	})
 }

@@ -3,6 +3,7 @@ package codec
 import (
 	"context"
 	"encoding/json"
+	"slices"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -52,4 +53,19 @@ func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
 
 func (e *Encoder) describeMisfit(err error) error {
 	return exit.Usage("does not fit schema %d (%s@%d): %w", e.ID, e.subject, e.version, err)
+}
+
+// EncodeAs encodes JSON as the Protobuf message, or the branch of an Avro union, that has a full
+// name. It reports false if the schema has no such type, or the JSON does not fit it.
+func (e *Encoder) EncodeAs(name string, text []byte) ([]byte, bool) {
+	for _, text := range [][]byte{text, slices.Concat([]byte("{"+quote(name)+":"), text, []byte("}"))} {
+		payload, err := e.AppendPayload(nil, text, name, new(schema.Budget))
+		if err == nil && schema.NameType(e.Schema, payload) == name {
+			return append(schema.AppendPrefix(nil, e.ID), payload...), true
+		}
+		if e.Type != schema.Avro || schema.NameType(e.Schema, nil) != "" { // it needs no wrapper
+			break
+		}
+	}
+	return nil, false
 }

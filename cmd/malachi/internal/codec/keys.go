@@ -7,8 +7,8 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/client"
@@ -20,72 +20,19 @@ import (
 	"github.com/malachilog/malachi/storage/schema"
 )
 
-const (
-	// sampleRecords are examined at each end of a topic that has no key subject.
-	sampleRecords = 100
-	// probeTimeout is short, so that an outage of the registry or the bucket does not block
-	// commands for plain keys.
-	probeTimeout = 2 * time.Second
-)
-
-// HasEncodedKeys reports whether a key must be resolved, which reads the whole topic. That is so if
-// the topic has a key subject, or if one of its newest or oldest keys names a schema, as with
-// subjects that are named after records. It ignores the checks that fail.
-func HasEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
-	for _, check := range []func(context.Context) bool{
-		func(ctx context.Context) bool {
-			_, err := s.Schemas().GetSchema(ctx, &v1.GetSchemaRequest{Schema: &v1.SchemaName{Subject: topic + "-key"}})
-			return err == nil
-		},
-		func(ctx context.Context) bool {
-			return sampleKeys(s.Search(ctx, topic, client.SearchConfig{Limit: sampleRecords, OnGap: ignoreGap}))
-		},
-		func(ctx context.Context) bool {
-			c, err := s.Consume(topic, client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true, OnGap: ignoreGap})
-			return err == nil && sampleKeys(c.Records(ctx))
-		},
-	} {
-		brief, cancel := context.WithTimeout(ctx, probeTimeout)
-		found := check(brief)
-		cancel()
-		if found {
-			return true
-		}
-	}
-	return false
-}
-
-func ignoreGap(client.Gap) {}
-
-func sampleKeys(records iter.Seq2[client.Record, error]) bool {
-	seen := 0
-	for r, err := range records {
-		if seen++; err != nil || HasEncodedKey(&r) || seen == sampleRecords {
-			return HasEncodedKey(&r)
-		}
-	}
-	return false
-}
-
-// HasEncodedKey reports whether a record's key names a schema, in its prefix or in a header.
-func HasEncodedKey(r *client.Record) bool {
-	_, isFramed := parseFrame(r.Key, r, schema.KeyHeader)
-	return isFramed && r.Key != nil
-}
-
 // ResolveFilter makes the Key of a filter select that key in every encoding. The filter then uses
 // the decoder.
 func (d *Decoder) ResolveFilter(ctx context.Context, s *session.Session, topic string, f *client.Filter) {
 	if f.Key != nil && HasEncodedKeys(ctx, s, topic) {
-		f.DecodedKey, f.MatchKey = f.Key, d.matchKey(f.Key, d.report.AddUnsearched)
+		f.DecodedKey, f.MatchKey = f.Key, d.matchKey(&schema.Key{Text: f.Key, Topic: topic}, d.report.AddUnsearched)
 		f.Key = nil
 	}
 }
 
-func (d *Decoder) matchKey(text []byte, onUndecoded func(count int, reason string)) func(*client.Record) bool {
-	key := &schema.Key{Text: text}
+func (d *Decoder) matchKey(key *schema.Key, onUndecoded func(count int, reason string)) func(*client.Record) bool {
 	return func(r *client.Record) bool {
 		isMatch, err := key.Match(&d.inner, r.Key, d.prepare(r, schema.KeyHeader))
+		d.stopIfMissing(err, schema.KeyHeader)
 		if err != nil && d.err == nil {
 			onUndecoded(1, exit.Message(err))
 		}
@@ -100,31 +47,71 @@ type Form struct {
 	Headers []client.Header
 	// Last is its newest record, as it is stored.
 	Last client.Record
-
-	hasValue bool
+	// HasValue means that one of its records is not a tombstone.
+	HasValue bool
 }
 
 // Resolver finds the forms of a key, for one goroutine. Lookups, tombstones and erasures use it.
 type Resolver struct {
 	// Search has the callbacks for gaps and progress.
 	Search client.SearchConfig
+	// Type, unless it is empty, excludes the keys whose type has another full name.
+	Type string
 
 	session *session.Session
-	topic   string
-	text    []byte
+	key     schema.Key
 	decoder *Decoder
-	matches func(*client.Record) bool
 
+	types     []string // the named types that the key has matched
 	undecoded int
 	reason    string
 }
 
 // NewResolver takes a key as schema.Key does.
 func NewResolver(ctx context.Context, s *session.Session, topic string, text []byte) *Resolver {
-	k := &Resolver{session: s, topic: topic, text: text, decoder: NewDecoder(ctx, s, nil)}
-	k.Search.OnGap = ignoreGap
-	k.matches = k.decoder.matchKey(text, k.addUndecoded)
-	return k
+	return &Resolver{
+		Search:  client.SearchConfig{OnGap: ignoreGap},
+		session: s, key: schema.Key{Text: text, Topic: topic}, decoder: NewDecoder(ctx, s, nil),
+	}
+}
+
+func (k *Resolver) matches(r *client.Record) bool {
+	if !k.decoder.matchKey(&k.key, k.addUndecoded)(r) {
+		return false
+	}
+	s, _ := k.findSchema(r) // a plain key has no type
+	if isOtherType(s.TypeName, k.Type) {
+		return false
+	}
+	k.noteType(s.TypeName)
+	return true
+}
+
+// findSchema returns the schema of a record's key. Its TypeName is set even for an only type.
+func (k *Resolver) findSchema(r *client.Record) (schema.Compiled, error) {
+	payload, s, err := k.decoder.inner.Resolve(r.Key, k.decoder.prepare(r, schema.KeyHeader), schema.KeyHeader)
+	s.TypeName = schema.NameType(s.Schema, payload)
+	return s, err
+}
+
+func isOtherType(a, b string) bool { return a != b && a != "" && b != "" }
+
+func (k *Resolver) noteType(name string) {
+	if i, isKnown := slices.BinarySearch(k.types, name); !isKnown && name != "" {
+		k.types = slices.Insert(k.types, i, name)
+	}
+}
+
+// ErrSeveralTypes means that the JSON of a key names several keys, such as user 1 and order 1.
+var ErrSeveralTypes = errors.New("keys of several types have this value")
+
+// CheckOneType fails with ErrSeveralTypes, as a storage.ErrConflict, if such keys were found so
+// far.
+func (k *Resolver) CheckOneType() error {
+	if len(k.types) < 2 {
+		return nil
+	}
+	return fmt.Errorf("%w (%.500s): %w", ErrSeveralTypes, strings.Join(k.types, ", "), storage.ErrConflict)
 }
 
 func (k *Resolver) addUndecoded(count int, reason string) {
@@ -156,22 +143,24 @@ func (k *Resolver) FindForms(ctx context.Context, onlyNewest bool) ([]Form, erro
 	isTextAnotherKey := false
 	for i := range forms {
 		f := &forms[i]
-		if len(f.Headers) == 0 {
-			continue
-		}
-		last, found, err := k.session.Get(ctx, k.topic, f.Key)
+		// A lookup knows which partition decides, and also finds a tombstone without a header.
+		last, found, err := k.session.Get(ctx, k.key.Topic, f.Key)
 		if err != nil {
 			return nil, err
 		} else if found && k.Owns(&last) {
 			f.Last = last
 		}
-		isTextAnotherKey = isTextAnotherKey || !k.matches(&client.Record{Key: k.text, Headers: f.Headers})
+		isTextAnotherKey = isTextAnotherKey || !k.matches(&client.Record{Key: k.key.Text, Headers: f.Headers})
 	}
 	if isTextAnotherKey { // a tombstone with the bytes "2" is then that of the Avro number 25
-		forms = slices.DeleteFunc(forms, func(f Form) bool { return !f.hasValue && bytes.Equal(f.Key, k.text) })
+		forms = slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && bytes.Equal(f.Key, k.key.Text) })
 	}
-	slices.SortStableFunc(forms, func(a, b Form) int { return b.Last.AppendTime.Compare(a.Last.AppendTime) })
+	sortByArrival(forms)
 	return forms, k.decoder.Err()
+}
+
+func sortByArrival(forms []Form) {
+	slices.SortStableFunc(forms, func(a, b Form) int { return b.Last.AppendTime.Compare(a.Last.AppendTime) })
 }
 
 func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form, _ error) {
@@ -180,7 +169,7 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 	var newest client.Record
 	isDone, positions := false, map[string]int{}
 	cfg := k.Search
-	cfg.Filter, cfg.OnUndecoded = client.Filter{DecodedKey: k.text, MatchKey: k.matches}, k.addUndecoded
+	cfg.Filter, cfg.OnUndecoded = client.Filter{DecodedKey: k.key.Text, MatchKey: k.matches}, k.addUndecoded
 	cfg.OnProgress = func(reached time.Time, scanned int64) {
 		// The first match need not be the newest, because a compacted range can be read ahead.
 		if onlyNewest && !newest.Tombstone && reached.Before(newest.AppendTime) {
@@ -190,7 +179,7 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 			k.Search.OnProgress(reached, scanned)
 		}
 	}
-	for r, err := range k.session.Search(ctx, k.topic, cfg) {
+	for r, err := range k.session.Search(ctx, k.key.Topic, cfg) {
 		if isDone {
 			break
 		} else if err != nil {
@@ -211,13 +200,20 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 }
 
 func (f *Form) add(r *client.Record) {
-	f.hasValue = f.hasValue || !r.Tombstone
+	f.HasValue = f.HasValue || !r.Tombstone
 	if r.AppendTime.After(f.Last.AppendTime) {
 		f.Last = *r
-		f.Headers = slices.DeleteFunc(slices.Clone(r.Headers), func(h client.Header) bool {
-			return h.Key != schema.KeyHeader
-		})
+		f.Headers = copyKeyHeaders(r)
 	}
+}
+
+func copyKeyHeaders(r *client.Record) (headers []client.Header) {
+	for _, h := range r.Headers {
+		if h.Key == schema.KeyHeader {
+			headers = append(headers, client.Header{Key: h.Key, Value: bytes.Clone(h.Value)})
+		}
+	}
+	return headers
 }
 
 // GuessForm returns the form to delete if none has a record: the key in the latest version of the
@@ -225,30 +221,37 @@ func (f *Form) add(r *client.Record) {
 func (k *Resolver) GuessForm(ctx context.Context) (_ Form, misfit error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if e, err := OpenEncoder(ctx, k.session, k.topic+"-key", 0); err == nil {
+	if e, err := OpenEncoder(ctx, k.session, k.key.Topic+"-key", 0); err == nil {
 		var key []byte
-		if key, misfit = e.EncodeKey(k.text); misfit == nil {
+		if key, misfit = e.EncodeKey(k.key.Text); misfit == nil {
 			return Form{Key: key}, nil
 		}
 	}
-	return Form{Key: k.text}, misfit
+	return Form{Key: k.key.Text}, misfit
 }
 
 // CheckExclusive fails with storage.ErrConflict if deleting a form would delete another key too.
-// Only a prefix keeps two keys from having the same bytes.
 func (k *Resolver) CheckExclusive(ctx context.Context, forms []Form) error {
-	for _, f := range forms {
-		if len(f.Headers) == 0 && HasEncodedKey(&client.Record{Key: f.Key}) {
-			continue
+	for i := range forms {
+		if err := k.checkBytes(ctx, &forms[i]); err != nil {
+			return err
 		}
-		for r, err := range k.session.History(ctx, k.topic, f.Key, client.HistoryConfig{OnGap: ignoreGap}) {
-			if err != nil {
-				return err
-			}
-			if !r.Tombstone && !k.matches(&r) {
-				return cmp.Or(k.decoder.Err(), fmt.Errorf("the record %s has another key with the same bytes "+
-					"(%s in base64): %w", r.ID, base64.StdEncoding.EncodeToString(f.Key), storage.ErrConflict))
-			}
+	}
+	return k.CheckOneType()
+}
+
+// checkBytes fails if another key has the bytes of a form, which only a prefix rules out.
+func (k *Resolver) checkBytes(ctx context.Context, f *Form) error {
+	if len(f.Headers) == 0 && HasEncodedKey(&client.Record{Key: f.Key}) {
+		return nil
+	}
+	for r, err := range k.session.History(ctx, k.key.Topic, f.Key, client.HistoryConfig{OnGap: ignoreGap}) {
+		if err != nil {
+			return err
+		}
+		if !r.Tombstone && !k.matches(&r) {
+			return cmp.Or(k.decoder.Err(), fmt.Errorf("the record %s has another key with the same bytes "+
+				"(%s in base64): %w", r.ID, base64.StdEncoding.EncodeToString(f.Key), storage.ErrConflict))
 		}
 	}
 	return nil

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -36,6 +37,7 @@ type column struct {
 	isInteger               bool
 	kind                    shape.Kind
 	rawTimes                bool
+	perSecond               int64 // the unit of a time, if it has one
 }
 
 // cell has the JSON that its text can stand for, the likeliest first. "" omits the field.
@@ -130,6 +132,7 @@ func (r *RowEncoder) findColumn(name string) *column {
 			c.takesText, c.takesEmpty, c.takesLiteral = true, true, true
 		case shape.Date, shape.Time, shape.Timestamp, shape.LocalTimestamp: // Avro also takes their numbers
 			c.takesText, c.takesLiteral = true, true
+			c.perSecond = t.PerSecond
 		default:
 			c.takesLiteral = true
 		}
@@ -177,7 +180,8 @@ func (c *column) listReadings(text string) []string {
 }
 
 // listTimes reads a cell as --time-field does. It returns nothing for a number that is not clearly
-// a Unix time, because spreadsheets count days from 1900, and Avro counts them from 1970.
+// a Unix time in the unit of its field. Spreadsheets count days from 1900, and Avro from 1970; and
+// the seconds of 2026 are also the milliseconds of January 1970.
 func (c *column) listTimes(text string, isNumber bool) (readings []string) {
 	if !isNumber {
 		readings = append(readings, quote(text))
@@ -185,7 +189,7 @@ func (c *column) listTimes(text string, isNumber bool) (readings []string) {
 	at, ok := textinput.RecognizeTime([]byte(text))
 	_, offset := at.Zone()
 	switch {
-	case !ok:
+	case !ok, isNumber && !c.hasUnit(text, at):
 	case c.kind == shape.Timestamp:
 		readings = append(readings, quote(at.Format(time.RFC3339Nano)))
 	case offset != 0: // the other types would lose it
@@ -195,6 +199,15 @@ func (c *column) listTimes(text string, isNumber bool) (readings []string) {
 		readings = append(readings, quote(at.Format(time.DateOnly)))
 	}
 	return readings
+}
+
+// hasUnit reports whether a number means a time in the field's own unit too, or the field has none.
+func (c *column) hasUnit(number string, at time.Time) bool {
+	if c.perSecond == 0 {
+		return true
+	}
+	own := at.UnixNano() / (int64(time.Second) / c.perSecond)
+	return strings.TrimSuffix(strings.TrimSpace(number), ".0") == strconv.FormatInt(own, 10)
 }
 
 // ambiguous matches numbers such as 1.000 and 1.23457E+15.

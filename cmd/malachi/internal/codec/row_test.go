@@ -32,7 +32,9 @@ func TestCellsGetTheTypesOfTheirFields(t *testing.T) {
 		{schema.Avro, `{"type":"record","name":"R","fields":[
 			{"name":"at","type":["null",{"type":"long","logicalType":"timestamp-millis"}]},
 			{"name":"local","type":["null",{"type":"long","logicalType":"local-timestamp-micros"}]}]}`, "", map[string]string{
-			`{"at":"1772618400"}`:                      `"2026-03-04T10:00:00Z"`,
+			`{"at":"1772618400"}`:                      "--raw-times",
+			`{"local":"1772618400001"}`:                "--raw-times",
+			`{"at":"1.77262E+12"}`:                     "--raw-times",
 			`{"at":"1772618400001"}`:                   `"2026-03-04T10:00:00.001Z"`,
 			`{"at":"2026-03-04 11:00:00+01"}`:          `"2026-03-04T10:00:00Z"`,
 			`{"at":"20260304"}`:                        "--raw-times",

@@ -185,6 +185,7 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 		defer undecoded.Finish()
 		decoder := codec.NewDecoder(ctx, s, undecoded)
 		o.configureDecoder(decoder, say)
+		decoder.MayHaveBinaryKeys = !codec.HasKeySubject(ctx, s, topic)
 		decoder.Configure(&cfg)
 		decoder.ResolveFilter(ctx, s, topic, &cfg.Filter)
 		e.typed = newTable(decoder, say)

@@ -2,6 +2,7 @@ package records
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"encoding/json/jsontext"
@@ -21,6 +22,8 @@ also what is searched. --key then finds a key in every encoding, whereas
 --key-prefix matches the stored bytes. A record that cannot be decoded keeps its
 bytes, with a warning. With -o json, keySchema and valueSchema name the schemas,
 the type of an event, and any error.`
+
+const limitedTokenNote = "malachi: the credential cannot read all keys, so other encodings of the key are not read"
 
 // newReport returns nil without --decode.
 func (f *outputFlags) newReport(std terminal.Streams) *codec.Report {
@@ -81,9 +84,9 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 // lookup is a get command.
 type lookup struct {
 	*finder
-	key        []byte
-	history    bool
-	keySubject string
+	key                    []byte
+	history                bool
+	keySubject, keyMessage string
 }
 
 // read yields the stored records of the key.
@@ -95,7 +98,7 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		return l.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
 	}
 	if l.keySubject != "" {
-		e, err := openEncoder(ctx, s, l.keySubject, "")
+		e, err := openEncoder(ctx, s, l.keySubject, l.keyMessage)
 		if err != nil {
 			return nil, err
 		}
@@ -133,6 +136,11 @@ func (l *lookup) findForms(ctx context.Context, resolver *codec.Resolver) ([]cod
 		resolver.Search.OnGap = l.reportGap
 	}
 	forms, err := resolver.FindForms(ctx, !l.history)
+	if exit.Code(err) == exit.Denied {
+		if forms, err = resolver.LookUpForms(ctx); err == nil {
+			terminal.Say(l.std.Err, limitedTokenNote)
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -142,6 +150,9 @@ func (l *lookup) findForms(ctx context.Context, resolver *codec.Resolver) ([]cod
 		return nil, fmt.Errorf("the lookup is incomplete: %w", err)
 	} else if err != nil {
 		terminal.Say(l.std.Err, "malachi: warning: %v", err)
+	}
+	if err := resolver.CheckOneType(); err != nil && !l.history {
+		return nil, fmt.Errorf("choose a type with --key-schema and --key-message: %w", err)
 	}
 	live := slices.IndexFunc(forms, func(f codec.Form) bool { return !f.Last.Tombstone })
 	if live > 0 && !l.history {
@@ -176,6 +187,46 @@ func (l *lookup) find(ctx context.Context, s *session.Session) iter.Seq2[client.
 			if !yield(r, err) || err != nil {
 				return
 			}
+		}
+	}
+}
+
+// searchDecoded is search --decode. It decodes the records of a resolved key itself, because
+// brokers of 0.5.0 ignore such a key, and only their stored records can be compared with it.
+func (f *finder) searchDecoded(
+	ctx context.Context, s *session.Session, cfg client.SearchConfig,
+) iter.Seq2[client.Record, error] {
+	cfg.Decode, cfg.OnUndecoded = true, f.report.AddUnsearched
+	decoder, byKey := codec.NewDecoder(ctx, s, nil), cfg
+	matcher := codec.NewDecoder(ctx, s, f.report) // run reports the records that decoder fails on
+	matcher.ResolveFilter(ctx, s, f.topic, &byKey.Filter)
+	hasText, err := (&client.Filter{Contains: cfg.Filter.Contains, UnescapeJSON: true}).Matcher()
+	if byKey.Filter.DecodedKey == nil || err != nil { // the search reports an invalid text
+		return f.search(ctx, s, cfg)
+	}
+	byKey.Decode, byKey.Filter.Contains, byKey.Limit = false, nil, 0
+	return func(yield func(client.Record, error) bool) {
+		found := 0
+		for r, err := range f.search(ctx, s, byKey) {
+			if found == 0 && exit.Code(err) == exit.Denied {
+				terminal.Say(f.std.Err, limitedTokenNote)
+				f.search(ctx, s, cfg)(yield)
+				return
+			}
+			if err = cmp.Or(err, matcher.Err()); err == nil {
+				err = decoder.Decode(&r)
+			}
+			if err == nil && !hasText(&r) {
+				f.report.Note(&r)
+				continue
+			}
+			found++
+			if !yield(r, err) || err != nil || found == cfg.Limit {
+				return
+			}
+		}
+		if err := matcher.Err(); err != nil {
+			yield(client.Record{}, err)
 		}
 	}
 }

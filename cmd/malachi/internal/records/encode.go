@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"io"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -13,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/storage/schema"
 )
 
@@ -23,6 +25,11 @@ type schemaEncoder struct {
 	rawTimes                 bool
 	key, value               *codec.Encoder    // set by load; nil without their flag
 	rows                     *codec.RowEncoder // set by expectRows
+
+	keyUse, valueUse schemaUse      // of the next record, if it was decoded
+	sources          *codec.Decoder // knows the schemas of decoded records
+	stderr           io.Writer
+	warnedOfType     bool
 }
 
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
@@ -51,7 +58,8 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 }
 
 // load fetches the schemas, before any input is read.
-func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error) {
+func (e *schemaEncoder) load(ctx context.Context, s *session.Session, stderr io.Writer) (err error) {
+	e.sources, e.stderr = codec.NewDecoder(ctx, s, nil), stderr
 	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage); err == nil {
 		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message)
 	}
@@ -77,29 +85,50 @@ func openEncoder(ctx context.Context, s *session.Session, name, message string) 
 	return e, nil
 }
 
-// namesKeyVersion reports whether the flags ask for one particular encoding of the key.
-func (e *schemaEncoder) namesKeyVersion() bool {
-	subject, _, _ := codec.ParseSubject(e.keySubject) // load has checked it
-	return subject != e.keySubject
-}
-
-// chooseMessages sets the Protobuf messages of the next record, unless the flags name them.
-func (e *schemaEncoder) chooseMessages(key, value string) {
-	if e != nil && e.key != nil {
-		e.key.Message = cmp.Or(e.keyMessage, key)
-	}
-	if e.encodesValues() {
-		e.value.Message = cmp.Or(e.message, value)
+// noteSources takes the keySchema and the valueSchema of the next record, or nil.
+func (e *schemaEncoder) noteSources(key, value []byte) {
+	if e != nil {
+		e.keyUse, e.valueUse = readUse(key), readUse(value)
 	}
 }
 
-// readMessage returns the Protobuf message that the JSON of a schemaUse names, or "".
-func readMessage(text []byte) string {
-	var use schemaUse
-	if json.Unmarshal(text, &use) != nil || use.Type != string(schema.Protobuf) {
-		return ""
+func readUse(text []byte) (use schemaUse) {
+	if text == nil || json.Unmarshal(text, &use) != nil {
+		return schemaUse{}
 	}
-	return use.Message
+	return use
+}
+
+// keepType gives a decoded key or value the type that it had, unless a flag names another. The JSON
+// alone can fit several types, for example after a later version has added one.
+func (e *schemaEncoder) keepType(
+	to *codec.Encoder, from schemaUse, text []byte, encode func([]byte) ([]byte, error),
+) ([]byte, error) {
+	if to.Message != "" || from.Type != string(to.Type) {
+		return encode(text)
+	}
+	name := from.Message
+	if name != "" && to.Type == schema.Protobuf { // it is refused if the schema lacks that message
+		to.Message = name
+		defer func() { to.Message = "" }()
+		return encode(text)
+	} else if name == "" {
+		name = e.sources.NameOnlyType(from.ID)
+	}
+	if name == "" {
+		data, err := encode(text)
+		return data, cmp.Or(e.sources.Err(), err)
+	}
+	if data, ok := to.EncodeAs(name, text); ok {
+		return data, nil
+	}
+	data, err := encode(text)
+	if err == nil && !e.warnedOfType { // no refusal, because the type may have been renamed
+		e.warnedOfType = true
+		terminal.Say(e.stderr, "malachi: warning: a record of the type %.200s is stored as another type of schema %d: "+
+			"if the input has several types, produce each with its own subject", name, to.ID)
+	}
+	return data, err
 }
 
 func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil }
@@ -125,13 +154,13 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 		if e.rows != nil {
 			encode = e.rows.Encode
 		}
-		if r.Value, err = encode(r.Value); err != nil {
+		if r.Value, err = e.keepType(e.value, e.valueUse, r.Value, encode); err != nil {
 			return exit.Usage("the value %w", err)
 		}
 		removeHeader(r, schema.ValueHeader)
 	}
 	if e.key != nil && r.Key != nil {
-		if r.Key, err = e.key.EncodeKey(r.Key); err != nil {
+		if r.Key, err = e.keepType(e.key, e.keyUse, r.Key, e.key.EncodeKey); err != nil {
 			return exit.Usage("the key %w", err)
 		}
 		removeHeader(r, schema.KeyHeader)
@@ -153,7 +182,7 @@ func (e *schemaEncoder) removeDecoded(line []byte) ([]byte, error) {
 	if json.Unmarshal(line, &members) != nil || members["keySchema"] == nil && members["valueSchema"] == nil {
 		return nil, nil
 	}
-	e.chooseMessages(readMessage(members["keySchema"]), readMessage(members["valueSchema"]))
+	e.noteSources(members["keySchema"], members["valueSchema"])
 	for _, part := range []struct {
 		name, flag string
 		isEncoded  bool

@@ -41,13 +41,22 @@ one encoding, which is as fast as a plain key.`,
 	}
 	history := cmd.Flags().Bool("history", false, "print all records of the key")
 	keySubject := cmd.Flags().String("key-schema", "", "look up only the key's encoding with this `SUBJECT[@VERSION]`")
+	keyMessage := cmd.Flags().String("key-message", "", "`NAME` of the key's Protobuf message in --key-schema")
+	allowMissing := cmd.Flags().Bool("allow-missing", false,
+		"exit with code 0 if the key is absent or deleted, but not if the topic is")
 	output := addOutputFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if *keyMessage != "" && *keySubject == "" {
+			return exit.Usage("--key-message needs --key-schema")
+		}
 		f := finder{std: std, output: output, topic: args[0]}
 		f.hideTombstones = !*history && output.template == "" && output.kind.Value == "text"
 		key := []byte(args[1])
-		l := lookup{finder: &f, key: key, history: *history, keySubject: *keySubject}
+		l := lookup{finder: &f, key: key, history: *history, keySubject: *keySubject, keyMessage: *keyMessage}
 		n, err := f.run(cmd, l.find)
+		if *allowMissing {
+			return err
+		}
 		if err == nil && n == 0 {
 			return fmt.Errorf("topic %s has no record with the key %q: %w", f.topic, key, exit.ErrNothingHere)
 		}
@@ -104,9 +113,8 @@ not exist or that no record matches, and 7 that the search was interrupted.`,
 		f := finder{std: std, output: output, topic: args[0]}
 		cfg.Filter.Contains, cfg.Filter.UnescapeJSON = []byte(args[1]), true
 		n, err := f.run(cmd, func(ctx context.Context, s *session.Session) iter.Seq2[client.Record, error] {
-			cfg.Decode, cfg.OnUndecoded = output.decode, f.report.AddUnsearched
 			if output.decode {
-				codec.NewDecoder(ctx, s, f.report).ResolveFilter(ctx, s, f.topic, &cfg.Filter)
+				return f.searchDecoded(ctx, s, cfg)
 			}
 			return f.search(ctx, s, cfg)
 		})

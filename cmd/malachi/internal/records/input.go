@@ -121,7 +121,7 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
 		return client.Record{}, exit.Usage("%s", textinput.NotUTF8)
 	}
-	in.schemas.chooseMessages("", "")
+	in.schemas.noteSources(nil, nil)
 	var b batch.Record
 	m, err := rpc.ParseRecord(line)
 	if err != nil {

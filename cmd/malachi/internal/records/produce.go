@@ -90,8 +90,7 @@ In a partitioned topic, --tombstone deletes the key in every partition that
 holds it, or only in the one that --partition names.
 
 If the topic's keys have schemas, --tombstone scans the topic, and deletes the
-key in every encoding. With --key-schema SUBJECT@VERSION or a condition, it
-deletes only one encoding.
+key in every encoding. With --key-schema or a condition, it deletes only one.
 
 With --if-last or --if-absent, all lines need the same key, and are stored
 together or not at all. The command prints their IDs. If the condition is false,
@@ -247,7 +246,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	} else if err != nil {
 		return err
 	}
-	if err := f.schemas.load(ctx, s); err != nil {
+	if err := f.schemas.load(ctx, s, std.Err); err != nil {
 		return err
 	}
 	j := &job{
@@ -258,7 +257,10 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 		skip:        f.onError.Value == "skip",
 		stderr:      std.Err,
 		interactive: terminal.Is(from),
-		resolvesKey: f.tombstone && !f.conditional.isRequested() && !f.schemas.namesKeyVersion(),
+		resolvesKey: f.tombstone && !f.conditional.isRequested() && f.schemas.keySubject == "",
+	}
+	if f.tombstone && f.schemas.keySubject != "" && !f.conditional.isRequested() {
+		terminal.Say(std.Err, "malachi: --key-schema deletes only this encoding of the key: omit it to delete all")
 	}
 	work, stop := context.WithCancelCause(ctx) // ends at the first failure or an interruption
 	defer stop(nil)
@@ -291,6 +293,7 @@ type job struct {
 	skip         bool // skip invalid lines
 	warned       bool // of a line that is not UTF-8
 	warnedOfNull bool
+	warnedOfZone bool
 	resolvesKey  bool // --tombstone deletes every encoding
 	sawTombstone bool // with a plain key
 	misread      bool // the reader's warning was printed
@@ -381,6 +384,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		if err == nil {
 			j.warnOfEncoding(line)
 			j.warnOfNull()
+			j.warnOfZone(r.Time)
 			j.warnOfExactTombstone(ctx, &r)
 			err = send(r)
 		}
@@ -431,6 +435,18 @@ func (j *job) warnOfNull() {
 		j.warnedOfNull = true
 		terminal.Say(j.stderr, `malachi: warning: line %d: "value":null is stored as an empty value; `+
 			`to delete the key, write "tombstone":true`, j.lines.Line())
+	}
+}
+
+// warnOfZone reports the first timestamp that would mean another time in a flag.
+func (j *job) warnOfZone(t time.Time) {
+	if j.warnedOfZone || !textinput.LacksZone(t) {
+		return
+	}
+	if _, offset := t.Local().Zone(); offset != 0 {
+		j.warnedOfZone = true
+		terminal.Say(j.stderr, "malachi: warning: times without a zone are taken as UTC: if they are local, append "+
+			"their offset, such as %s", t.Local().Format("-07:00"))
 	}
 }
 

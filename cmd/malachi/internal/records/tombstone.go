@@ -1,7 +1,6 @@
 package records
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -17,27 +16,27 @@ import (
 // sendTombstones is send for --tombstone. It deletes each form of the key that has a value, because
 // compaction compares stored bytes.
 func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
-	if !codec.HasEncodedKey(&given) && !codec.HasEncodedKeys(ctx, j.session, j.topic) {
+	if !codec.HasEncodedKeys(ctx, j.session, j.topic) {
 		return j.send(ctx, given)
 	}
-	resolver := codec.NewResolver(ctx, j.session, j.topic, j.input.template.Key)
+	resolver := codec.NewResolver(ctx, j.session, j.topic, given.Key)
 	forms, err := resolver.FindForms(ctx, false)
 	if err != nil && exit.Code(err) == exit.Denied {
-		terminal.Say(j.stderr, "malachi: warning: without the grant to read %s, only one encoding of the key is "+
-			"deleted: the plain key, or its encoding with --key-schema", j.topic)
+		terminal.Say(j.stderr, "malachi: warning: without the grant to read %s, only the plain key is "+
+			"deleted: --key-schema deletes an encoded one", j.topic)
 		return j.send(ctx, given)
 	} else if err != nil {
-		return err
+		return fmt.Errorf("find the encodings of the key (a tombstone in --input json needs no scan): %w", err)
 	}
-	forms = slices.DeleteFunc(forms, func(f codec.Form) bool { return f.Last.Tombstone })
-	hasGiven := slices.ContainsFunc(forms, func(f codec.Form) bool { return bytes.Equal(f.Key, given.Key) })
-	if codec.HasEncodedKey(&given) && !hasGiven {
-		forms = append(forms, codec.Form{Key: given.Key})
-	} else if len(forms) == 0 {
+	// A form whose newest record is a tombstone can still have a value in another partition.
+	forms = slices.DeleteFunc(forms, func(f codec.Form) bool { return !f.HasValue })
+	if len(forms) == 0 {
 		guess, _ := resolver.GuessForm(ctx) // the text of a misfit is a plain key
 		forms = append(forms, guess)
 	}
-	if err := resolver.CheckExclusive(ctx, forms); errors.Is(err, storage.ErrConflict) {
+	if err := resolver.CheckExclusive(ctx, forms); errors.Is(err, codec.ErrSeveralTypes) {
+		return fmt.Errorf("nothing was deleted (--key-schema and --key-message choose a type): %w", err)
+	} else if errors.Is(err, storage.ErrConflict) {
 		return fmt.Errorf("%w; to delete both keys, write a tombstone for those bytes with --input json", err)
 	} else if err != nil {
 		return err
