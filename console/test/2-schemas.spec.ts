@@ -157,7 +157,7 @@ test("the forms encode JSON, and a topic can require it", async ({ ui, page, clu
   expect((await erased).postDataBuffer()?.includes(order(0).key)).toBe(true);
 });
 
-test("a key is found and deleted in every encoding, and no other key is", async ({ ui, page, cluster }) => {
+test("a key is found and deleted in every encoding, and no other key is", async ({ ui, cluster }) => {
   const topic = "avro.users";
   await cluster.addTopic(topic);
   const id = await register(cluster, "com.acme.UserKey", '"long"');
@@ -178,6 +178,32 @@ test("a key is found and deleted in every encoding, and no other key is", async 
   await expect(ui.dialog).toContainText("2 records were stored");
   await ui.button("Done").click();
   await expect(ui.records).toHaveCount(4);
+});
+
+test("an erasure scans for rare encodings, covers older versions, and keeps other types", async ({ ui, cluster }) => {
+  const topic = "avro.erased";
+  await cluster.addTopic(topic);
+  const record = (name: string, ...more: object[]): string =>
+    JSON.stringify({ type: "record", name, fields: [{ name: "id", type: "long" }, ...more] });
+  const [user, cart] = [
+    await register(cluster, "User", record("User")),
+    await register(cluster, "Cart", record("Cart")),
+  ];
+  const filler = Array.from({ length: 100 }, () => ({ value: "no key" }));
+  const encoded = [encodeAvro(user, 1n), encodeAvro(cart, 1n)].map((key) => ({ key, value: "v" }));
+  for (const records of [filler, encoded, filler]) await cluster.produce(topic, records);
+  await ui.open(`/topics/${topic}`);
+  await ui.button("Erase key").click();
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  const erase = async (key: string): Promise<void> => {
+    await ui.dialog.getByLabel("Key", { exact: true }).fill(key);
+    await ui.dialog.getByRole("button", { name: "Erase key" }).click();
+  };
+  await erase('{"id":1}');
+  await expect(ui.dialog.getByRole("alert")).toContainText("several types");
+  await register(cluster, `${topic}-key`, record("User", { name: "shop", type: "string", default: "a" }));
+  await erase('{"id":1,"shop":"a"}');
+  await expect(ui.dialog).toContainText("Erasures 1, 2 have started");
 });
 
 test("versions are checked, registered and compared with only the subject grant", async ({ ui, page, cluster }) => {

@@ -7,8 +7,8 @@ import { useParam } from "../lib/location";
 import { ActionForm } from "../ui/Dialog";
 import { Facts, Notice, TextField } from "../ui/elements";
 import { useLatestSchema } from "./encode";
-import { exactKeyHint, isHexKey } from "./filter";
-import { resolveKey } from "./keys";
+import { exactKeyHint, isHexKey, parseExactKey } from "./filter";
+import { resolveErasures } from "./keys";
 import { producedEvent } from "./Produce";
 import { UncheckedSchema } from "./SubjectField";
 
@@ -24,7 +24,8 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
     const ids: bigint[] = [];
     let outOfReach: string[] = [];
     let isAbsent = true;
-    for (const { key: value } of await resolveKey(topic, keySchema.data ? `${topic}-key` : "", typed)) {
+    const forms = canRead ? await resolveErasures(topic, typed) : [{ key: parseExactKey(typed) }];
+    for (const { key: value } of forms) {
       const key = { form: { case: "data", value } } as const;
       // Expired records can still need the erasure, so a failed search is only a warning.
       const last = canRead

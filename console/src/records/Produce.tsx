@@ -8,7 +8,7 @@ import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
 import { encodeJson, encodeKey, useLatestSchema } from "./encode";
 import { exactKeyHint } from "./filter";
-import { resolveKey } from "./keys";
+import { resolveTombstones } from "./keys";
 import type { StoredRecord } from "./read";
 import { SubjectField, UncheckedSchema } from "./SubjectField";
 
@@ -91,7 +91,7 @@ async function buildRecords(
   const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
   const record = { value, headers, tombstone, toPartition };
   if (tombstone && canRead) {
-    const forms = await resolveKey(topic, keySubject, key);
+    const forms = await resolveTombstones(topic, keySubject, key);
     return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
   }
   return [

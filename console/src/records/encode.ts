@@ -11,7 +11,7 @@ import { isJson } from "./payload";
 export const lookupMs = 3000;
 
 /** Older brokers have no SchemaService. */
-function isAbsent(error: unknown): boolean {
+export function isAbsent(error: unknown): boolean {
   return hasCode(error, Code.NotFound) || hasCode(error, Code.Unimplemented);
 }
 
