@@ -70,6 +70,9 @@ shows when it is complete, and which copies it cannot reach.`,
 			return err
 		}
 		defer s.Quit()
+		if err := s.Check(cmd.Context(), args[0], session.CallTimeout); err != nil { // a scan retries for minutes
+			return err
+		}
 		e := &eraser{
 			session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
 		}
@@ -111,8 +114,8 @@ func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, er
 	lookup, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	switch last, found, err := e.session.Get(lookup, e.topic, e.key); {
-	case err != nil: // the caller may lack the grant to read, and the erasure reports a missing topic
-		if !isStored && exit.Code(err) != exit.NotFound {
+	case err != nil: // the caller may lack the grant to read
+		if !isStored {
 			terminal.Say(e.std.Err, "warning: topic %s cannot be read, so the key is taken to have no schema", e.topic)
 		}
 	case !isStored && (!found || codec.HasEncodedKey(&last)):
