@@ -162,6 +162,7 @@ func TestBadGroupRequestsChangeNothing(t *testing.T) {
 	w.wantCommitted("g", "missing", -1, "", nil)
 
 	check(t, c.resetGroup("native", fromEarliest))
+	testcluster.Call(t, c.native.Groups().Join, &v1.JoinRequest{Topic: "t", Group: "native"})
 	wantError(t, w.commit("native", "t", place{}, ""), kerr.InconsistentGroupProtocol)
 	w.wantCommitted("native", "t", -1, "", kerr.InconsistentGroupProtocol)
 	wantError(t, w.deleteGroup("native"), kerr.GroupIDNotFound)

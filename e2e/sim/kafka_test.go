@@ -228,6 +228,7 @@ func (r *run) createWithKafka(name string) {
 	r.must(request(r, req, func(res *kmsg.CreateTopicsResponse) []int16 {
 		return unless(res.Topics[0].ErrorCode, kerr.TopicAlreadyExists)
 	}))
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: name, Partitioner: new("xxhash")}) // see create
 	r.model.Create(model.Topic{Name: name, Policy: "default", Partitions: 2})
 }
 

@@ -106,10 +106,18 @@ func (r *run) consume(t *model.Topic) int {
 	return len(read.Records)
 }
 
+// isRefusedLookup reports whether a broker may refuse to name a key's last record, and has.
+func isRefusedLookup(t *model.Topic, key string, err error) bool {
+	return err != nil && client.AsError("", err).Reason == v1.Reason_DATA_TRIMMED && t.MayRefuseLookup(key)
+}
+
 // lookUp checks a read by key, and returns the broker's ID of the record, or "".
 func (r *run) lookUp(t *model.Topic, key string) string {
 	began := time.Now()
 	record, found, err := r.client.Get(r.newContext(), t.Name, model.ToBytes(key))
+	if isRefusedLookup(t, key, err) {
+		return ""
+	}
 	r.must(r.checkTime("a lookup", began, callTime, err))
 	var seen *model.Seen
 	if found {

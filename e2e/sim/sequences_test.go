@@ -34,12 +34,11 @@ func (r *run) replay(s step) string {
 	r.heal(nil)
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(true)})
 	defer remove()
-	// A broker that starts after keys have moved can store a retry twice (reference/kafka.md).
 	events := "seal seal flush reshape reshape crash fail-over"
 	keysMove := s[2] == "moves" || t.Murmur2
 	if keysMove {
 		fmt.Print(" (keys move)")
-		events = "seal reshape rehash rehash"
+		events = "seal reshape rehash rehash crash fail-over"
 	}
 	r.causeEvent(t, events)
 	checks := []func(){r.sendKafkaSequences(t), r.sendNativeSequences(t, !keysMove), r.delayRetries(t, nil)}

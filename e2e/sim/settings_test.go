@@ -16,6 +16,7 @@ import (
 func (r *run) create(t model.Topic) *model.Topic {
 	req := &v1.CreateTopicRequest{
 		Name: t.Name, Nonce: r.uniqueName("nonce"), Policy: t.Policy, KafkaPartitions: int32(t.Partitions),
+		Partitioner: "xxhash", // named, because the scripts let writers disagree on purpose
 	}
 	if t.Murmur2 {
 		req.Partitioner = "murmur2"

@@ -193,8 +193,9 @@ func (r *run) startWrite(s step) string {
 	if s[3] == "kafka" {
 		route = model.Murmur2
 	}
-	// A retry across a conversion can be stored twice, as can one whose key has moved (kafka.md).
-	if route == model.Native && t.Murmur2 || route != model.Native && isElastic(t) {
+	// A conditional append whose key moves has an unknown outcome, and the model cannot tell the
+	// partition of a Kafka batch that was made for an elastic topic.
+	if (s[3] == "conditional" && t.Murmur2) || (route != model.Native && isElastic(t)) {
 		conflicts += " partitions"
 	}
 	records := r.stageRecords(w, t, 1+r.rng.IntN(12), route)
@@ -221,7 +222,8 @@ func (r *run) startWrite(s step) string {
 		send = r.prepareTransaction(w, writes)
 	case "conditional":
 		key := w.nameKey(route, r.rng.IntN(len(keys)))
-		if t.Policy == "default" || !t.IsStable(key) || !t.HasOnePlace(key, model.Consumer) {
+		if t.Policy == "default" || !t.IsStable(key) || !t.HasOnePlace(key, model.Consumer) ||
+			t.MayRefuseLookup(key) {
 			return "the condition could fail"
 		}
 		records = []*model.Record{t.Stage(key, r.newValue(), route), t.Stage(key, r.newValue(), route)}

@@ -139,6 +139,9 @@ func (r *run) produceIf(s step) string {
 		switch {
 		case err == nil:
 			winners++
+		case isRefusedLookup(t, key, err):
+			stable = false
+			t.Refuse(records[i])
 		case lost, !onePlace && client.AsError("", err).Reason == v1.Reason_CONFLICT:
 			t.Refuse(records[i])
 		default:
@@ -157,6 +160,9 @@ func (r *run) produceIf(s step) string {
 // checkRefusalOfDeletedKey requires that a writer can tell a deleted key from a live one.
 func (r *run) checkRefusalOfDeletedKey(t *model.Topic, key string) {
 	last, found, err := r.client.Get(r.newContext(), t.Name, []byte(key))
+	if isRefusedLookup(t, key, err) {
+		return
+	}
 	if r.must(err); !found || !last.Tombstone || !t.HasOnePlace(key, model.Consumer) {
 		return
 	}

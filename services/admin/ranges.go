@@ -161,10 +161,10 @@ func describeMovedKeys(before, after *metadata.Topic, setsPartitioner bool) stri
 	case added:
 		return "the earlier records of a key stay in their partition, so consumers can read its later records first, " +
 			"and a conditional append can be refused until the key is deleted"
-	case setsPartitioner:
+	case setsPartitioner && p.PartitionerChanged:
 		return "records that another partitioner than " + p.Partitioner.String() + " has placed stay in their " +
 			"partition, so consumers can read their keys out of order, and a conditional append is refused until " +
-			"such a key is deleted. The topic keeps its tombstones from now on, whatever tombstone_retention says"
+			"such a key is deleted"
 	}
 	return ""
 }

@@ -162,6 +162,7 @@ func (b *Broker) wireAPI() {
 		Tails:           router.InZone{Router: b.router},
 		ReadFolded:      b.tier.Buckets.Page,
 		Narrow:          b.keyIndex.Narrow,
+		MaxAge:          b.findMaxAge,
 		API:             b.apiURLOf,
 		Servers:         b.listAPIURLs,
 		NewDecoder:      b.schemas.NewDecoder,
@@ -213,6 +214,7 @@ func (b *Broker) wireAPI() {
 		IsDiskSlow:        b.store.IsDiskSlow,
 		Queue:             b.replicas.Queue,
 		Flush:             b.replicas.Flush,
+		AssumePartitioner: b.cp.AssumePartitioner,
 		ObserveCondition:  b.telemetry.ProducedIf,
 		Former:            b.former,
 		Schemas:           b.schemas,
@@ -348,4 +350,9 @@ func (b *Broker) newFormer() *former.Loader {
 		},
 		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 	})
+}
+
+func (b *Broker) findMaxAge(t *metadata.Topic) (_ time.Duration, limited bool) {
+	policy, _ := b.cp.CachedState().PolicyOf(t)
+	return policy.RetentionMaxAge.Value, policy.RetentionMaxAge.On
 }

@@ -25,6 +25,8 @@ type NewTopic struct {
 	InitialRanges int // 0 means 1
 	Partitions    int // 0 means elastic
 	Partitioner   partition.Partitioner
+	// NamesPartitioner means that the user has asked for Partitioner, even if it is the default.
+	NamesPartitioner bool
 	// The Hold of the settings is ignored.
 	topicconfig.Settings
 	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller
@@ -104,6 +106,13 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Settings: n.Settings,
 		Partitions: n.Partitions, Partitioner: n.Partitioner, Time: c.core.now()}
+	switch {
+	case !c.hasChoices():
+	case n.NamesPartitioner || n.Partitioner != partition.XXHash:
+		cmd.Choice = partition.Chosen
+	case n.Partitions > 0:
+		cmd.Choice = partition.Open
+	}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
@@ -118,6 +127,32 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	cmd.UID = placement.ChooseTopicUID(cmd.UID, n.Partitions, c.listActiveBrokers())
 	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: max(n.InitialRanges, n.Partitions)},
 		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
+}
+
+func (c Topics) hasChoices() bool { return c.core.CachedState().Level >= partition.LevelChoice }
+
+// AssumePartitioner gives a topic a partitioner if its choice is still open, and returns the
+// topic. Errors as UpdateTopic.
+func (c Topics) AssumePartitioner(
+	ctx context.Context, of *metadata.Topic, p partition.Partitioner,
+) (*metadata.Topic, error) {
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
+	defer cancel()
+	for {
+		t, err := c.ReadTopic(ctx, of.Name)
+		if err != nil || t.UID != of.UID || t.Partitions.Choice != partition.Open {
+			return t, err
+		}
+		cmd := &metadata.UpdateTopic{
+			Name: t.Name, UID: t.UID, ExpectVersion: t.MetaVersion, Partitioner: &p, Time: c.core.now(),
+		}
+		if err := c.core.fillNonce(&cmd.Nonce); err != nil {
+			return nil, err
+		}
+		if t, err = c.changeTopic(ctx, t.Name, cmd); !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
+			return t, err
+		}
+	}
 }
 
 // listActiveBrokers returns the brokers that are expected to lead partitions.
@@ -253,7 +288,9 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: t.MetaVersion, Update: u.Update}
-		if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as in topicconfig.Trim
+		if u.Partitioner != nil && (c.hasChoices() || t.Partitions.NeedsLevelChoice()) {
+			cmd.Partitioner, cmd.Choice, cmd.Time = u.Partitioner, partition.Chosen, c.core.now()
+		} else if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as in topicconfig.Trim
 			cmd.Partitioner = u.Partitioner
 		}
 		if u.DeriveOverrides != nil {
@@ -323,6 +360,9 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 // (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError,
 // and those of Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
+	if cmd.Partitions != nil && c.hasChoices() {
+		cmd.Time = c.core.now()
+	}
 	change := quota.Change{Topic: cmd.TopicName}
 	if !cmd.Converts() {
 		change.Replaced = cmd.Ranges

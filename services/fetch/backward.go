@@ -180,28 +180,11 @@ func (b *backwardReader) loadNewestTails(ctx context.Context, tails []*rangeTail
 	return loads.Wait()
 }
 
-// isTrimmed reports whether a read by key may have missed its last record in a range.
-func (b *backwardReader) isTrimmed(r *metadata.Range) bool {
-	return b.key != nil && max(r.Start, r.Trimmed) > 0 && b.mayMatchIn(r.KeySlice())
-}
-
 // hidesParents reports whether a read by key must not continue before a range. Ranges are trimmed
 // one at a time, so a parent could bring back an older value. The parents of one of several
-// partitions also hold the keys of the others, so there the read continues with a gap.
+// partitions also hold the keys of the others, so there the read continues: see checkMoved.
 func (b *backwardReader) hidesParents(r *metadata.Range) bool {
-	return b.isTrimmed(r) && r.KeySlice() == r.Slice
-}
-
-// hasHistory reports whether an ancestor of r, other than those in seen, retains records.
-func (b *backwardReader) hasHistory(r *metadata.Range, seen map[storage.RangeID]bool) bool {
-	return slices.ContainsFunc(r.Parents, func(p metadata.Parent) bool {
-		parent := b.topic.Range(p.Range)
-		if parent == nil || seen[p.Range] {
-			return false
-		}
-		seen[p.Range] = true
-		return parent.SealedEnd.Holds(parent.FirstVisible()) || b.hasHistory(parent, seen)
-	})
+	return b.key != nil && max(r.Start, r.Trimmed) > 0 && b.mayMatchIn(r.KeySlice()) && r.KeySlice() == r.Slice
 }
 
 // enterParents replaces exhausted ranges with the ends of their parents, and reports whether it
@@ -229,11 +212,6 @@ func (b *backwardReader) enterParents() (moved bool) {
 			for _, child := range parent.Children {
 				replaced[child] = true
 			}
-		}
-	}
-	for _, t := range b.tails {
-		if replaced[t.r.ID] && b.isTrimmed(t.r) && b.hasHistory(t.r, map[storage.RangeID]bool{}) {
-			b.gaps = append(b.gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Range: t.r.ID.String()})
 		}
 	}
 	b.tails = append(slices.DeleteFunc(b.tails, func(t *rangeTail) bool { return replaced[t.r.ID] }), entered...)

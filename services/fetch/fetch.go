@@ -105,6 +105,8 @@ type Deps struct {
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Narrow, if not nil, advances a query over offsets that have neither its key nor a gap.
 	Narrow func(context.Context, storage.RangeID, *keyindex.Query) (indexed bool)
+	// MaxAge, if not nil, returns the age at which the records of a topic expire, if they do.
+	MaxAge func(*metadata.Topic) (_ time.Duration, limited bool)
 	// NewDecoder is schemas.Service.NewDecoder, and ObserveDecoding counts the keys and values of a
 	// page. Both are required for requests with `decode`.
 	NewDecoder      func(context.Context) *schema.Decoder

@@ -249,6 +249,14 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		oldest = math.MinInt64 // paging must advance, even at the cost of the order between ranges
 	}
 	for m := t.found.Last(); m != nil && m.AppendTime >= oldest && len(p.records) < p.count; m = t.found.Last() {
+		isHidden, err := p.checkMoved(ctx, walk, t.r, m)
+		if err != nil {
+			return err
+		}
+		if isHidden {
+			t.found.DropLast()
+			continue
+		}
 		if err := p.addRecord(m, placeOf(walk.topic, t.r)); err != nil {
 			return err
 		} else if p.ended {

@@ -253,6 +253,7 @@ func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
 		id := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}
 		w.order = batchOrder{overlap: &p.conn.overlap, request: p.turn, partition: id}
 		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Order: &w.order, WaitUntil: began}
+		request.FormerIDs = w
 		if _, blocked := s.blocked.Load(id); !blocked && !p.waitedInVain {
 			request.WaitUntil = began.Add(failoverWait)
 		}
@@ -264,6 +265,16 @@ func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
 			p.recordOutcome(writes[i], &items[i], took)
 		}
 	})
+}
+
+// ListFormerIDs implements produce.FormerIDs.
+func (w *write) ListFormerIDs(scope string) []storage.ProducerID {
+	return w.describeTarget(scope).ListFormerIDs(w.place.Producer)
+}
+
+func (w *write) describeTarget(scope string) records.Target {
+	layout := w.target.Partitions
+	return records.Target{Pinned: layout.Count > 0, Partition: w.response.Partition, Epoch: layout.Epoch, Scope: scope}
 }
 
 // checkRange is produce.Request.CheckRange.
@@ -290,10 +301,11 @@ func (p *produceCall) recordOutcome(w *write, item *produce.Item, took time.Dura
 	}
 	w.order.reportStored()
 	stored := &item.Results[0]
-	if w.routed.Overrides.Declared.ShowsAppendTime() {
+	if cmp.Or(w.routed, w.target).Overrides.Declared.ShowsAppendTime() {
 		w.response.LogAppendTime = time.Duration(stored.AppendTime).Milliseconds()
 	}
-	if w.target.Partitions.Count > 0 {
+	// A batch has parts if it was stored before a conversion. Its offsets need not be consecutive.
+	if w.target.Partitions.Count > 0 && len(stored.Parts) == 0 {
 		s.blocked.Delete(id) // not for an elastic topic, whose other ranges may still be blocked
 		r := w.routedTo
 		if r.ID != stored.Range { // the original of a duplicate can be in an earlier range of the partition
@@ -311,6 +323,9 @@ func (p *produceCall) prepareWrites(ctx context.Context, topics []topicWrites) (
 			w.topic, w.target = name, t
 			w.err = cmp.Or(err, w.err)
 			if w.err == nil {
+				// The other clients finish their batches at one leader before they use the next.
+				w.place.MayOvertake = p.conn.library == java && t.Partitions.Count == 0 &&
+					p.request.TransactionID == nil
 				w.err = cmp.Or(checkNumber(t, w.response.Partition), p.conn.checkSequence(w))
 			}
 		}
@@ -344,10 +359,7 @@ func (p *produceCall) convertBatches(space *workspace, writes []*write) {
 	scope := p.Ticket.ProducerScope()
 	for _, w := range writes {
 		if w.err == nil {
-			layout := w.target.Partitions
-			space.convert(w, records.Target{
-				Pinned: layout.Count > 0, Partition: w.response.Partition, Epoch: layout.Epoch, Scope: scope,
-			})
+			space.convert(w, w.describeTarget(scope))
 		}
 	}
 	p.finishConversion(space)

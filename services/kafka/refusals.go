@@ -16,6 +16,8 @@ import (
 var (
 	errAfterFailure = fmt.Errorf("an earlier batch for this partition has failed: send the batches again in order: %w",
 		storage.ErrUnavailable)
+	errUnproven = fmt.Errorf("the previous batch for this elastic topic used another connection: "+
+		"send this one again, to keep their order: %w", storage.ErrUnavailable)
 	errAfterRefusal = Fail(kerr.OutOfOrderSequenceNumber,
 		"the previous batch for this partition was refused: reuse its sequence, or start a new epoch")
 )
@@ -29,6 +31,8 @@ func (c *conn) checkSequence(w *write) error {
 		return nil
 	}
 	switch c.gaps.Check(w.place) {
+	case pipeline.Unproven:
+		return errUnproven
 	case pipeline.Retry:
 		return errAfterFailure
 	case pipeline.OutOfOrder:
@@ -43,8 +47,10 @@ func (c *conn) checkSequence(w *write) error {
 // clients wait longer after each disconnect.
 func (c *Call) reportFailure(ctx context.Context, w *write) {
 	w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err)
-	c.Warn(ctx, "a batch of a Kafka producer failed",
-		"topic", fmt.Sprintf("%.300s", access.Redact(w.topic)), "error", *w.response.ErrorMessage)
+	if !errors.Is(w.err, errUnproven) {
+		c.Warn(ctx, "a batch of a Kafka producer failed",
+			"topic", fmt.Sprintf("%.300s", access.Redact(w.topic)), "error", *w.response.ErrorMessage)
+	}
 	isFinal := !kerr.TypedErrorForCode(w.response.ErrorCode).Retriable
 	switch {
 	case c.silent: // without acks, only a disconnect signals a failure

@@ -2,7 +2,6 @@ package produce
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,6 +33,8 @@ type Request struct {
 	// again. Like records, it waits for failovers. A pinned one goes whole to the range at its
 	// position.
 	Transcoded []byte
+	// FormerIDs, if not nil, lets Transcoded be deduplicated across a conversion of the topic.
+	FormerIDs FormerIDs
 	// WaitUntil, if not zero, ends the retries for a blocked range. A batch that a primary has
 	// accepted is still awaited.
 	WaitUntil time.Time
@@ -59,6 +60,11 @@ type Request struct {
 	conditional *conditional     // nil unless the call is ProduceIf
 	named       []*v1.Record     // all records, if any of them names a partition
 	placedBy    *metadata.Topic  // nil unless deduplication depends on its placement
+}
+
+// FormerIDs knows the IDs that a Kafka producer had before its topic was converted.
+type FormerIDs interface {
+	ListFormerIDs(scope string) []storage.ProducerID
 }
 
 // Order lets a caller overlap calls whose batches must stay in order.
@@ -163,7 +169,11 @@ func (j *job) submit(ctx context.Context, shared bool) (err error) {
 	if j.topic, err = j.s.checkNamed(ctx, j.topic, req); err != nil {
 		return err
 	}
-	writes, warning, err := j.s.prepareWrites(ctx, j.ticket, j.topic, req)
+	writes, err := j.parse(ctx)
+	if err != nil {
+		return err
+	}
+	warning, err := j.s.prepareWrites(ctx, j.ticket, j.topic, req, writes)
 	if err != nil {
 		return err
 	}
@@ -177,6 +187,20 @@ func (j *job) submit(ctx context.Context, shared bool) (err error) {
 	c.sendRound(ctx, c.firstRound)
 	c.sharesGoroutine = false
 	return nil
+}
+
+// parse returns the writes of the request. It first settles an open partitioner if they need one.
+func (j *job) parse(ctx context.Context) ([]*write, error) {
+	writes, err := j.s.parseRequest(j.topic, j.req, j.ticket.Zone())
+	if err != nil || !isOpen(j.topic) || j.req.Transcoded != nil || len(listPlaced(j.req, writes)) == 0 {
+		return writes, err
+	}
+	settled, err := j.s.settlePartitioner(ctx, j.ticket, j.topic)
+	if err != nil {
+		return nil, err
+	}
+	j.topic = settled
+	return j.s.parseRequest(j.topic, j.req, j.ticket.Zone())
 }
 
 // finish waits for the outcome of a submitted request.
@@ -204,8 +228,7 @@ func (j *job) finish(ctx context.Context) ([]Result, error) {
 // report returns the results of a finished call.
 func (j *job) report(ctx context.Context) ([]Result, error) {
 	s, t, req := j.s, j.topic, j.req
-	missed, err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes)
-	if err != nil {
+	if err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes); err != nil {
 		return nil, err
 	}
 	results, err := s.collectResults(t.UID, j.call.writes, j.call.strict, j.began)
@@ -213,7 +236,7 @@ func (j *job) report(ctx context.Context) ([]Result, error) {
 		results[0].NextSequence = s.suggestSequence(t, j.ticket.Zone(), deriveID(req.scope+req.Producer), req.Sequence)
 	}
 	if len(results) > 0 {
-		results[0].Warning = cmp.Or(missed, j.warning)
+		results[0].Warning = j.warning
 	}
 	return results, err
 }
@@ -238,13 +261,10 @@ func (j *job) followName(ctx context.Context) error {
 	return nil
 }
 
-// prepareWrites validates and charges a request, and returns its writes and a warning, or "".
+// prepareWrites validates, charges and places the writes of a request. It returns a warning, or "".
 func (s *Service) prepareWrites(
-	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request,
-) (writes []*write, warning string, err error) {
-	if writes, err = s.parseRequest(t, req, ticket.Zone()); err != nil {
-		return nil, "", err
-	}
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
+) (warning string, err error) {
 	decoded := 0
 	for _, w := range writes {
 		decoded += int(w.header.PlainBytes)
@@ -253,19 +273,19 @@ func (s *Service) prepareWrites(
 	ticket.Charge(decoded)
 	if req.link != nil {
 		if err = req.link.awaitStart(ctx, writes[0]); err != nil {
-			return nil, "", err
+			return "", err
 		}
 	}
 	if err = s.validateWrites(ctx, t, req, writes); err != nil {
-		return nil, "", err
+		return "", err
 	}
 	if err = s.findResends(ctx, ticket, t, req, writes); err != nil {
-		return nil, "", err
+		return "", err
 	}
 	if err = s.checkFeatures(ctx, t, req, writes); err == nil {
 		warning, err = s.placeWrites(ctx, ticket, t, req, writes)
 	}
-	return writes, warning, err
+	return warning, err
 }
 
 // checkWritable admits an append. Checking a compressed batch decompresses it, so its decoded size

@@ -121,7 +121,7 @@ func (s *Service) mayWait(item *Item) bool {
 	case !cached || s.isValidated(t):
 		return true
 	case item.Transcoded != nil:
-		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers
+		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)
 	}
 	return t.Partitions.Count > 0 || s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false) ||
 		slices.ContainsFunc(item.Batches, func(b []byte) bool {

@@ -1,6 +1,7 @@
 package produce
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -112,17 +113,19 @@ func (s *Service) placeWrites(
 	case isBecomingElastic(t):
 		return "", newBecomingElasticError(t)
 	}
+	if req.named == nil && slices.ContainsFunc(writes, (*write).mayHaveKeys) {
+		warning, err = s.checkAgreement(ctx, ticket, t, func() placedKeys { return listPlaced(req, writes) })
+		if err != nil {
+			return "", err
+		}
+	}
 	var deletes deletions
 	if t.Partitions.Count > 1 && req.conditional == nil {
 		if deletes, err = s.deleteElsewhere(ctx, ticket, t, req, writes); err != nil {
 			return "", err
 		}
 	}
-	if warning = deletes.warning; warning == "" && t.Partitions.Count > 1 && req.named == nil &&
-		slices.ContainsFunc(writes, (*write).mayHaveKeys) && s.holders.WatchNativeWrite(ctx, t) {
-		warning = describeDisagreement(t)
-	}
-	if warning != "" {
+	if warning = cmp.Or(deletes.warning, warning); warning != "" {
 		s.warn(ctx, t, warning)
 	}
 	pins := req.pinsRecords(t)
@@ -166,7 +169,7 @@ func (w *write) mayHaveKeys() bool {
 func describeDisagreement(t *metadata.Topic) string {
 	return fmt.Sprintf("topic %s has keys in other partitions than its partitioner (%s) chooses, so consumers can "+
 		"read the records of a key out of order: set the partitioner of its Kafka producers with `malachi topic "+
-		"update %[1]s --partitioner NAME`, which is murmur2 for Java and crc32 for librdkafka",
+		"update %[1]s --partitioner NAME`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for sarama",
 		t.Name, t.Partitions.Partitioner)
 }
 
@@ -202,6 +205,7 @@ func divideWrite(
 	}
 	for to, b := range builders {
 		o := batch.Options{Codec: h.Codec, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: h.Slice}
+		o.Kafka = h.Kafka
 		switch p := b.write; {
 		case to <= inFirstPart:
 			stored := w.resend.parts[inFirstPart-to]

@@ -6,6 +6,7 @@
 //   - chain.go orders the requests that a producer has in flight.
 //   - request.go validates the request and turns it into batches.
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.
+//   - partitioner.go keeps native writers in agreement with a topic's Kafka producers.
 //   - resend.go finds the records that an earlier attempt has stored in other partitions.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
@@ -32,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/space"
 )
 
@@ -92,6 +94,8 @@ type Deps struct {
 	ReadLast func(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 	// Scan is fetch.Service.ScanRange. It is required for partitioned topics.
 	Scan holders.Scan
+	// AssumePartitioner is that of package controlplane. It is required for partitioned topics.
+	AssumePartitioner func(context.Context, *metadata.Topic, partition.Partitioner) (*metadata.Topic, error)
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
 	Former *former.Loader
 	// Schemas may be nil. It needs Cluster, and ObserveValidation, which counts records.
@@ -129,6 +133,8 @@ type Service struct {
 	chains  chains
 	// unbound has a binding for each topic whose policy is known not to exist.
 	unbound sync.Map
+	// settling has a channel for each topic whose partitioner is being settled, until that ends.
+	settling sync.Map
 }
 
 // New returns the service.

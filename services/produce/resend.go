@@ -27,6 +27,8 @@ var (
 type resend struct {
 	parts  []former.Part
 	stored map[int32]int // the index in parts, by the index of the record
+	// copied has the keys whose home has got their tombstone already, before it became their home.
+	copied map[string]bool
 }
 
 // purposeOf returns the purpose for derivePinnedID of a sequence's n-th part in a partition.
@@ -60,7 +62,10 @@ func (r *resend) isStored(i int32) bool {
 func (s *Service) findResends(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
 ) error {
-	if s.deps.Former == nil || req.Transcoded != nil || !slices.ContainsFunc(writes, (*write).dependsOnPlacement) {
+	if req.Transcoded != nil {
+		return s.findKafkaResend(ctx, ticket, t, req, writes[0])
+	}
+	if s.deps.Former == nil || !slices.ContainsFunc(writes, (*write).dependsOnPlacement) {
 		return nil
 	}
 	req.placedBy = t
@@ -75,8 +80,83 @@ func (s *Service) findResends(
 		if err == nil && w.dependsOnPlacement() {
 			err = s.findResend(ctx, ticket, marks, req, w)
 		}
+		if err == nil && w.dependsOnPlacement() && t.Partitions.Count > 1 {
+			err = s.findCopies(ctx, ticket, marks, req, w)
+		}
 	}
 	return err
+}
+
+// isJustConverted reports whether a Kafka batch can have an attempt from before a conversion.
+func (s *Service) isJustConverted(t *metadata.Topic) bool {
+	return s.deps.Former != nil && t.Partitions.Epoch > 0 && s.deps.Former.HasRecentChange(t, true) && t.WasConverted()
+}
+
+// findKafkaResend sets apart the records of a Kafka batch that were stored before a conversion. No
+// primary recognizes them, because a conversion gives each producer another ID.
+func (s *Service) findKafkaResend(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, w *write,
+) error {
+	if req.FormerIDs == nil || !w.header.Kafka || !s.isJustConverted(t) {
+		return nil
+	}
+	marks, err := s.deps.Former.Load(ctx, t, true)
+	var parts []former.Part
+	for _, id := range req.FormerIDs.ListFormerIDs(ticket.ProducerScope()) {
+		parts = append(parts, marks.FindAs(&w.header, id)...)
+	}
+	if len(parts) == 0 {
+		return err
+	}
+	if w.resend, _, err = s.matchParts(ctx, ticket, req, w, parts); err != nil || len(w.resend.stored) == 0 {
+		return err
+	}
+	rest := bySlice
+	if w.header.Pinned {
+		rest = numberOf(&w.header)
+	}
+	// In a partition, the rest gets an ID of its own, or it would leave a gap in the sequences.
+	purpose := func(int32) string { return "rest" + strconv.FormatUint(w.header.Sequence, 10) }
+	divided, err := divideWrite(w, purpose, func(i int32, _ *batch.Record) []int32 {
+		if w.resend.isStored(i) {
+			return []int32{inFirstPart - int32(w.resend.stored[i])}
+		}
+		return []int32{rest}
+	})
+	if err == nil {
+		w.adoptParts(divided, 0)
+	}
+	return err
+}
+
+// findCopies sets resend.copied. The other partitions recognize a repeated copy themselves.
+func (s *Service) findCopies(
+	ctx context.Context, ticket *admission.Ticket, marks former.Marks, req *Request, w *write,
+) error {
+	keys, _ := listDeleted(req, []*write{w})
+	layout, seen := req.placedBy.Partitions, map[int32]bool{}
+	w.resend.copied = map[string]bool{}
+	for _, key := range keys {
+		home := layout.HomeOf(key)
+		if seen[home] {
+			continue
+		}
+		seen[home] = true
+		parts := marks.FindAs(&w.header, derivePinnedID(w.header.Producer, copyPurpose, home))
+		if err := s.readParts(ctx, ticket, parts); err != nil {
+			return err
+		}
+		for _, p := range parts {
+			var d batch.Decoder
+			_, _ = d.Open(p.Data) // the read has verified it
+			for r := new(batch.Record); d.Next(r); {
+				if layout.HomeOf(r.Key) == home {
+					w.resend.copied[string(r.Key)] = true
+				}
+			}
+		}
+	}
+	return nil
 }
 
 func (w *write) dependsOnPlacement() bool { return !w.header.Producer.IsZero() && !w.header.Pinned }
@@ -107,6 +187,31 @@ func (s *Service) findResend(
 	case cond != nil:
 		return errMovedCondition
 	}
+	found, differs, err := s.matchParts(ctx, ticket, req, w, parts)
+	if differs && req.countRecords() > 0 { // a resent batch can leave out the records that are known to be stored
+		return errOtherRecords
+	}
+	w.resend = found
+	return err
+}
+
+// matchParts reads stored parts, and finds the records of a write in them: see former.Match.
+func (s *Service) matchParts(
+	ctx context.Context, ticket *admission.Ticket, req *Request, w *write, parts []former.Part,
+) (_ resend, differs bool, _ error) {
+	if err := s.readParts(ctx, ticket, parts); err != nil {
+		return resend{}, false, err
+	}
+	stored, differs, err := former.Match(w.data, parts, func(i int32) *int32 { return req.namedPartition(w, i) })
+	if err != nil {
+		err = fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
+		return resend{}, false, err
+	}
+	return resend{parts: parts, stored: stored}, differs, nil
+}
+
+// readParts sets the data of the parts of one batch.
+func (s *Service) readParts(ctx context.Context, ticket *admission.Ticket, parts []former.Part) (err error) {
 	records, size := 0, 0
 	for i := range parts {
 		if parts[i].Data, err = s.deps.Former.History.ReadDurable(ctx, parts[i].Location); err != nil {
@@ -121,14 +226,6 @@ func (s *Service) findResend(
 			return err
 		}
 	}
-	stored, differs, err := former.Match(w.data, parts, func(i int32) *int32 { return req.namedPartition(w, i) })
-	switch {
-	case err != nil:
-		return fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
-	case differs && req.countRecords() > 0: // a resent batch can leave out the records that are known to be stored
-		return errOtherRecords
-	}
-	w.resend = resend{parts, stored}
 	return nil
 }
 

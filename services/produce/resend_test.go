@@ -214,3 +214,22 @@ func TestBatchOfAFormerPlacementSupersedesOnlyOnceDurable(t *testing.T) {
 		t.Errorf("once the newer batch is durable: %#v, %v", proof, err)
 	}
 }
+
+func TestChangeThatWasUndoneUnseenStillCounts(t *testing.T) {
+	p := newPlacedTopic(t, 2)
+	change := func(all ...partition.Partitioner) {
+		for _, to := range all {
+			p.w.must(&metadata.UpdateTopic{
+				Name: "p", UID: p.uid, Nonce: p.w.nonce(), ExpectVersion: p.topic().MetaVersion, Partitioner: &to,
+				Time: 1,
+			})
+		}
+	}
+	p.addSegment()
+	change(partition.XXHash)
+	c := p.beginCall(t)
+	change(partition.CRC32, partition.XXHash)
+	if err := c.checkPlacement(p.topic()); !errors.Is(err, ErrConverted) || !p.needsAllRanges(t) {
+		t.Errorf("the changes are ignored: %v", err)
+	}
+}

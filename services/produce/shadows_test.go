@@ -3,9 +3,14 @@ package produce
 import (
 	"context"
 	"maps"
+	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -46,8 +51,8 @@ type shadowCluster struct{ staleCluster }
 
 func (shadowCluster) CachedState() *root.State { return &root.State{Level: partition.LevelShadows} }
 
-// The first attempt has stored the tombstone, but failed before it wrote the shadow tombstone.
-func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
+// newConvertedWorld has two partitions, and returns a segment from before the conversion.
+func newConvertedWorld(t *testing.T) (*world, *metadata.Segment) {
 	w := newWorld(t, 1)
 	seg := w.roll(w.rangeAt(0))
 	w.must(&metadata.SealSegment{
@@ -59,6 +64,12 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 			TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{w.rangeAt(0)}, Partitions: &n,
 		})
 	}
+	return w, seg
+}
+
+// The first attempt has stored the tombstone, but failed before it wrote the shadow tombstone.
+func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
+	w, seg := newConvertedWorld(t)
 	key, shadows := w.keyIn(1), 0
 	old := w.batch("old", key)
 	batch.Stamp(old, 0, 5, storage.Slice{})
@@ -86,5 +97,46 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 	req.Producer, req.Records[0].Tombstone = "a-forgotten-producer", true
 	if res, err := s.ProduceIf(t.Context(), req); !res.GetDuplicate() || shadows != 1 {
 		t.Errorf("%d shadow tombstones were written, want 1: %v, %v", shadows, res, err)
+	}
+}
+
+// deleteInEndlessTopic deletes a key of partition 1 in a converted topic, and returns the batches
+// that this has appended. The ranges that endless selects have other keys of that partition.
+func deleteInEndlessTopic(t *testing.T, endless func(*metadata.Range) bool) (appended int, err error) {
+	synctest.Test(t, func(t *testing.T) {
+		w, _ := newConvertedWorld(t)
+		key, other := w.keyIn(1), "other"
+		for (partition.Topic{Count: 2}).HomeOf([]byte(other)) != 1 {
+			other += "r"
+		}
+		data := w.batch("v", other)
+		w.append = func(a appending) error { appended++; a.done(nil); return nil }
+		s := New(Deps{
+			Self: self, Topics: w, Heads: w, Router: w,
+			Cluster: shadowCluster{staleCluster{partition.LevelShadows, true}},
+			Scan: func(
+				ctx context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
+				visit func([]byte, storage.End, bool) bool,
+			) error {
+				for endless(r) && pause.For(ctx, 10*time.Millisecond) == nil {
+					visit(data, 0, false)
+				}
+				return ctx.Err()
+			},
+		})
+		tombstone := &v1.Record{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}, Tombstone: true}
+		_, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{tombstone}})
+	})
+	return appended, err
+}
+
+func TestUnfinishedSearchLeavesNoKeyBehind(t *testing.T) {
+	n, err := deleteInEndlessTopic(t, func(r *metadata.Range) bool { return r.State == metadata.RangeActive })
+	if err == nil || !strings.Contains(err.Error(), "name the partition") || n > 0 {
+		t.Errorf("with keys outside their homes, %d batches were appended: %v", n, err)
+	}
+	n, err = deleteInEndlessTopic(t, func(r *metadata.Range) bool { return !r.Partition.Pinned })
+	if err != nil || n != 2 {
+		t.Errorf("with a long history, %d batches were appended, want a tombstone and its shadow: %v", n, err)
 	}
 }

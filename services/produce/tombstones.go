@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
@@ -18,6 +19,9 @@ import (
 // maxSearchTime limits the search for the partitions that hold the keys of a request, and leaves
 // time to write it.
 const maxSearchTime = 3 * time.Second
+
+// copyPurpose is the purpose for derivePinnedID of the tombstones outside their keys' homes.
+const copyPurpose = "tombstone"
 
 // deletions is what remains to be done for the tombstones of a request.
 type deletions struct {
@@ -36,6 +40,26 @@ func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.
 	}
 	q.Inherited = s.deletesInheritedOpenly(t)
 	return s.holders.Find(ctx, now, q)
+}
+
+// findDeleted is findHolders for tombstones. It fails if the search has not finished, and the topic
+// is known to have keys outside their homes.
+func (s *Service) findDeleted(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, keys [][]byte,
+) (holders.Found, error) {
+	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
+	// A failed search has still read these bytes.
+	ticket.Charge(found.Scanned)
+	if err != nil || !found.MayHaveMissed {
+		return found, err
+	}
+	reason, advice := v1.Reason_CONFLICT, "turn on the topic's key index"
+	if policy, _ := s.deps.Cluster.CachedState().PolicyOf(t); policy.KeyIndex {
+		reason, advice = v1.Reason_UNAVAILABLE, "retry with fewer keys once the key index is built"
+	}
+	return found, rpc.Fail(reason, map[string]string{"topic": t.Name},
+		"topic %s has keys in other partitions than its partitioner chooses, and could not be searched within %s, "+
+			"so a tombstone could miss its key: %s, or name the partition (--partition)", t.Name, maxSearchTime, advice)
 }
 
 // deletesInheritedOpenly reports whether inherited values get ordinary tombstones, because the
@@ -76,8 +100,8 @@ func (s *Service) deleteElsewhere(
 	if len(keys) == 0 {
 		return out, nil
 	}
-	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
-	if ticket.Charge(found.Scanned); err != nil {
+	found, err := s.findDeleted(ctx, ticket, t, keys)
+	if err != nil {
 		return out, err
 	}
 	out.notAtHome, out.warning = map[string]bool{}, describeSearch(t, found)
@@ -91,10 +115,13 @@ func (s *Service) deleteElsewhere(
 	}
 	var copies []*write
 	for _, w := range writes {
+		for key := range w.resend.copied {
+			out.notAtHome[key] = !valued[key]
+		}
 		if len(targets) == 0 || w.header.Pinned {
 			continue
 		}
-		parts, err := divideWrite(w, func(int32) string { return "tombstone" }, func(i int32, r *batch.Record) []int32 {
+		parts, err := divideWrite(w, func(int32) string { return copyPurpose }, func(i int32, r *batch.Record) []int32 {
 			if !r.Tombstone || r.Key == nil || req.namedPartition(w, i) != nil || w.resend.isStored(i) {
 				return nil
 			}
@@ -134,6 +161,8 @@ func describeSearch(t *metadata.Topic, found holders.Found) string {
 		}
 		return fmt.Sprintf("topic %s has records from before its partitions were added, so %s can read a key's "+
 			"tombstone and its values out of order: copy the topic to a new one to restore their order", t.Name, affected)
+	case len(found.Keys) > 0:
+		return describeDisagreement(t)
 	}
 	return ""
 }

@@ -10,7 +10,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -102,6 +101,9 @@ func (s *Service) Divide(
 	if err != nil {
 		return nil, "", err
 	}
+	if t, err = s.agreeOnKeys(ctx, ticket, t, req, parsed); err != nil {
+		return nil, "", err
+	}
 	deleted, warning, err := s.placeTombstones(ctx, ticket, t, req, parsed)
 	if err != nil {
 		return nil, "", err
@@ -135,6 +137,26 @@ func (s *Service) Divide(
 	return parts, warning, nil
 }
 
+// agreeOnKeys applies settlePartitioner and checkAgreement to records, and returns the topic.
+func (s *Service) agreeOnKeys(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, records []batch.Record,
+) (_ *metadata.Topic, err error) {
+	if t.Partitions.Count == 0 || !t.Partitions.HasDefaultPartitioner() {
+		return t, nil
+	}
+	keys := placedKeys{}
+	for i := range records {
+		keys.add(&records[i], req.namedAt(i))
+	}
+	if len(keys) > 0 && isOpen(t) {
+		t, err = s.settlePartitioner(ctx, ticket, t)
+	}
+	if len(keys) > 0 && err == nil {
+		_, err = s.checkAgreement(ctx, ticket, t, func() placedKeys { return keys })
+	}
+	return t, err
+}
+
 func isKeyedTombstone(r *batch.Record) bool { return r.Tombstone && r.Key != nil }
 
 // placeTombstones returns the partitions that must get the tombstone of each deleted key.
@@ -159,8 +181,8 @@ func (s *Service) placeTombstones(
 	for i := range records {
 		valued[string(records[i].Key)] = valued[string(records[i].Key)] || !records[i].Tombstone
 	}
-	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
-	if ticket.Charge(found.Scanned); err != nil {
+	found, err := s.findDeleted(ctx, ticket, t, keys)
+	if err != nil {
 		return nil, "", err
 	}
 	targets = map[string][]int32{}

@@ -97,6 +97,7 @@ type RangePass struct {
 	from, to    storage.Offset
 	purgeBefore storage.Offset
 	shadowsOnly bool
+	valued      *Valued // may be nil
 }
 
 // AddRange adds a range whose scan begins at an offset. The caller may scan it only if all of its
@@ -112,6 +113,15 @@ func (p *Pass) AddRange(branch Branch, from, purgeBefore storage.Offset) *RangeP
 
 // KeepTombstones limits the range's purge to shadow tombstones.
 func (r *RangePass) KeepTombstones() { r.shadowsOnly = true }
+
+// KeepTombstonesOf exempts the tombstones of some keys from this pass's purge, apart from shadow
+// tombstones.
+func (r *RangePass) KeepTombstonesOf(valued *Valued) { r.valued = valued }
+
+// hidesValue reports whether a read by key could return a value once a tombstone is gone.
+func (r *RangePass) hidesValue(h *batch.Header, rec *batch.Record) bool {
+	return r.valued != nil && !h.IsShadow() && r.valued.mayContain(rec.Key)
+}
 
 // MayPurge reports whether a record of a batch is of the kind that a purge of the range removes.
 func (r *RangePass) MayPurge(h *batch.Header, rec *batch.Record) bool {
@@ -200,7 +210,7 @@ func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) 
 	if r.pass.newest.contains(rec.Key, supersedes) {
 		return Superseded
 	}
-	if r.MayPurge(h, rec) && o < r.purgeBefore {
+	if r.MayPurge(h, rec) && o < r.purgeBefore && !r.hidesValue(h, rec) {
 		return Purged
 	}
 	return Keep

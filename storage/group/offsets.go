@@ -43,6 +43,10 @@ type Offsets []Offset
 // IsKafka reports whether g, which may be nil, has offsets instead of members and positions.
 func (g *Group) IsKafka() bool { return g != nil && len(g.Offsets) > 0 }
 
+// IsUnjoined reports whether g, which may be nil, has a position, but has never had a consumer. The
+// first member gets an assignment, which raises the generation.
+func (g *Group) IsUnjoined() bool { return g != nil && !g.IsKafka() && g.Generation == 0 }
+
 func (all Offsets) search(number int32) (int, bool) {
 	return slices.BinarySearchFunc(all, number, func(o Offset, n int32) int { return cmp.Compare(o.Partition, n) })
 }

@@ -43,6 +43,16 @@ type Topic struct {
 	// PartitionerChanged means that an earlier partitioner can have put a key into another
 	// partition.
 	PartitionerChanged bool
+	// Choice says how the topic has got its partitioner.
+	Choice Choice
+	// ResizeTime and PartitionerTime date the last changes of Count and of Partitioner, from
+	// LevelChoice on. Every change raises its time, so that one which was undone still shows.
+	ResizeTime, PartitionerTime storage.Time
+}
+
+// NeedsLevelChoice reports whether t has anything that LevelChoice has introduced.
+func (t Topic) NeedsLevelChoice() bool {
+	return t.Choice != Assumed || t.Partitioner == FNV1a || t.ResizeTime != 0 || t.PartitionerTime != 0
 }
 
 // UsesPartitioner reports whether t needs LevelPartitioner.
@@ -160,19 +170,17 @@ func (t Topic) ToProto() *intrav1.TopicPartitions {
 	}
 	return &intrav1.TopicPartitions{
 		Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor, Partitioner: uint32(t.Partitioner),
-		PartitionerChanged: t.PartitionerChanged,
+		PartitionerChanged: t.PartitionerChanged, Choice: uint32(t.Choice),
+		ResizeTime: int64(t.ResizeTime), PartitionerTime: int64(t.PartitionerTime),
 	}
 }
 
 // TopicFromProto is the inverse of Topic.ToProto.
 func TopicFromProto(p *intrav1.TopicPartitions) Topic {
 	return Topic{
-		Count: int(
-			p.GetCount(),
-		),
-		Epoch:       p.GetEpoch(),
-		Floor:       p.GetFloor(),
+		Count: int(p.GetCount()), Epoch: p.GetEpoch(), Floor: p.GetFloor(), Choice: Choice(p.GetChoice()),
 		Partitioner: Partitioner(p.GetPartitioner()), PartitionerChanged: p.GetPartitionerChanged(),
+		ResizeTime: storage.Time(p.GetResizeTime()), PartitionerTime: storage.Time(p.GetPartitionerTime()),
 	}
 }
 
@@ -192,10 +200,10 @@ func RangeFromProto(p *intrav1.RangePartition) Range {
 // Allows reports whether t is valid, and can have a range with this place and slice.
 func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
 	switch {
-	case !t.Partitioner.IsValid():
+	case !t.Partitioner.IsValid() || !t.Choice.IsValid():
 		return false
 	case t.Epoch == 0:
-		return t == Topic{Partitioner: t.Partitioner} && r == Range{}
+		return t == Topic{Partitioner: t.Partitioner, Choice: t.Choice} && r == Range{}
 	case t.Count > Max || min(t.Floor, r.Base, int64(r.Number)) < 0 || max(t.Floor, r.Base) >= MaxOffset:
 		return false
 	}

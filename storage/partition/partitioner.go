@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"hash/fnv"
 	"math"
 	"math/bits"
 	"slices"
@@ -23,27 +24,28 @@ const (
 	XXHash  Partitioner = iota // the partition whose slice holds the key
 	Murmur2                    // the default of Kafka's Java client
 	CRC32                      // the default of librdkafka
+	FNV1a                      // the default of sarama
 )
 
 // PartitionerNames returns the names of the partitioners, in the order of their values.
-func PartitionerNames() []string { return []string{"xxhash", "murmur2", "crc32"} }
+func PartitionerNames() []string { return []string{"xxhash", "murmur2", "crc32", "fnv1a"} }
 
 // ParsePartitioner is the inverse of String. An empty name means XXHash. Errors:
 // storage.ErrInvalid.
 func ParsePartitioner(name string) (Partitioner, error) {
 	i := slices.Index(PartitionerNames(), name)
 	if i < 0 && name != "" {
-		return 0, fmt.Errorf("partitioner %.40q: want murmur2 (as in Java), crc32 (as in librdkafka) or xxhash: %w",
-			name, storage.ErrInvalid)
+		return 0, fmt.Errorf("partitioner %.40q: want murmur2 (as in Java), crc32 (as in librdkafka), "+
+			"fnv1a (as in sarama) or xxhash: %w", name, storage.ErrInvalid)
 	}
 	return Partitioner(max(i, 0)), nil
 }
 
 // IsValid reports whether p is one of the partitioners.
-func (p Partitioner) IsValid() bool { return p <= CRC32 }
+func (p Partitioner) IsValid() bool { return p <= FNV1a }
 
 // String returns the name of a valid partitioner.
-func (p Partitioner) String() string { return PartitionerNames()[min(p, CRC32)] }
+func (p Partitioner) String() string { return PartitionerNames()[min(p, FNV1a)] }
 
 // HomeOf returns the partition that the topic's partitioner chooses for a key. Count must not be 0.
 func (t Topic) HomeOf(key []byte) int32 {
@@ -52,6 +54,11 @@ func (t Topic) HomeOf(key []byte) int32 {
 		return int32(hashMurmur2(key) & math.MaxInt32 % uint32(t.Count))
 	case CRC32:
 		return int32(crc32.ChecksumIEEE(key) % uint32(t.Count))
+	case FNV1a:
+		hash := fnv.New32a()
+		_, _ = hash.Write(key) // it never fails
+		signed := int32(hash.Sum32()) % int32(t.Count)
+		return max(signed, -signed)
 	}
 	return t.NumberAt(storage.PositionOfKey(key))
 }

@@ -29,7 +29,7 @@ func validatePartitions(ctx context.Context, config tfsdk.Config, ranges types.I
 	at = path.Root("partitioner")
 	diags.Append(config.GetAttribute(ctx, at, &name)...)
 	if !name.IsNull() && !name.IsUnknown() && !slices.Contains(partition.PartitionerNames(), name.ValueString()) {
-		diags.AddAttributeError(at, "unknown partitioner: use murmur2, crc32 or xxhash", "")
+		diags.AddAttributeError(at, "unknown partitioner: use murmur2, crc32, fnv1a or xxhash", "")
 	}
 }
 

@@ -80,7 +80,7 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			"partitioner": schema.StringAttribute{
 				Optional: true,
 				Description: "How Malachi's writers choose the Kafka partition of a key: `murmur2` as in Java, " +
-					"`crc32` as in librdkafka, or `xxhash`, the default. Existing records stay in their partitions. " +
+					"`crc32` as in librdkafka, `fnv1a`, or `xxhash`. Existing records stay in their partitions. " +
 					"If it is unset, the partitioner is not managed.",
 			},
 			"labels": schema.MapAttribute{

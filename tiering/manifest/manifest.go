@@ -252,6 +252,9 @@ func (t *Topic) formatVersion() uint16 {
 
 // layoutVersion returns the version that t requires apart from its settings.
 func (t *Topic) layoutVersion() uint16 {
+	if t.Partitions.NeedsLevelChoice() {
+		return level21Version
+	}
 	if t.Partitions.UsesPartitioner() || t.HasReplacedBytes() {
 		return partitionerVersion
 	}

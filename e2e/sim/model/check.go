@@ -329,10 +329,25 @@ func (t *Topic) CheckLookup(key string, got *Seen) error {
 	case got == nil && last.fate == must:
 		return Violate("lost", "the lookup of %s in %s lacks record %d", key, t.Name, last.ID)
 	case got == nil, got.Value == last.Value:
-	case t.HasOnePlace(key, Consumer) || !last.expires && (!last.pinned || last.fate == must):
+	case t.HasOnePlace(key, Consumer), t.hasMoved(got.ID, last),
+		!last.expires && (!last.pinned || last.fate == must || (last.lasting && last.Value == "")):
 		return Violate("table", "the lookup of %s in %s returns record %d, not %d", key, t.Name, got.ID, last.ID)
 	}
 	return nil
+}
+
+// hasMoved reports whether only a change of the layout separates a value from a later record.
+func (t *Topic) hasMoved(id int, later *Record) bool {
+	return !t.damaged && !later.pinned && slices.ContainsFunc(t.records, func(r *Record) bool {
+		return r.ID == id && r.Value != "" && !r.pinned && 0 <= r.layout && r.layout < later.layout
+	})
+}
+
+// MayRefuseLookup reports whether a key can have moved to a partition that has deleted records.
+func (t *Topic) MayRefuseLookup(key string) bool {
+	t.permitRemovals()
+	hasValue := slices.ContainsFunc(t.listKey(key), func(r *Record) bool { return r.Value != "" && r.fate != gone })
+	return t.layout > 0 && hasValue && slices.ContainsFunc(t.records, func(r *Record) bool { return r.expires })
 }
 
 // IsStable reports whether a key's last record can change only by a write.

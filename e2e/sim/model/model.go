@@ -115,7 +115,7 @@ type Record struct {
 	trimmed  bool // a trim has reported its removal
 	reported bool // the cursor has had a gap for it, or began after its expiry
 	shadow   bool // Kafka consumers can also get shadow tombstones for it
-	lasting  bool // as a tombstone, it hides a value in another partition, and is never purged
+	lasting  bool // as a tombstone, it can hide a value in another partition
 	flushed  bool
 	atRisk   bool // a disaster may have lost it
 	rescued  bool // a disk that has survived the disaster has it

@@ -155,11 +155,12 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.consume(1)
 			return f.consume(1)
 		}},
-		"a purged tombstone of a moved key": {"lost", func(f *fixture) error {
+		"a purged tombstone of a moved key": {"table", func(f *fixture) error {
 			f.SetLayout(2, false)
+			old := f.Write("c", "old", 0)
 			f.Write("c", "", 1)
 			f.set(table, HoldTime, "t")
-			return f.consume(2)
+			return f.CheckLookup("c", new(see(old.ID, "c", "old")))
 		}},
 		"an idle trim": {"returned", func(f *fixture) error { f.Trim(); f.CompleteTrims(); return f.consume(4) }},
 		"an idle pass": {"returned", func(f *fixture) error { f.CompletePass(); return f.consume(1, 2, 4) }},

@@ -180,7 +180,10 @@ func (t *Topic) mayPurge(r *Record) bool {
 		_, received := t.positions[group][r.ID]
 		return !received && slices.Contains(slices.Collect(maps.Values(t.positions[group])), true)
 	}
-	return r.Value == "" && ToBytes(r.Key) != nil && !r.lasting && !holdsBack(Group) && !holdsBack(KafkaGroup)
+	if r.lasting && t.cluster.now().Sub(r.written) < 24*time.Hour { // CheckLookup can require more
+		return false
+	}
+	return r.Value == "" && ToBytes(r.Key) != nil && !holdsBack(Group) && !holdsBack(KafkaGroup)
 }
 
 // AwaitsPurge reports whether a compacted topic has tombstones that must still disappear. A group

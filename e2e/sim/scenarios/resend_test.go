@@ -176,7 +176,7 @@ func TestSDKWritesOnceWhileThePlacementChanges(t *testing.T) {
 	})
 }
 
-func TestUpdateOrRestartAfterAChangeOfPartitionerRollsNothing(t *testing.T) {
+func TestUpdateAfterAChangeOfPartitionerRollsNothing(t *testing.T) {
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
 		f.createPartitioned("murmur2")
 		f.resendEverywhere(newKeyedRequest("first"), false)
@@ -191,12 +191,19 @@ func TestUpdateOrRestartAfterAChangeOfPartitionerRollsNothing(t *testing.T) {
 		}
 		call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, DeletionProtection: new(true)})
 		requireNoRoll("update")
+	})
+}
+
+func TestBrokerThatStartsAfterAChangeRecognizesAResend(t *testing.T) {
+	inv.Covers(t, "INV-P1")
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.createPartitioned("murmur2")
+		f.resendEverywhere(newKeyedRequest("first"), false)
+		f.changePlacement("crc32")
 		f.Running()[0].Restart()
 		f.must(f.AwaitReady())
-		plain := newKeyedRequest("plain") // it opens segments, and needs no search
-		plain.Producer, plain.Sequence = "", 0
-		f.resendEverywhere(plain, false)
-		requireNoRoll("restart")
+		f.resendEverywhere(newKeyedRequest("first"), true)
+		f.requireOnce(30)
 	})
 }
 

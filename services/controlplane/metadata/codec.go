@@ -28,12 +28,12 @@ func Encode(cmd Command) ([]byte, error) {
 	case *CreateTopic:
 		create := &intrav1.CreateTopic{Nonce: c.Nonce[:], Uid: c.UID[:], Name: c.Name, Time: int64(c.Time),
 			InitialRanges: uint32(c.InitialRanges), Partitions: uint32(c.Partitions),
-			Partitioner: uint32(c.Partitioner)}
+			Partitioner: uint32(c.Partitioner), Choice: uint32(c.Choice)}
 		topicconfig.ToProto(c.Settings, create)
 		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: create}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
-			Partitioner: (*uint32)(c.Partitioner)}
+			Partitioner: (*uint32)(c.Partitioner), Choice: uint32(c.Choice), Time: int64(c.Time)}
 		topicconfig.UpdateToProto(c.Update, u)
 		p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: u}
 	case *DeleteTopic:
@@ -144,13 +144,15 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
 			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Time: storage.Time(c.Time),
-			Partitioner: partition.Partitioner(c.Partitioner), Settings: d.checkSettings(topicconfig.FromProto(c))}
+			Partitioner: partition.Partitioner(c.Partitioner), Choice: partition.Choice(c.Choice),
+			Settings: d.checkSettings(topicconfig.FromProto(c))}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		update, ok := topicconfig.UpdateFromProto(c)
 		d.bad = d.bad || !ok
 		cmd = &UpdateTopic{Name: c.Name, UID: storage.TopicUID(d.id(c.Uid)), Nonce: Nonce(d.id(c.Nonce)),
-			ExpectVersion: c.ExpectVersion, Partitioner: (*partition.Partitioner)(c.Partitioner), Update: update}
+			ExpectVersion: c.ExpectVersion, Partitioner: (*partition.Partitioner)(c.Partitioner), Update: update,
+			Choice: partition.Choice(c.Choice), Time: storage.Time(c.Time)}
 	case *intrav1.MetadataCommand_DeleteTopic:
 		c := b.DeleteTopic
 		cmd = &DeleteTopic{

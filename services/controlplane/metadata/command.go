@@ -34,6 +34,7 @@ type CreateTopic struct {
 	InitialRanges int
 	Partitions    int // if not 0, the topic has that many partitions instead
 	Partitioner   partition.Partitioner
+	Choice        partition.Choice
 	Time          storage.Time
 	topicconfig.Settings
 }
@@ -47,6 +48,9 @@ type UpdateTopic struct {
 	Nonce         Nonce
 	ExpectVersion uint64
 	Partitioner   *partition.Partitioner
+	// Choice and Time accompany a Partitioner from partition.LevelChoice on.
+	Choice partition.Choice
+	Time   storage.Time
 	topicconfig.Update
 }
 

@@ -148,7 +148,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	}
 	change := c.Change
 	change.CountCrashes, change.SetsOrigin = s.level >= LevelCrashes, s.level >= transaction.Level
-	now, err := group.Apply(old.group, &change, Lineage{t})
+	now, err := s.applyToGroup(t, old.group, &change)
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
 		switch out.Outcome {

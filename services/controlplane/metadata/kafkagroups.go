@@ -169,6 +169,30 @@ func (t *Topic) FindUncommitted(r *Range, committed group.Offsets) (storage.Offs
 	return storage.Offset(max(next, r.Partition.Base) - r.Partition.Base), next >= 0
 }
 
+// LevelUnjoined is the feature level from which a group's first consumer decides its kind.
+const LevelUnjoined storage.Level = 21
+
+// ShowToKafka returns g, which may be nil, as Kafka clients see it at a feature level. The position
+// of a group that was only ever reset becomes their offsets.
+func (t *Topic) ShowToKafka(g *group.Group, level storage.Level) *group.Group {
+	if level < LevelUnjoined || t.Partitions.Count == 0 || !g.IsUnjoined() {
+		return g
+	}
+	f := frontier.Frontier{Topic: t.UID}
+	for _, p := range g.Positions {
+		f.Positions = append(f.Positions, p.Position)
+	}
+	return &group.Group{Version: g.Version, Committed: g.Committed, Offsets: t.OffsetsAt(f)}
+}
+
+// applyToGroup is group.Apply, in which the first Kafka commit takes over an unjoined group.
+func (s *state) applyToGroup(t *Topic, g *group.Group, c *group.Change) (*group.Group, error) {
+	if c.Kind == group.Store {
+		g = t.ShowToKafka(g, s.level)
+	}
+	return group.Apply(g, c, Lineage{t})
+}
+
 // OffsetsAt returns the highest offset of each partition that skips no record after f.
 func (t *Topic) OffsetsAt(f frontier.Frontier) (out group.Offsets) {
 	f.Recover(Lineage{t})

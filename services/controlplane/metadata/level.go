@@ -60,6 +60,9 @@ func commandLevel(cmd Command) storage.Level {
 	if c, ok := cmd.(*ImportTopic); ok && slices.ContainsFunc(c.Ranges, (*Range).hidesRecords) {
 		return LevelExactTrim
 	}
+	if needsChoiceLevel(cmd) {
+		return partition.LevelChoice
+	}
 	if needsTransactionLevel(cmd) {
 		return transaction.Level
 	}

@@ -109,6 +109,45 @@ func needsPartitionerLevel(cmd Command) bool {
 	return false
 }
 
+// needsChoiceLevel reports whether a command has anything that partition.LevelChoice introduced.
+func needsChoiceLevel(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *CreateTopic:
+		return c.Choice != partition.Assumed || c.Partitioner == partition.FNV1a
+	case *UpdateTopic:
+		return c.Choice != partition.Assumed || c.Time != 0 ||
+			(c.Partitioner != nil && *c.Partitioner == partition.FNV1a)
+	case *ReplaceRanges:
+		return c.Time != 0
+	case *ImportTopic:
+		return c.Topic != nil && c.Topic.Partitions.NeedsLevelChoice()
+	}
+	return false
+}
+
+// setPartitioner applies the partitioner of an update to an unpublished topic.
+func (t *Topic) setPartitioner(c *UpdateTopic) {
+	p := &t.Partitions
+	if *c.Partitioner != p.Partitioner {
+		hasPlacedKeys := p.Count > 1 && t.segments > 0 && p.Choice != partition.Open
+		p.PartitionerChanged = p.PartitionerChanged || hasPlacedKeys
+		p.Partitioner = *c.Partitioner
+		if p.Epoch > 0 { // otherwise no partitioner has placed anything
+			p.PartitionerTime = dateChange(p.PartitionerTime, c.Time)
+		}
+	}
+	p.Choice = c.Choice
+}
+
+// dateChange returns a time after that of the previous change, whatever the proposers' clocks say.
+// now is 0 below partition.LevelChoice.
+func dateChange(previous, now storage.Time) storage.Time {
+	if now == 0 {
+		return previous
+	}
+	return max(previous+1, now)
+}
+
 // Partition lists the ranges of a Kafka partition by offset. Its methods use Kafka offsets.
 type Partition []*Range
 
@@ -224,6 +263,9 @@ func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 // ranges. It returns false if the topic has no offsets left.
 func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
 	parent := t.Range(c.Ranges[0])
+	if c.Partitions != nil {
+		t.Partitions.ResizeTime = dateChange(t.Partitions.ResizeTime, c.Time)
+	}
 	switch {
 	case c.Partitions == nil || *c.Partitions == 0:
 		t.Overrides = t.Overrides.AfterPartitions(t.Partitions.Count)

@@ -88,6 +88,9 @@ func (b *Rebuild) Put(t *Topic) {
 	if t.needsPartitionLevel() {
 		b.st.level = max(b.st.level, partition.Level)
 	}
+	if t.Partitions.NeedsLevelChoice() {
+		b.st.level = max(b.st.level, partition.LevelChoice)
+	}
 	if t.Partitions.UsesPartitioner() {
 		b.st.level = max(b.st.level, partition.LevelPartitioner)
 	}

@@ -22,6 +22,8 @@ type ReplaceRanges struct {
 	// UpdateTopic has been applied since, which lets transactions fence a delayed split. Other
 	// changes, such as seals, do not count, so a busy topic can still be split.
 	UnlessUpdatedAfter uint64
+	// Time accompanies Partitions from partition.LevelChoice on.
+	Time storage.Time
 }
 
 // LevelLayoutFence is the level that introduced ReplaceRanges.UnlessUpdatedAfter.
@@ -207,6 +209,7 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 		AtMost:             c.AtMost,
 		Partitions:         c.Partitions,
 		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
+		Time:               int64(c.Time),
 	}
 	for _, id := range c.Ranges {
 		p.Ranges = append(p.Ranges, rangeKey(id))
@@ -220,7 +223,7 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{
 		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
-		UnlessUpdatedAfter: p.UnlessUpdatedAfter,
+		UnlessUpdatedAfter: p.UnlessUpdatedAfter, Time: storage.Time(p.Time),
 	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))

@@ -162,7 +162,7 @@ func rangeToProto(r *Range) *intrav1.RangeRecord {
 		Start: uint64(r.Start), Trimmed: uint64(r.Trimmed), Times: r.Times.ToProto(),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys), Compaction: r.Compaction.ToProto(),
-		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto()}
+		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto(), ExpiredUntil: int64(r.ExpiredUntil)}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.RangeParent{Range: rangeKey(pa.Range), SlicePrefix: pa.Slice.Prefix,
 			SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
@@ -473,7 +473,8 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
-		Trimmed: storage.Offset(p.Trimmed), Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
+		ExpiredUntil: storage.Time(p.ExpiredUntil),
+		Trimmed:      storage.Offset(p.Trimmed), Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
 		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys),
 		Times:      timeindex.FromProto(p.Times),
 		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired)}

@@ -5,6 +5,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/timeindex"
 )
 
@@ -175,6 +176,9 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 			break
 		}
 		reached = seg.End.Next() == c.Start
+		if r.Partition.Pinned && s.level >= partition.LevelChoice && seg.End.Holds(seg.Base) {
+			next.ExpiredUntil = seg.SealTime
+		}
 		if d := seg.Details(); d.DeleteTime == 0 {
 			d.DeleteTime = max(c.Time, 1)
 			next.Closed[i] = s.interner.withDetails(*seg, d)
@@ -261,6 +265,9 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_
 			}
 		}
 		other.correctCompactionTimes(right)
+		if other.ExpiredUntil != 0 {
+			other.ExpiredUntil = right(other.ExpiredUntil)
+		}
 		next.ranges[i] = &other
 	}
 	next.owners = ownersOf(next.ranges)

@@ -32,7 +32,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if err := ValidPartitions(int64(c.Partitions)); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
-	if !c.Partitioner.IsValid() {
+	if !c.Partitioner.IsValid() || !c.Choice.IsValid() {
 		return reject(OutcomeInvalid, "unknown partitioner")
 	}
 	if err := s.rules().validSettings(c.Settings); err != nil {
@@ -74,6 +74,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		t.createPartitions(c.Partitions)
 	}
 	t.Partitions.Partitioner = c.Partitioner
+	t.Partitions.Choice = c.Choice
 	t.owners = ownersOf(t.ranges)
 	s.startAtFloor(t)
 	s.put(t)
@@ -113,7 +114,7 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	if err := s.rules().validSettings(topicconfig.Apply(topicconfig.Settings{}, c.Update)); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
-	if c.Partitioner != nil && !c.Partitioner.IsValid() {
+	if c.Partitioner != nil && (!c.Partitioner.IsValid() || !c.Choice.IsValid()) {
 		return reject(OutcomeInvalid, "unknown partitioner")
 	}
 	for _, u := range t.updates {
@@ -133,9 +134,8 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	}
 	next := c.ApplyTo(t)
 	next.MetaVersion++
-	if c.Partitioner != nil && *c.Partitioner != t.Partitions.Partitioner {
-		next.Partitions.Partitioner = *c.Partitioner
-		next.Partitions.PartitionerChanged = t.Partitions.PartitionerChanged || t.Partitions.Count > 1 && t.segments > 0
+	if c.Partitioner != nil {
+		next.setPartitioner(c)
 	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {

@@ -131,12 +131,12 @@ func (s *state) storePosition(t *Topic, c *StorePositions, p *transaction.Positi
 	var err error
 	if store := (group.Change{Kind: group.Store, Time: c.Time, Offsets: p.Offsets}); len(p.Offsets) == 0 {
 		next.group, err = group.Advance(old.group, p.Origin, p.At, c.Time, Lineage{t})
-	} else if next.group, err = group.Apply(old.group, &store, Lineage{t}); errors.Is(err, storage.ErrTooLarge) {
+	} else if next.group, err = s.applyToGroup(t, old.group, &store); errors.Is(err, storage.ErrTooLarge) {
 		store.Offsets = slices.Clone(p.Offsets) // other commits have used up the room for metadata
 		for i := range store.Offsets {
 			store.Offsets[i].Metadata = ""
 		}
-		next.group, err = group.Apply(old.group, &store, Lineage{t})
+		next.group, err = s.applyToGroup(t, old.group, &store)
 	}
 	switch {
 	case errors.Is(err, group.ErrReset):

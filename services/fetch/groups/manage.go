@@ -176,7 +176,7 @@ func (s *Service) planReset(
 	switch g := s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: req.GetGroup()}); {
 	case g.IsKafka():
 		return s.planKafkaReset(ctx, t, f, req)
-	case g == nil:
+	case g == nil || g.IsUnjoined():
 		if err := s.checkUnassigned(ctx, t, req.GetGroup(), req.GetForce()); err != nil {
 			return group.Change{}, nil, err
 		}

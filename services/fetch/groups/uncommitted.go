@@ -50,10 +50,9 @@ func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name s
 	switch consumers := record.ListConsumers(t.Name); {
 	case slices.ContainsFunc(consumers, hasPartitions):
 		return membersError("group " + name + " has Kafka consumers but no committed offset: to set its position, " +
-			"stop them and reset it to PARTITION@OFFSET, because any other position would create a native group")
+			"stop them first")
 	case len(consumers) > 0 && record.Unassigned && !force:
-		return membersError("Kafka consumers are joining group " + name + ": stop them and reset it to " +
-			"PARTITION@OFFSET, or force the reset to create a native group, which they cannot use")
+		return membersError("Kafka consumers are joining group " + name + ": stop them first, or force the reset")
 	}
 	return err
 }

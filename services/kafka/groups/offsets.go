@@ -38,6 +38,8 @@ type topicWork struct {
 	// Set by readTopic. stored is never nil without an error.
 	topic  *metadata.Topic
 	stored *group.Group
+	// isUnjoined means that the offsets come from a reset, and that no commit has stored them yet.
+	isUnjoined bool
 	// unstable has the offsets in unfinished transactions. It is set by readStable.
 	unstable group.Offsets
 }
@@ -83,9 +85,16 @@ func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err
 	case w.stored == nil:
 		w.stored = &group.Group{}
 	case !w.stored.IsKafka():
-		return group.ErrOtherKind
+		w.stored = s.showGroup(w.topic, w.stored)
+		if w.isUnjoined = w.stored.IsKafka(); !w.isUnjoined {
+			return group.ErrOtherKind
+		}
 	}
 	return err
+}
+
+func (s *Service) showGroup(t *metadata.Topic, g *group.Group) *group.Group {
+	return t.ShowToKafka(g, s.deps.ControlPlane.CachedState().Level)
 }
 
 // commit serves OffsetCommit.
@@ -130,7 +139,8 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 		}
 		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
 			id := metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}
-			before[i] = cmp.Or(s.deps.ControlPlane.CachedGroup(id), new(group.Group)).Offsets
+			cached := s.showGroup(topics[i].topic, s.deps.ControlPlane.CachedGroup(id))
+			before[i] = cmp.Or(cached, new(group.Group)).Offsets
 		}
 		return err
 	})
@@ -176,7 +186,7 @@ func (s *Service) storeOffsets(
 	ctx context.Context, c *kafka.Call, name string, w *topicWork, before group.Offsets,
 	partitions []kmsg.OffsetCommitRequestTopicPartition,
 ) error {
-	change, changed := group.Change{Kind: group.Store}, false
+	change, changed := group.Change{Kind: group.Store}, w.isUnjoined
 	for _, p := range partitions {
 		if checkOffset(w.topic, p.Partition, p.Metadata) == nil {
 			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}

@@ -48,6 +48,24 @@ func (t Target) deriveID(producer []byte) storage.ProducerID {
 	return storage.ProducerID(sum[:16])
 }
 
+// ListFormerIDs returns the stored IDs that a producer had for this partition before the topic's
+// last two conversions.
+func (t Target) ListFormerIDs(producer int64) (ids []storage.ProducerID) {
+	for range 2 {
+		if t.Epoch == 0 {
+			break
+		}
+		if t.Pinned { // only becoming partitioned starts an epoch
+			t.Epoch--
+		}
+		t.Pinned = !t.Pinned
+		if t.Pinned || t.Partition == 0 { // an elastic topic shows only partition 0
+			ids = append(ids, t.deriveID(binary.BigEndian.AppendUint64(nil, uint64(producer))))
+		}
+	}
+	return ids
+}
+
 // Importer converts the batches of one request. It is not safe for concurrent use.
 type Importer struct {
 	Decoders decompress.Pool

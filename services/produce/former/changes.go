@@ -50,11 +50,12 @@ func (p placement) covers(t *metadata.Topic) bool {
 // canMove reports whether a request can be placed differently by b than by a, or by a placement
 // between them.
 func canMove(a, b partition.Topic, named bool) bool {
+	a.Choice = b.Choice                                               // it places nothing
 	if a == b || a.Count == 0 && b.Count == 0 && a.Epoch == b.Epoch { // an elastic topic ignores its partitioner
 		return false
 	}
 	followsSlices := a.Partitioner == partition.XXHash && b.Partitioner == partition.XXHash &&
-		a.PartitionerChanged == b.PartitionerChanged
+		a.PartitionerChanged == b.PartitionerChanged && a.PartitionerTime == b.PartitionerTime
 	return named || !followsSlices
 }
 
@@ -108,14 +109,20 @@ func (l *Loader) observe(t *metadata.Topic) placement {
 	return p
 }
 
-// inferPlacement dates the changes from before the broker first saw a topic. Only a change of the
-// number of partitions leaves a time.
+// inferPlacement dates the changes from before the broker first saw a topic. Below
+// partition.LevelChoice, only a change of the number of partitions can leave a time.
 func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
-	if sealed := t.LastResizeSeal(); sealed != 0 {
-		left := time.Unix(0, int64(sealed)).Sub(l.Now()) + l.History.Window()
-		p.named.until = l.Now().Add(min(left, l.History.Window())) // the sealer's clock can be ahead
+	date := func(at storage.Time) change {
+		if at == 0 || t.Segments() == 0 {
+			return change{}
+		}
+		left := time.Unix(0, int64(at)).Sub(l.Now()) + l.History.Window()
+		return change{until: l.Now().Add(min(left, l.History.Window()))} // the other clock can be ahead
 	}
-	if t.Partitions.Partitioner != partition.XXHash {
+	layout := t.Partitions
+	p.named = date(max(t.LastResizeSeal(), layout.ResizeTime, layout.PartitionerTime))
+	p.unnamed = date(layout.PartitionerTime)
+	if layout.Partitioner != partition.XXHash {
 		p.unnamed = p.named
 	}
 	return p

@@ -11,8 +11,8 @@
 //
 // An attempt with a former placement is therefore in those tables, or will never be stored.
 //
-// The metadata does not record when a placement changed, so each broker notes the changes that it
-// sees (changes.go). All state is in memory. match.go does no I/O.
+// The metadata dates the changes only from partition.LevelChoice on, so each broker also notes
+// those that it sees (changes.go). All other state is in memory. match.go does no I/O.
 package former
 
 import (

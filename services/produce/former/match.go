@@ -52,9 +52,9 @@ func (m Marks) Add(table *producers.Table, since storage.Time) {
 			continue
 		}
 		same := func(o producers.Mark) bool { return o.Location == mark.Location }
-		if !mark.Fence && mark.KafkaRecords == 0 && !slices.ContainsFunc(m.byProducer[id], same) {
+		if !mark.Fence && !slices.ContainsFunc(m.byProducer[id], same) {
 			m.byProducer[id] = append(m.byProducer[id], mark)
-			if id != last {
+			if id != last && mark.KafkaRecords == 0 {
 				m.recent[id] = append(m.recent[id], table.ListRecent(id)...)
 			}
 			last = id
@@ -110,6 +110,16 @@ func (m Marks) Find(h *batch.Header, pinnedID func(partition int32, n int) stora
 		return []Part{*newer}, fmt.Errorf("sequence %d: %w", h.Sequence, err)
 	}
 	return parts, err
+}
+
+// FindAs returns the parts that have the epoch and sequence of a batch, under another producer ID.
+func (m Marks) FindAs(h *batch.Header, id storage.ProducerID) (parts []Part) {
+	for _, mark := range m.byProducer[id] {
+		if mark.Epoch == h.Epoch && mark.Sequence == h.Sequence {
+			parts = append(parts, Part{Location: mark.Location})
+		}
+	}
+	return parts
 }
 
 func (m Marks) cachedPinned(producer storage.ProducerID) ([]pinnedProducer, bool) {

@@ -3,6 +3,7 @@
 //
 //   - holders.go searches for given keys, for tombstones, erasures and conditional appends.
 //   - inherited.go searches for values from before a conversion or added partitions.
+//   - fit.go finds the partitioner of a topic's Kafka producers.
 //   - watch.go notices that a topic's writers disagree, so that they can be warned.
 //
 // It keeps only caches, and no goroutine outlives a call.
@@ -86,6 +87,9 @@ type Found struct {
 	Keys map[string]partition.Holders
 	// Complete is false if the topic is too large for the time limit, or has damaged records.
 	Complete bool
+	// MayHaveMissed means that some records were not searched, and that the topic is known to have
+	// keys outside their homes.
+	MayHaveMissed bool
 	// Scanned is the number of bytes that were decoded.
 	Scanned int
 }
@@ -97,6 +101,7 @@ type search struct {
 	topic            *metadata.Topic
 	current          map[storage.RangeID]bool // the ranges since the topic became partitioned
 	scanned, lookups atomic.Int64
+	sawStray         atomic.Bool // any key outside its home
 
 	mu       sync.Mutex
 	found    map[string]partition.Holders
@@ -124,11 +129,12 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, e
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
 	err := s.eachPartition(limited, s.findTraces)
+	mayHaveMissed := err != nil && (s.sawStray.Load() || f.isScattered(t))
 	if err == nil && len(s.found) > 0 {
 		f.noteScattered(t)
 		err = s.checkHomes(limited)
 	}
-	out := Found{Keys: s.found, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	out := Found{Keys: s.found, Complete: err == nil, MayHaveMissed: mayHaveMissed, Scanned: int(s.scanned.Load())}
 	return out, s.keepRetryable(ctx, limited, err)
 }
 
@@ -212,7 +218,11 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 		if origin.shadow {
 			return
 		}
-		if orderly = orderly && !s.isAway(r, rec.Key); wanted[string(rec.Key)] {
+		if orderly && s.isAway(r, rec.Key) {
+			orderly = false
+			s.sawStray.Store(true)
+		}
+		if wanted[string(rec.Key)] {
 			inherited := s.precedes(r, s.topic.Partitions.HomeOf(rec.Key))
 			s.noteTrace(
 				string(rec.Key),

@@ -21,6 +21,9 @@ const (
 	sampleTimeout     = 100 * time.Millisecond
 	// scatteredMemory is how long a key outside its home causes warnings.
 	scatteredMemory = 10 * time.Minute
+	// checkBudget is how long a broker checks the values of a topic in each sampleInterval.
+	// Writers that share a topic but no keys are correct, and must stay fast.
+	checkBudget = time.Second
 )
 
 type topicLayout struct {
@@ -29,7 +32,10 @@ type topicLayout struct {
 }
 
 // watched holds the last time of each event in a topic.
-type watched struct{ checked, sampled, scattered, logged, gaveUp time.Time }
+type watched struct {
+	checked, sampled, scattered, logged, gaveUp, budgeted time.Time
+	spent                                                 time.Duration // of checkBudget
+}
 
 // update calls change under the lock, and returns its result.
 func (f *Finder) update(t *metadata.Topic, change func(*watched) bool) bool {
@@ -86,7 +92,30 @@ func (f *Finder) WatchNativeWrite(ctx context.Context, t *metadata.Topic) (disag
 	if f.update(t, func(w *watched) bool { return renew(&w.sampled, sampleInterval) }) {
 		f.sampleRanges(ctx, t)
 	}
+	return f.isScattered(t)
+}
+
+func (f *Finder) isScattered(t *metadata.Topic) bool {
 	return f.update(t, func(w *watched) bool { return time.Since(w.scattered) < scatteredMemory })
+}
+
+// SpendOnCheck calls check with a time limit, unless the topic's checks have used up their time.
+func (f *Finder) SpendOnCheck(t *metadata.Topic, check func(Query)) {
+	if f.update(t, func(w *watched) bool {
+		if renew(&w.budgeted, sampleInterval) {
+			w.spent = 0
+		}
+		return w.spent < checkBudget
+	}) {
+		began := time.Now()
+		check(Query{Limit: checkBudget})
+		f.update(t, func(w *watched) bool { w.spent += time.Since(began); return true })
+	}
+}
+
+// RefundChecks gives the topic's checks all their time again.
+func (f *Finder) RefundChecks(t *metadata.Topic) {
+	f.update(t, func(w *watched) bool { w.spent = 0; return true })
 }
 
 // sampleRanges checks the first batch in the newest segment of some partitions.

@@ -51,13 +51,22 @@ func (f *fixture) put(partition int32, key, value string) {
 	Pass(time.Millisecond)
 }
 
-// expectLast checks the result of a read by key: a value, "deleted" or "absent", and any gaps.
+// expectLast checks the result of a read by key: a value, "deleted", "absent" or "refused", and
+// any gaps.
 func (f *fixture) expectLast(key, want string) {
 	f.T.Helper()
-	page, err := f.Brokers[BrokerA].Fetcher().ReadLast(f.T.Context(),
-		&v1.ReadLastRequest{Topic: name, Count: 1, Filter: &v1.Filter{Key: rpc.Payload([]byte(key), v1.Encoding_DATA)}})
-	f.must(err)
+	req := &v1.ReadLastRequest{Topic: name, Count: 1}
+	req.Filter = &v1.Filter{Key: rpc.Payload([]byte(key), v1.Encoding_DATA)}
+	page, err := f.Brokers[BrokerA].Fetcher().ReadLast(f.T.Context(), req)
+	if len(page.GetRecords()) == 0 && page.GetHasOlder() { // progress is returned before an error
+		req.Before = page.GetStartCursor()
+		page, err = f.Brokers[BrokerA].Fetcher().ReadLast(f.T.Context(), req)
+	}
 	got := "absent"
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Reason == v1.Reason_DATA_TRIMMED {
+		got, err = "refused", nil
+	}
+	f.must(err)
 	for _, r := range page.GetRecords() {
 		if got = string(r.GetValue().GetData()); r.GetTombstone() {
 			got = "deleted"
@@ -71,12 +80,21 @@ func (f *fixture) expectLast(key, want string) {
 	}
 }
 
+// passADay lets the tombstones of moved keys become due, and their pass finish.
+func (f *fixture) passADay() {
+	Pass(2 * time.Minute)
+	f.KillAll()
+	Pass(25 * time.Hour)
+	f.StartAll()
+	Pass(10 * time.Minute)
+}
+
 func TestKeyThatChangedItsPartitionStaysDeleted(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(_ *testing.T, f *fixture) {
 		purge := func() {
 			f.compact()
-			Pass(5 * time.Minute)
+			f.passADay()
 		}
 		f.Policy.TombstoneRetention = tiering.Max(time.Minute)
 		f.recreate(2)
@@ -114,9 +132,17 @@ func TestKeyStaysDeletedAfterItsPartitionerChanged(t *testing.T) {
 			Partitioner: new(partition.Murmur2),
 		})
 		f.put(1, "a", "")
+		f.put(1, "only here", "")
 		f.compact()
-		Pass(5 * time.Minute)
+		f.passADay()
 		f.expectLast("a", "deleted")
+		f.expectLast("only here", "absent")
+
+		f.put(0, "a", "")
+		f.compact()
+		f.passADay()
+		f.passADay()
+		f.expectLast("a", "absent")
 	})
 }
 
@@ -130,14 +156,47 @@ func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
 		}
 		f.StartAll()
 		f.write("old")
+		Pass(time.Millisecond)
 		f.repartition(2)
 		f.put(0, "kept", "v")
 		f.put(1, "gone", "v")
 		trim(1, 1)
 		f.expectLast("kept", "v")
-		f.expectLast("old", "<value 1> TRIMMED")
+		f.expectLast("old", "refused") // the trimmed record can have been its tombstone
 		trim(0, 1)
 		f.expectLast("old", "absent")
+	})
+}
+
+func TestLookupDoesNotReviveAKeyWhoseTombstoneHasExpired(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.Policy.Compaction = false
+		f.recreate(1)
+		f.MustApply(&metadata.UpdateTopic{
+			Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
+			Partitioner: new(partition.Murmur2),
+			Overrides:   &override.Set{Bytes: override.Limit{IsSet: true, Value: 1000}},
+		})
+		var keys [2]string // by their later home
+		for key := "k"; keys[0] == "" || keys[1] == ""; key += "k" {
+			keys[partition.Topic{Count: 2, Partitioner: partition.Murmur2}.HomeOf([]byte(key))] = key
+		}
+		f.put(0, keys[0], "stays")
+		f.put(0, keys[1], "old")
+		f.repartition(2)
+		f.put(1, keys[1], "")
+		for range 30 {
+			f.put(1, "busy", "v")
+		}
+		f.Policy.RetentionBytes = tiering.Max(uint64(2000))
+		f.StartAll()
+		Pass(10 * time.Minute)
+		if f.topic().Partition(1).Start() == 0 {
+			t.Fatal("nothing has expired")
+		}
+		f.expectLast(keys[0], "stays") // the busy partition has not displaced it
+		f.expectLast(keys[1], "refused")
 	})
 }
 

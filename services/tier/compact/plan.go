@@ -28,9 +28,10 @@ const (
 // minDirtyBytes is the amount of new data from which its age does not matter for a pass.
 var minDirtyBytes = sizes.Get[uint64]("compaction.dirty-bytes", 16<<20)
 
-// shadowRetention replaces the tombstone retention for shadow tombstones. They must not be
-// permanent, because a Kafka consumer can read one after the next value of its key.
-const shadowRetention = 24 * time.Hour
+// movedRetention is the least tombstone retention where keys have moved, because each purge then
+// reads the whole topic. It applies to shadow tombstones even if the others are permanent, because
+// a Kafka consumer can read one after the next value of its key.
+const movedRetention = 24 * time.Hour
 
 // planInput is what a plan is made from.
 type planInput struct {
@@ -277,8 +278,8 @@ func (p *plan) planCompaction() {
 			requested = requested || from < r.Compaction.Wanted
 		}
 		aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention
-		if p.mayHaveMovedKeys(r) { // only shadow tombstones are purged
-			keep = tiering.Max(shadowRetention)
+		if p.mayHaveMovedKeys(r) && (!keep.On || keep.Value < movedRetention) {
+			keep = tiering.Max(movedRetention)
 		}
 		if keep.On && aging.Before > r.Start &&
 			from <= r.horizon && p.hasElapsed(aging.Time, keep.Value) && !p.hasGroupBefore(r, aging.Before) {
@@ -289,7 +290,7 @@ func (p *plan) planCompaction() {
 	p.compacts = requested && p.waiting == "" || p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
 		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge)) &&
 		(p.hasElapsed(last, minInterval) || last > p.now || p.dirtyBytes >= p.scanLimit())
-	p.delayShadowPurges()
+	p.delayMovedPurges()
 }
 
 // scanFactor keeps the cost of reading and writing the compacted segments again, in each pass of a
@@ -300,10 +301,11 @@ const scanFactor = 20
 // passes, and a restart repeats only the scan of one.
 func (p *plan) scanLimit() uint64 { return max(p.scanBytes, scanFactor*p.cleanBytes) }
 
-// delayShadowPurges keeps shadow tombstones until a pass has scanned all older segments. One of
-// those has the tombstone that removes the value which a shadow tombstone hides. Open ones are
-// rolled, because segment_max_age can be a year, and does not apply to an empty segment.
-func (p *plan) delayShadowPurges() {
+// delayMovedPurges keeps the tombstones of moved keys until a pass has scanned all older segments.
+// Those have the values that findValued must see, and the tombstone that removes the value which a
+// shadow tombstone hides. Open ones are rolled, because segment_max_age can be a year, and
+// does not apply to an empty segment.
+func (p *plan) delayMovedPurges() {
 	var oldest *rangePlan // of the ranges with a dirty segment
 	since, needed := storage.Time(math.MaxInt64), storage.Time(math.MinInt64)
 	for _, r := range p.ranges {

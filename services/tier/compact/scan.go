@@ -53,11 +53,18 @@ var errScanEnded = errors.New("the pass can scan no more records")
 func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[storage.RangeID]*rangeWork, error) {
 	dirty := min(p.plan.dirtyBytes, p.plan.scanLimit())
 	p.totalBytes.Store(dirty + 2*(p.plan.cleanBytes+dirty))
+	valued, err := p.findValued(ctx)
+	if err != nil {
+		return nil, err
+	}
 	work, byRules := map[storage.RangeID]*rangeWork{}, map[*compaction.RangePass]*rangeWork{}
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
 		if byRules[w.rules] = w; p.plan.mayHaveMovedKeys(r) {
-			w.rules.KeepTombstones()
+			w.rules.KeepTombstonesOf(valued)
+			if !p.plan.policy.TombstoneRetention.On || (r.purge > 0 && valued == nil) {
+				w.rules.KeepTombstones()
+			}
 		}
 		if work[r.ID] = w; !p.plan.compacts || rules.Full() {
 			continue
@@ -80,6 +87,37 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 		}
 	}
 	return work, nil
+}
+
+// findValued returns the keys that have a clean value, if tombstones of moved keys are due and all
+// clean segments are readable. All values from before those tombstones are clean: see
+// delayMovedPurges.
+func (p *pass) findValued(ctx context.Context) (valued *compaction.Valued, _ error) {
+	offsets, isDue, isReadable := uint64(0), false, true
+	for _, r := range p.plan.ranges {
+		offsets += uint64(r.FirstDirty() - r.Start)
+		isDue = isDue || (r.purge > 0 && p.plan.mayHaveMovedKeys(r))
+		isReadable = isReadable && r.FirstDirty() <= max(r.Start, r.horizon)
+	}
+	if !isDue || !isReadable || !p.plan.policy.TombstoneRetention.On {
+		return valued, nil
+	}
+	defer p.doneBytes.Store(0) // it also limits the scan
+	valued = compaction.NewValued(offsets, p.number)
+	for _, r := range p.plan.ranges {
+		err := p.eachSegment(ctx, r.Range, r.Start, r.FirstDirty(), nil, func(seg object) error {
+			return p.readRecords(ctx, seg, func(_ *batch.Header, rec *batch.Record) error {
+				if rec.Key != nil && !rec.Tombstone {
+					valued.Add(rec.Key)
+				}
+				return nil
+			})
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return valued, nil
 }
 
 // scanSegment starts the segment's tally with all keyed records as removed. It makes none if the

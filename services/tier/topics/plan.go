@@ -25,10 +25,7 @@ func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
 	if v.CachedState().Level >= metadata.LevelFold {
 		in.KeepSmall = v.KeepSmall
 	}
-	// While a key can have records in two partitions, the oldest must expire first. Otherwise one
-	// partition could keep a value after its replacement has expired.
-	if own := t.Overrides.Bytes; own.Value > 0 && t.Partitions.Count > 1 &&
-		!t.IsRepartitioned() && !t.Partitions.PartitionerChanged {
+	if own := t.Overrides.Bytes; own.Value > 0 && t.Partitions.Count > 1 {
 		in.PartitionBytes = uint64(own.Value)
 	}
 	if limit := &in.Policy.RetentionBytes; limit.On && len(t.Compaction.Erasures) > 0 {

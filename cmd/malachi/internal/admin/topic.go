@@ -140,7 +140,8 @@ var errNoPartitions = fmt.Errorf("the topic is elastic, because the broker is to
 
 func addPartitionerFlag(cmd *cobra.Command) *string {
 	return cmd.Flags().String("partitioner", "", "`NAME` of the hash that places keys in Kafka partitions: "+
-		"murmur2 as in Java, crc32 as in librdkafka, or xxhash, the default")
+		"murmur2 as in Java, crc32 as in librdkafka, fnv1a as in sarama, or xxhash; by default, the one that "+
+		"the keys of Kafka producers fit")
 }
 
 // checkPartitioner reports a broker that has ignored --partitioner.
@@ -278,7 +279,7 @@ resume it.
 --kafka-partitions converts the topic so that Kafka consumers can read it, or
 adds partitions. Its earlier records are in partition 0. A value of 0 makes the
 topic elastic again. That invalidates all Kafka offsets, and needs confirmation
-or --yes.
+or --yes. A compacted topic with records gains partitions only with --move-keys.
 
 --partitioner makes Malachi's writers choose the same partition for a key as the
 topic's Kafka producers do. Existing records stay in their partitions.`,
@@ -291,6 +292,8 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
 	fl.Var(flags.Count(&partitions, 0), "kafka-partitions", "new number of Kafka partitions, 1 to 2048; 0 for none")
 	partitioner := addPartitionerFlag(cmd)
+	moveKeys := fl.Bool("move-keys", false,
+		"add partitions to a compacted topic, although Kafka consumers can then end with old values")
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
@@ -332,6 +335,9 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			return err
 		}
 		defer s.Quit()
+		if err := checkMovedKeys(cmd.Context(), s, req, *moveKeys); err != nil {
+			return err
+		}
 		most := session.CallTimeout
 		if resizes {
 			most = session.LongCall
@@ -360,6 +366,32 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
+}
+
+// checkMovedKeys refuses to separate the keys of a compacted topic from their records.
+func checkMovedKeys(ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, accepted bool) error {
+	if accepted || req.GetKafkaPartitions() < 2 {
+		return nil
+	}
+	d, err := describeTopic(ctx, s, req.GetName())
+	if err != nil {
+		return err
+	}
+	hasRecords := func(r *v1.Range) bool { return max(r.GetSealedEnd(), r.GetCommittedEnd()) > r.GetStart() }
+	grows := req.GetKafkaPartitions() > d.GetTopic().GetKafkaPartitions()
+	if !grows || !slices.ContainsFunc(d.GetRanges(), hasRecords) {
+		return nil
+	}
+	// The caller may lack the grant for this call, but sees the overrides.
+	status, _ := session.Invoke(ctx, s, session.CallTimeout, "describe compaction", s.Compaction().GetCompaction,
+		&v1.GetCompactionRequest{Topic: req.GetName()})
+	if !status.GetEnabled() && !strings.Contains(d.GetTopic().GetOverrides()["cleanup.policy"], "compact") {
+		return nil
+	}
+	return exit.Usage("topic %s is compacted, and its records would stay in their partitions while their keys move, "+
+		"so a Kafka consumer could end with an old value, or without a key: create a topic with %d partitions and "+
+		"its producers' --partitioner, and fill it with `malachi copy`, or pass --move-keys",
+		req.GetName(), req.GetKafkaPartitions())
 }
 
 // describeResize summarizes the splits and merges of an update.

@@ -277,7 +277,7 @@ type Topic struct {
 	// Settings that may not do what their author expects, as text for people.
 	Warnings []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// How Malachi's own writers choose the Kafka partition of a key: `xxhash`, `murmur2` (the default
-	// of Java clients) or `crc32` (the default of librdkafka). It has no effect on an elastic topic,
+	// of Java clients), `crc32` (librdkafka) or `fnv1a` (sarama). It is unused in an elastic topic,
 	// and is then empty instead of `xxhash`.
 	Partitioner string `protobuf:"bytes,23,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// The topic has records from before it had its current number of Kafka partitions, so a key can
@@ -457,8 +457,8 @@ type CreateTopicRequest struct {
 	// Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
 	// keep records longer than it does.
 	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// With `kafka_partitions`: the partitioner, as in Topic. The default is `xxhash`. The others need
-	// feature level 16.
+	// With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
+	// keys of Kafka producers (from feature level 21), or else `xxhash`.
 	Partitioner   string `protobuf:"bytes,10,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

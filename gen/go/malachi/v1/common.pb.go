@@ -164,7 +164,7 @@ const (
 	Reason_WRONG_CLUSTER Reason = 49
 	// Records after the cursor were lost, and `fail_on_gap` is set. Unset it to skip the gap.
 	Reason_DATA_LOST Reason = 60
-	// Retention deleted records after the cursor, and `fail_on_gap` is set. Unset it to skip the gap.
+	// Records are gone after the cursor (unset `fail_on_gap`), or after the value that a lookup found.
 	Reason_DATA_TRIMMED Reason = 61
 	// No replica of the data is intact. See `malachi segment verify` and `malachi segment resolve`.
 	Reason_DATA_CORRUPT Reason = 62

@@ -638,7 +638,7 @@ class Reason(Enum):
             DATA_LOST = 60
             ```
         DATA_TRIMMED:
-            Retention deleted records after the cursor, and `fail_on_gap` is set. Unset it to skip the gap.
+            Records are gone after the cursor (unset `fail_on_gap`), or after the value that a lookup found.
 
             ```proto
             DATA_TRIMMED = 61

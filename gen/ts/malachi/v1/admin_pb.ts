@@ -135,7 +135,7 @@ export type Topic = Message<"malachi.v1.Topic"> & {
 
   /**
    * How Malachi's own writers choose the Kafka partition of a key: `xxhash`, `murmur2` (the default
-   * of Java clients) or `crc32` (the default of librdkafka). It has no effect on an elastic topic,
+   * of Java clients), `crc32` (librdkafka) or `fnv1a` (sarama). It is unused in an elastic topic,
    * and is then empty instead of `xxhash`.
    *
    * @generated from field: string partitioner = 23;
@@ -226,8 +226,8 @@ export type CreateTopicRequest = Message<"malachi.v1.CreateTopicRequest"> & {
   overrides: { [key: string]: string };
 
   /**
-   * With `kafka_partitions`: the partitioner, as in Topic. The default is `xxhash`. The others need
-   * feature level 16.
+   * With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
+   * keys of Kafka producers (from feature level 21), or else `xxhash`.
    *
    * @generated from field: string partitioner = 10;
    */

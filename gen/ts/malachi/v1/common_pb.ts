@@ -604,7 +604,7 @@ export enum Reason {
   DATA_LOST = 60,
 
   /**
-   * Retention deleted records after the cursor, and `fail_on_gap` is set. Unset it to skip the gap.
+   * Records are gone after the cursor (unset `fail_on_gap`), or after the value that a lookup found.
    *
    * @generated from enum value: DATA_TRIMMED = 61;
    */

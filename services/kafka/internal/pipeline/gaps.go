@@ -19,6 +19,9 @@ type Batch struct {
 	Stream
 	Epoch             int16
 	Sequence, Records int32
+	// MayOvertake means that its predecessor can be in flight to another broker, and that no
+	// primary would notice.
+	MayOvertake bool
 }
 
 // Verdict says whether a batch may be appended.
@@ -31,6 +34,9 @@ const (
 	Retry
 	// OutOfOrder means that the batch directly follows one that was refused with a final error.
 	OutOfOrder
+	// Unproven means that the batch's predecessor did not use this connection. The batch must fail
+	// with a retryable error, because a producer resends it only once all earlier ones have ended.
+	Unproven
 )
 
 // Gaps keeps the batches that a producer has in flight from overtaking a failed one (INV-W10). The
@@ -40,7 +46,15 @@ const (
 // Once a producer learns of the failure, it starts a new epoch, or goes back to its oldest
 // unacknowledged batch. Either ends the gap. That batch need not be the one that failed first,
 // which another broker may have stored meanwhile.
-type Gaps struct{ newest map[Stream]failure }
+type Gaps struct {
+	newest map[Stream]failure
+	next   map[Stream]position // of the streams whose batches may overtake
+}
+
+type position struct {
+	epoch    int16
+	sequence int32
+}
 
 type failure struct {
 	epoch             int16
@@ -53,18 +67,37 @@ type failure struct {
 func (g *Gaps) Check(b Batch) Verdict {
 	failed, found := g.newest[b.Stream]
 	if !found {
-		return Proceed
+		return g.checkPredecessor(b, false)
 	}
 	ahead := (b.Sequence - failed.sequence) & sequenceMask
 	wentBack := ahead == 0 || ahead > sequenceMask/2
 	switch {
 	case wentBack || b.Epoch != failed.epoch:
 		delete(g.newest, b.Stream)
-		return Proceed
+		return g.checkPredecessor(b, b.Epoch == failed.epoch)
 	case failed.final && ahead == failed.records:
 		return OutOfOrder
 	}
 	return Retry
+}
+
+// checkPredecessor lets a batch proceed if it is its stream's first, is a resend, or follows the
+// connection's previous one.
+func (g *Gaps) checkPredecessor(b Batch, isResend bool) Verdict {
+	if !b.MayOvertake {
+		return Proceed
+	}
+	next, known := g.next[b.Stream]
+	// A disconnect would not help, because the next connection would start in the same way.
+	hasRoom := len(g.newest) < MaxGaps/2
+	if !isResend && b.Sequence != 0 && next != (position{b.Epoch, b.Sequence}) && hasRoom {
+		return Unproven
+	}
+	if g.next == nil || (!known && len(g.next) == MaxGaps) { // a forgotten stream only costs a resend
+		g.next = map[Stream]position{}
+	}
+	g.next[b.Stream] = position{b.Epoch, (b.Sequence + b.Records) & sequenceMask}
+	return Proceed
 }
 
 // Fail records that a batch has failed, with a final or a retryable error. It returns false if

@@ -2374,7 +2374,9 @@ type CreateTopic struct {
 	// From level 16.
 	Partitioner uint32 `protobuf:"varint,17,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// From level 19.
-	Transactions  uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
+	Transactions uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
+	// As in TopicPartitions; from level 21.
+	Choice        uint32 `protobuf:"varint,20,opt,name=choice,proto3" json:"choice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2500,6 +2502,13 @@ func (x *CreateTopic) GetTransactions() uint32 {
 	return 0
 }
 
+func (x *CreateTopic) GetChoice() uint32 {
+	if x != nil {
+		return x.Choice
+	}
+	return 0
+}
+
 type Label struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2570,7 +2579,10 @@ type UpdateTopic struct {
 	// From level 16.
 	Partitioner *uint32 `protobuf:"varint,17,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
 	// The roles in transactions to add; from level 19.
-	Transactions  uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
+	Transactions uint32 `protobuf:"varint,18,opt,name=transactions,proto3" json:"transactions,omitempty"`
+	// With `partitioner`: the new choice, as in TopicPartitions, and the time; from level 21.
+	Choice        uint32 `protobuf:"varint,20,opt,name=choice,proto3" json:"choice,omitempty"`
+	Time          int64  `protobuf:"fixed64,21,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2685,6 +2697,20 @@ func (x *UpdateTopic) GetPartitioner() uint32 {
 func (x *UpdateTopic) GetTransactions() uint32 {
 	if x != nil {
 		return x.Transactions
+	}
+	return 0
+}
+
+func (x *UpdateTopic) GetChoice() uint32 {
+	if x != nil {
+		return x.Choice
+	}
+	return 0
+}
+
+func (x *UpdateTopic) GetTime() int64 {
+	if x != nil {
+		return x.Time
 	}
 	return 0
 }
@@ -3240,8 +3266,10 @@ type ReplaceRanges struct {
 	Partitions *uint32 `protobuf:"varint,6,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	// If not 0, refuse the replacement if the topic was updated after this version; from level 21.
 	UnlessUpdatedAfter uint64 `protobuf:"varint,7,opt,name=unless_updated_after,json=unlessUpdatedAfter,proto3" json:"unless_updated_after,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// With `partitions`; from level 21.
+	Time          int64 `protobuf:"fixed64,8,opt,name=time,proto3" json:"time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplaceRanges) Reset() {
@@ -3319,6 +3347,13 @@ func (x *ReplaceRanges) GetPartitions() uint32 {
 func (x *ReplaceRanges) GetUnlessUpdatedAfter() uint64 {
 	if x != nil {
 		return x.UnlessUpdatedAfter
+	}
+	return 0
+}
+
+func (x *ReplaceRanges) GetTime() int64 {
+	if x != nil {
+		return x.Time
 	}
 	return 0
 }
@@ -5516,7 +5551,9 @@ type RangeRecord struct {
 	// The offset of the last TrimRange while it is above start, or 0; from level 21.
 	Trimmed uint64 `protobuf:"varint,17,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	// From level 21.
-	Times         []*TimeMark `protobuf:"bytes,18,rep,name=times,proto3" json:"times,omitempty"`
+	Times []*TimeMark `protobuf:"bytes,18,rep,name=times,proto3" json:"times,omitempty"`
+	// The seal time of the last segment before the start of a pinned range; from level 21.
+	ExpiredUntil  int64 `protobuf:"fixed64,20,opt,name=expired_until,json=expiredUntil,proto3" json:"expired_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5675,6 +5712,13 @@ func (x *RangeRecord) GetTimes() []*TimeMark {
 		return x.Times
 	}
 	return nil
+}
+
+func (x *RangeRecord) GetExpiredUntil() int64 {
+	if x != nil {
+		return x.ExpiredUntil
+	}
+	return 0
 }
 
 // A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
@@ -6923,8 +6967,13 @@ type TopicPartitions struct {
 	Partitioner uint32 `protobuf:"varint,4,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// The partitioner was changed after records were written; from level 16.
 	PartitionerChanged bool `protobuf:"varint,5,opt,name=partitioner_changed,json=partitionerChanged,proto3" json:"partitioner_changed,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The partitioner is assumed (0), still open (1), or chosen by a user (2); from level 21.
+	Choice uint32 `protobuf:"varint,6,opt,name=choice,proto3" json:"choice,omitempty"`
+	// The last changes of the count and of the partitioner; from level 21.
+	ResizeTime      int64 `protobuf:"fixed64,7,opt,name=resize_time,json=resizeTime,proto3" json:"resize_time,omitempty"`
+	PartitionerTime int64 `protobuf:"fixed64,8,opt,name=partitioner_time,json=partitionerTime,proto3" json:"partitioner_time,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TopicPartitions) Reset() {
@@ -6990,6 +7039,27 @@ func (x *TopicPartitions) GetPartitionerChanged() bool {
 		return x.PartitionerChanged
 	}
 	return false
+}
+
+func (x *TopicPartitions) GetChoice() uint32 {
+	if x != nil {
+		return x.Choice
+	}
+	return 0
+}
+
+func (x *TopicPartitions) GetResizeTime() int64 {
+	if x != nil {
+		return x.ResizeTime
+	}
+	return 0
+}
+
+func (x *TopicPartitions) GetPartitionerTime() int64 {
+	if x != nil {
+		return x.PartitionerTime
+	}
+	return 0
 }
 
 type RangePartition struct {
@@ -7381,7 +7451,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\xde\x03\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\xf6\x03\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -7398,10 +7468,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	" \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12 \n" +
 	"\vpartitioner\x18\x11 \x01(\rR\vpartitioner\x12\"\n" +
-	"\ftransactions\x18\x12 \x01(\rR\ftransactions\"/\n" +
+	"\ftransactions\x18\x12 \x01(\rR\ftransactions\x12\x16\n" +
+	"\x06choice\x18\x14 \x01(\rR\x06choice\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\x8b\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xb7\x04\n" +
 	"\vUpdateTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -7415,7 +7486,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\toverrides\x18\t \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x10 \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12%\n" +
 	"\vpartitioner\x18\x11 \x01(\rH\x02R\vpartitioner\x88\x01\x01\x12\"\n" +
-	"\ftransactions\x18\x12 \x01(\rR\ftransactionsB\x16\n" +
+	"\ftransactions\x18\x12 \x01(\rR\ftransactions\x12\x16\n" +
+	"\x06choice\x18\x14 \x01(\rR\x06choice\x12\x12\n" +
+	"\x04time\x18\x15 \x01(\x10R\x04timeB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\x0e\n" +
 	"\f_partitioner\"\x84\x01\n" +
@@ -7469,7 +7542,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06reason\x18\f \x01(\x0e2\x1f.malachi.internal.v1.SealReasonR\x06reason\x124\n" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
 	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
-	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xb9\x02\n" +
+	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xcd\x02\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7480,7 +7553,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x06 \x01(\rH\x00R\n" +
 	"partitions\x88\x01\x01\x120\n" +
-	"\x14unless_updated_after\x18\a \x01(\x04R\x12unlessUpdatedAfterB\r\n" +
+	"\x14unless_updated_after\x18\a \x01(\x04R\x12unlessUpdatedAfter\x12\x12\n" +
+	"\x04time\x18\b \x01(\x10R\x04timeB\r\n" +
 	"\v_partitions\"\xc2\x02\n" +
 	"\x0eUpdateReplicas\x12\x1d\n" +
 	"\n" +
@@ -7693,7 +7767,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x02 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x03 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x04R\x03end\"\xf0\x05\n" +
+	"\x03end\x18\x04 \x01(\x04R\x03end\"\x95\x06\n" +
 	"\vRangeRecord\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -7717,7 +7791,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\aretired\x18\x0f \x03(\v2#.malachi.internal.v1.RetiredObjectsR\aretired\x12A\n" +
 	"\tpartition\x18\x10 \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\x12\x18\n" +
 	"\atrimmed\x18\x11 \x01(\x04R\atrimmed\x123\n" +
-	"\x05times\x18\x12 \x03(\v2\x1d.malachi.internal.v1.TimeMarkR\x05times\"P\n" +
+	"\x05times\x18\x12 \x03(\v2\x1d.malachi.internal.v1.TimeMarkR\x05times\x12#\n" +
+	"\rexpired_until\x18\x14 \x01(\x10R\fexpiredUntil\"P\n" +
 	"\x0eSegmentRecords\x12>\n" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
@@ -7828,13 +7903,17 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\xa6\x01\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\x8a\x02\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
 	"\x05floor\x18\x03 \x01(\x03R\x05floor\x12 \n" +
 	"\vpartitioner\x18\x04 \x01(\rR\vpartitioner\x12/\n" +
-	"\x13partitioner_changed\x18\x05 \x01(\bR\x12partitionerChanged\"T\n" +
+	"\x13partitioner_changed\x18\x05 \x01(\bR\x12partitionerChanged\x12\x16\n" +
+	"\x06choice\x18\x06 \x01(\rR\x06choice\x12\x1f\n" +
+	"\vresize_time\x18\a \x01(\x10R\n" +
+	"resizeTime\x12)\n" +
+	"\x10partitioner_time\x18\b \x01(\x10R\x0fpartitionerTime\"T\n" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +

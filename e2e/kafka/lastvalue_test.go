@@ -1,0 +1,168 @@
+package kafka
+
+import (
+	"fmt"
+	"hash/crc32"
+	"hash/fnv"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/e2e/testcluster"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+func (c *cluster) setPartitioner(name string) *v1.UpdateTopicResponse {
+	return testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", Partitioner: &name})
+}
+
+func (c *cluster) putNatively(key, value string) error {
+	return c.native.Produce(c.t.Context(), "t", client.Record{Key: []byte(key), Value: []byte(value)})
+}
+
+func TestNativeUpdateReplacesTheValuesOfAKafkaProducer(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	const count = 6
+	java := kgo.StickyKeyPartitioner(nil).ForTopic("t")
+	for name, choose := range map[string]kgo.PartitionerHasher{
+		"Java":       func(key []byte, n int) int { return java.Partition(&kgo.Record{Key: key}, n) },
+		"librdkafka": func(key []byte, n int) int { return int(crc32.ChecksumIEEE(key)) % n },
+		"sarama": kgo.SaramaCompatHasher(func(key []byte) uint32 {
+			hash := fnv.New32a()
+			hash.Write(key)
+			return hash.Sum32()
+		}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := startKeyed(t, count, "", false)
+			check(t, c.native.Produce(t.Context(), "t", client.Record{Value: []byte("no key, so it decides nothing")}))
+			var old []*kgo.Record
+			var updates []client.Record
+			for i := range 40 {
+				key := fmt.Append(nil, "user", i)
+				old = append(old, &kgo.Record{Topic: "t", Partition: int32(choose(key, count)), Key: key, Value: key})
+				updates = append(updates, client.Record{Key: key, Value: []byte("new")})
+			}
+			c.send(old...)
+			check(t, c.native.Produce(t.Context(), "t", updates...))
+			for _, r := range old {
+				c.wantPlaces(string(r.Key), at(r.Partition, string(r.Value)), at(r.Partition, "new"))
+			}
+		})
+	}
+}
+
+func TestDefaultPartitionerDoesNotSeparateAKeyFromItsValue(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	c, away := startKeyed(t, 4, "", false), awayFrom("k", 1, 4)
+	check(t, c.putNatively("own", "v")) // which settles the partitioner
+	c.put(away, "k", "old")
+	for range 2 {
+		wantText(t, c.putNatively("k", "new"), "--partitioner")
+	}
+	check(t, c.putNatively("own", "v"))
+	c.wantPlaces("k", at(away, "old"))
+	c.setPartitioner("xxhash")
+	check(t, c.putNatively("k", "new"))
+}
+
+func TestFirstPartitionerOfACopiedTopicMovesNoKey(t *testing.T) {
+	c := startKeyed(t, 4, "", false)
+	c.put(1, "k", "v")
+	if warning := c.setPartitioner("murmur2").GetOrderWarning(); warning != "" {
+		t.Error(warning)
+	}
+	if c.setPartitioner("crc32").GetOrderWarning() == "" {
+		t.Error("the second partitioner is not pointed out")
+	}
+}
+
+func TestResentTombstoneSparesALaterValueInItsNewHome(t *testing.T) {
+	inv.Covers(t, "INV-P1")
+	c, key := startKeyed(t, 2, "xxhash", false), "k"
+	for (partition.Topic{Count: 2, Partitioner: partition.Murmur2}).HomeOf([]byte(key)) == awayFrom(key, 0, 2) {
+		key += "k"
+	}
+	away := awayFrom(key, 1, 2)
+	c.put(away, key, "old")
+	deletion := &v1.ProduceRequest{
+		Topic: "t", Producer: "a producer of this test", Sequence: 1,
+		Records: []*v1.Record{{Key: text(key), Tombstone: true}},
+	}
+	testcluster.Call(t, c.produceAPI().Produce, deletion)
+	c.put(away, key, "new")
+	c.setPartitioner("murmur2")
+	testcluster.Call(t, c.produceAPI().Produce, deletion)
+	c.wantPlaces(key, at(away, "old"), at(away, "-"), at(away, "new"))
+}
+
+func TestKafkaRetryAcrossAConversionIsStoredOnce(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	const size = 20
+	c := startKeyed(t, 0, "", false)
+	c.resize("t", 4)
+	w := c.dial(0)
+	send := func(n int) {
+		var records []kmsg.Record
+		for i := range size {
+			records = append(records, kmsg.Record{Key: fmt.Append(nil, i), Value: fmt.Append(nil, n)})
+		}
+		check(t, w.produce(request("t", 0, int32(n*size), records...)))
+	}
+	send(0)
+	for n, counts := range [][]int32{{3}, {0}, {2}, {0, 1}} {
+		for _, count := range counts {
+			c.setPartitions(count)
+		}
+		send(n)
+		send(n + 1)
+		c.wantCount("t", (n+2)*size)
+	}
+}
+
+func TestJavaProducerKeepsItsOrderAcrossConnections(t *testing.T) {
+	inv.Covers(t, "INV-W10")
+	c := startKeyed(t, 0, "", false)
+	former, next := c.dial(0), c.dial(0)
+	for _, w := range []wire{former, next} {
+		w.call(&kmsg.ApiVersionsRequest{
+			Version: 3, ClientSoftwareName: "apache-kafka-java", ClientSoftwareVersion: "4",
+		})
+	}
+	send := func(w wire, n int32) error {
+		return w.produce(request("t", 0, n, kmsg.Record{Key: []byte("k"), Value: fmt.Append(nil, n)}))
+	}
+	check(t, send(former, 0))
+	wantError(t, send(next, 2), kerr.NotLeaderForPartition) // batch 1 is delayed
+	wantError(t, send(next, 3), kerr.NotLeaderForPartition)
+	check(t, send(former, 1))
+	for n := range int32(3) {
+		check(t, send(next, 2+n))
+	}
+	wantError(t, send(former, 6), kerr.NotLeaderForPartition) // the leader has returned
+	c.wantCount("t", 5)
+	for i, r := range c.read("t") {
+		if string(r.Value) != fmt.Sprint(i) {
+			t.Errorf("record %d is %s", i, r.Value)
+		}
+	}
+}
+
+func TestKafkaGroupStartsWhereItWasResetBeforehand(t *testing.T) {
+	c := startKeyed(t, 2, "", false)
+	c.put(0, "k", "skipped")
+	check(t, c.resetGroup("g", &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}))
+	w, end := c.dial(0), c.findOffset("t", 0, latest)
+	c.put(0, "k", "read")
+	w.wantCommitted("g", "t", end, "", nil)
+	check(t, w.commit("g", "t", place{1, 0}, ""))
+	w.wantCommitted("g", "t", end, "", nil)
+	if !c.describeGroup().GetKafka() {
+		t.Error("the first commit has not made it a Kafka group")
+	}
+}

@@ -1,0 +1,123 @@
+package produce
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/produce/holders"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+// placedKeys has the keys that a request leaves to the partitioner, and whether it deletes each.
+type placedKeys map[string]bool
+
+func (k placedKeys) add(r *batch.Record, named *int32) {
+	if r.Key != nil && named == nil {
+		k[string(r.Key)] = k[string(r.Key)] || r.Tombstone
+	}
+}
+
+// listPlaced leaves out the records that an earlier attempt has stored.
+func listPlaced(req *Request, writes []*write) placedKeys {
+	keys := placedKeys{}
+	var d batch.Decoder
+	for _, w := range writes {
+		if !w.mayHaveKeys() {
+			continue
+		}
+		_, _ = d.Open(w.data) // parseRequest has checked it
+		for i, r := int32(0), new(batch.Record); d.Next(r); i++ {
+			if !w.resend.isStored(i) {
+				keys.add(r, req.namedPartition(w, i))
+			}
+		}
+	}
+	return keys
+}
+
+func isOpen(t *metadata.Topic) bool {
+	return t.Partitions.Count > 0 && t.Partitions.Choice == partition.Open
+}
+
+// settlePartitioner gives a topic the partitioner that its keys fit, and returns the topic. No
+// broker places a key before that, so it separates no key from its records (INV-F5).
+func (s *Service) settlePartitioner(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic,
+) (*metadata.Topic, error) {
+	done := make(chan struct{})
+	defer close(done)
+	if first, waits := s.settling.LoadOrStore(t.UID, done); waits { // which saves a sample
+		select {
+		case <-first.(chan struct{}):
+		case <-ctx.Done():
+		}
+	} else {
+		defer s.settling.Delete(t.UID)
+	}
+	now, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the cache may lack the segments with keys
+	for err == nil && isOpen(now) {                  // again if another topic has taken the name
+		var fitting partition.Partitioner
+		fitting, err = s.holders.FindPartitioner(ctx, now, holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime})
+		if err == nil {
+			now, err = s.deps.AssumePartitioner(ctx, now, fitting)
+		}
+	}
+	switch {
+	case errors.Is(err, storage.ErrTopicNotFound):
+		return nil, err
+	case err != nil: // even if the update's outcome is unknown, no record is stored
+		return nil, fmt.Errorf("choose the partitioner of topic %s: %s: %w",
+			t.Name, storage.Text(err), storage.ErrUnavailable)
+	case now.UID != t.UID || now.Partitions.Count < t.Partitions.Count: // the request was checked against t
+		return nil, ErrConverted
+	}
+	return now, nil
+}
+
+// checkAgreement refuses a value if a partitioner that nobody has chosen would separate it from the
+// key's present value. Otherwise it returns a warning if the topic's writers disagree, or "".
+func (s *Service) checkAgreement(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, list func() placedKeys,
+) (warning string, _ error) {
+	if t.Partitions.Count < 2 || isOpen(t) || !s.holders.WatchNativeWrite(ctx, t) {
+		return "", nil
+	}
+	// Below that level, a user could not confirm the default.
+	if !t.Partitions.HasDefaultPartitioner() || s.deps.Cluster.CachedState().Level < partition.LevelChoice {
+		return describeDisagreement(t), nil
+	}
+	var found holders.Found
+	s.holders.SpendOnCheck(t, func(q holders.Query) {
+		for key, deletes := range list() {
+			if !deletes { // a tombstone removes the value in the other partition
+				q.Keys = append(q.Keys, []byte(key))
+			}
+		}
+		q.Owner = ticket.Owner()
+		limited, cancel := context.WithTimeout(ctx, q.Limit)
+		defer cancel()
+		found, _ = s.findHolders(limited, t, q) // only a value that was found refuses a write
+	})
+	ticket.Charge(found.Scanned)
+	for _, key := range slices.Sorted(maps.Keys(found.Keys)) {
+		if others := found.Keys[key].Unordered(); len(others) > 0 {
+			s.holders.RefundChecks(t) // or a repeated request would get through
+			s.warn(ctx, t, describeDisagreement(t))
+			return "", rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
+				"partition %d of topic %s has a value of a key that the default partitioner puts into partition %d, "+
+					"so consumers could end with the old value: name the partition, or run `malachi topic update "+
+					"%[2]s --partitioner NAME` with murmur2 for Java, crc32 for librdkafka, fnv1a for sarama, or "+
+					"xxhash to accept that", others[0], t.Name, t.Partitions.HomeOf([]byte(key)))
+		}
+	}
+	return describeDisagreement(t), nil
+}
