@@ -353,22 +353,23 @@ func TestTopicBecomesElasticBetweenTransactions(t *testing.T) {
 	})
 }
 
-func TestEndOfAChangelogWaitsWhateverItsName(t *testing.T) {
+func TestOnlyTheEndOfAChangelogWaits(t *testing.T) {
 	t.Parallel()
 	c := start(t, testcluster.New(t, 1))
 	p := c.connectTransactor("x")
 	check(t, p.create("in", 1))
 	check(t, p.create("state", 1, "cleanup.policy=compact"))
-	p.begin(numbered("in", 0), numbered("state", 0))
+	check(t, p.create("a-changelog", 1))
+	p.begin(numbered("in", 0), numbered("state", 0), numbered("a-changelog", 0))
 	check(t, p.addOffset(0, "", -1))
-	for topic, want := range map[string]error{"in": nil, "state": kerr.LeaderNotAvailable} {
+	for topic, want := range map[string]error{"in": nil, "state": nil, "a-changelog": kerr.LeaderNotAvailable} {
 		res := c.dial(0).call(&kmsg.ListOffsetsRequest{Version: 5, Topics: []kmsg.ListOffsetsRequestTopic{
 			{Topic: topic, Partitions: []kmsg.ListOffsetsRequestTopicPartition{{Timestamp: latest}}},
 		}})
 		wantError(t, kerr.ErrorForCode(res.(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0].ErrorCode), want)
 	}
 	check(t, p.end(kgo.TryCommit))
-	if end := c.findOffset("state", 0, latest); end != 1 {
+	if end := c.findOffset("a-changelog", 0, latest); end != 1 {
 		t.Errorf("the changelog ends at %d", end)
 	}
 }

@@ -80,7 +80,7 @@ func (s *Server) prepareLookups(
 			t, err = s.ReadTopic(ctx, topic.Topic)
 		}
 		var pending []*transaction.Record
-		if err == nil && req.IsolationLevel == 0 && s.isChangelog(t) {
+		if err == nil && req.IsolationLevel == 0 && isChangelog(t) {
 			if pending, err = s.awaitChangelog(ctx, waiting, t, topic.Partitions); err == nil {
 				t, err = s.ReadTopic(ctx, topic.Topic)
 			}
@@ -103,14 +103,10 @@ func (s *Server) prepareLookups(
 // changelogWait is how long a request waits for the transactions that write to a changelog.
 const changelogWait = 2 * time.Second
 
-// isChangelog reports whether applications can restore exactly-once state from a topic. Other
-// topics must not wait, because lag monitors and new consumers make the same call.
-func (s *Server) isChangelog(t *metadata.Topic) bool {
-	if !t.Transactions.Has(topicconfig.Output) {
-		return false
-	}
-	policy, _ := s.deps.ControlPlane.CachedState().PolicyOf(t)
-	return policy.Compaction || strings.HasSuffix(t.Name, "-changelog") // Streams does not compact those of joins
+// isChangelog reports whether Kafka Streams restores exactly-once state from a topic. Other topics
+// must not wait, because lag monitors and new consumers make the same call.
+func isChangelog(t *metadata.Topic) bool {
+	return t.Transactions.Has(topicconfig.Output) && strings.HasSuffix(t.Name, "-changelog")
 }
 
 // awaitChangelog waits, until waiting ends, for the transactions that the ends of some partitions
