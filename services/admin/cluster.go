@@ -78,7 +78,7 @@ func (s *Service) SetBrokerState(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.changeBrokerState(ctx, id, to); err != nil {
+	if err := s.deps.Cluster.SetBrokerState(ctx, id, to); err != nil {
 		return nil, err
 	}
 	brokers, err := s.deps.ControlPlane.ReadBrokers(ctx)
@@ -91,27 +91,6 @@ func (s *Service) SetBrokerState(
 		}
 	}
 	return &v1.SetBrokerStateResponse{Broker: &v1.Broker{Id: id.String()}}, nil // already removed
-}
-
-// changeBrokerState takes a draining broker to decommissioning through the active state, which the
-// root group requires.
-func (s *Service) changeBrokerState(ctx context.Context, id storage.BrokerID, to root.BrokerState) error {
-	brokers, err := s.deps.ControlPlane.ReadBrokers(ctx)
-	if err != nil {
-		return fmt.Errorf("set state of broker %s: %w", id, err)
-	}
-	isDraining := func(b root.Broker) bool { return b.ID == id && b.State == root.BrokerDraining }
-	if to != root.BrokerDecommissioning || !slices.ContainsFunc(brokers, isDraining) {
-		return s.deps.Cluster.SetBrokerState(ctx, id, to)
-	}
-	if err := s.deps.Cluster.SetBrokerState(ctx, id, root.BrokerActive); err != nil {
-		return err
-	}
-	err = s.deps.Cluster.SetBrokerState(ctx, id, to)
-	if err != nil && s.deps.Cluster.SetBrokerState(ctx, id, root.BrokerDraining) != nil {
-		return fmt.Errorf("broker %s is no longer draining: %w", id, err)
-	}
-	return err
 }
 
 // RaiseLevel raises the cluster's feature level.

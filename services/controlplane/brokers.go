@@ -162,7 +162,7 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 }
 
 // SetBrokerState sets the administrative state of a broker. It is idempotent. Errors:
-// storage.ErrConflict (draining and decommissioning exclude each other), storage.ErrDataDirRefused
+// storage.ErrConflict (its state or a policy forbids the change), storage.ErrDataDirRefused
 // (unknown or removed broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
 	if err := c.setBrokerState(ctx, id, state); err != nil {

@@ -9,6 +9,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// levelDirectDecommission is the feature level from which a draining broker can be decommissioned.
+const levelDirectDecommission storage.Level = 21
+
 func removedResult(id storage.BrokerID) Result {
 	return Result{
 		Outcome: OutcomeRemoved,
@@ -44,6 +47,7 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed change of a broker's state"}
 	}
 	b, known := s.Broker(c.ID)
+	isDirect := s.Level >= levelDirectDecommission && b.State == BrokerDraining && c.To == BrokerDecommissioning
 	switch {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)
@@ -56,12 +60,12 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 			Outcome: OutcomeConflict,
 			Detail:  fmt.Sprintf("the broker is %s at state version %d", b.State, b.StateVersion),
 		}
-	case b.State != BrokerActive && c.To != BrokerActive && b.State != c.To:
+	case b.State != BrokerActive && c.To != BrokerActive && b.State != c.To && !isDirect:
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; make it active first", b.State),
 		}
 	}
-	if b.State == BrokerActive && c.To != BrokerActive {
+	if b.State != c.To && c.To != BrokerActive {
 		if why := s.checkPoliciesWithout(c.ID); why != "" {
 			return s, Result{Outcome: OutcomeConflict, Detail: why}
 		}

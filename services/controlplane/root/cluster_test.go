@@ -116,6 +116,26 @@ func TestDrainAndDecommissionExcludeEachOther(t *testing.T) {
 	want(t, m, &SetBrokerState{ID: broker, ExpectVersion: 3}, OutcomeInvalid)
 }
 
+func TestDrainingBrokerIsDecommissionedInOneStep(t *testing.T) {
+	for level, outcome := range map[storage.Level]Outcome{20: OutcomeConflict, 21: OutcomeOK} {
+		m := founded(t)
+		want(t, m, register(1, 0, 1), OutcomeOK)
+		others(t, m, 1)
+		want(t, m, &SetBrokerState{ID: broker, To: BrokerDraining, Nonce: nonce(1)}, OutcomeOK)
+		s := *m.State()
+		s.Level = level
+		leave := &SetBrokerState{ID: broker, ExpectVersion: 1, To: BrokerDecommissioning, Nonce: nonce(2)}
+		if _, res := s.setBrokerState(leave); res.Outcome != outcome {
+			t.Errorf("level %d: %+v", level, res)
+		}
+		drained, _ := s.Broker(broker)
+		s.Brokers = []Broker{drained}
+		if next, res := s.setBrokerState(leave); res.Outcome != OutcomeConflict || next != &s {
+			t.Errorf("level %d, with too few other brokers: %+v", level, res)
+		}
+	}
+}
+
 func TestRetiredReplicas(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)

@@ -441,8 +441,9 @@ func neverFalls(t *rapid.T, before, after *State) {
 		if after.WasRemoved(b.ID) {
 			continue
 		}
+		isDirect := before.Level >= levelDirectDecommission && b.State == BrokerDraining
 		if now.Generation < b.Generation || now.StateVersion < b.StateVersion ||
-			b.State+now.State == BrokerDraining+BrokerDecommissioning &&
+			!isDirect && b.State+now.State == BrokerDraining+BrokerDecommissioning &&
 				b.State != now.State && b.State != BrokerActive && now.State != BrokerActive {
 			t.Fatalf("broker %+v became %+v", b, now)
 		}

@@ -252,7 +252,7 @@ type AdmitBroker struct {
 
 // SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the
 // same nonce succeeds until the next change. A broker must become active between draining and
-// decommissioning.
+// decommissioning, except as levelDirectDecommission allows.
 type SetBrokerState struct {
 	ID            storage.BrokerID
 	ExpectVersion uint64

@@ -106,7 +106,7 @@ func (m *Machine) planState(p Peer, fresh bool) (root.BrokerState, bool) {
 	switch {
 	case !p.Offline || !p.Succeeded || !fresh || p.Critical+p.Replicas > 0 || p.State == root.BrokerDecommissioning:
 		return 0, false
-	case p.State == root.BrokerDraining: // the only way from there to decommissioning
+	case p.State == root.BrokerDraining: // below level 21, the only way to decommissioning
 		return root.BrokerActive, true
 	}
 	m.decommissioned[p.ID] = true
