@@ -283,9 +283,9 @@ const (
 	minIdleIfDisposable = hour / 12
 )
 
-// isDisposable reports whether a Kafka ID has had one start, and at most one transaction. By
+// isDisposable reports whether a Kafka ID has had one start, and one committed transaction. By
 // default, Flink takes such an ID for each subtask and checkpoint.
-func (r *Record) isDisposable() bool { return !r.Native && r.Serial <= 2 }
+func (r *Record) isDisposable() bool { return !r.Native && r.Serial == 2 && r.Last == Committed }
 
 // ListExpired returns up to limit records that are due for Expire. While room is short, those are
 // also the oldest of the user who has most.

@@ -267,8 +267,9 @@ func TestDisposableIDsDoNotFillTheTable(t *testing.T) {
 		}
 		return s.table.Find(id)
 	}
-	reused, sink := commit("billing", 2), commit("sink", 1)
-	reused.Owner, sink.Owner = 1, 1
+	reused, unused, sink := commit("billing", 2), commit("waiting", 0), commit("sink", 1)
+	reused.Owner, unused.Owner, sink.Owner = 1, 1, 1
+	expect(t, "store", s.store(unused), nil)
 	expect(t, "store", s.store(reused), nil)
 	for minute := range storage.Time(15) {
 		sink.Time = minute * hour / 60
@@ -278,8 +279,10 @@ func TestDisposableIDsDoNotFillTheTable(t *testing.T) {
 		}
 		s.table = s.table.Expire(s.table.ListExpired(sink.Time, MaxBytes))
 	}
-	if s.table.Find("billing").Stamp == 0 {
-		t.Error("an ID that is reused has expired within an hour")
+	for _, id := range []string{"billing", "waiting"} {
+		if s.table.Find(id).Stamp == 0 {
+			t.Errorf("the ID %s has expired within an hour", id)
+		}
 	}
 }
 
