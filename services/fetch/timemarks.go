@@ -85,7 +85,7 @@ func (s *Service) readTimeMarks(
 			return nil
 		}
 		marks, err := s.deps.Replicas.ReadTimes(ctx, seg)
-		if err != nil && isObjectLost(err, s.confirmMissingObject(ctx, t, seg, err)) {
+		if err != nil && isLost(err, s.confirmMissingObject(ctx, t, seg, err)) {
 			bounds[i].Max = timeindex.Unknown // the later segments must still get their marks
 			return nil
 		}
@@ -101,9 +101,13 @@ func (s *Service) readTimeMarks(
 	return bounds, err
 }
 
-// isObjectLost reports whether confirmMissingObject has confirmed a failure.
-func isObjectLost(failure, confirmed error) bool {
-	_, isMissing := errors.AsType[*coldread.Missing](failure)
+// isLost reports whether every copy of a sealed segment is corrupt or missing, given the failure of
+// a read and the result of confirmMissingObject.
+func isLost(failure, confirmed error) bool {
+	if _, isMissing := errors.AsType[*coldread.Missing](failure); !isMissing {
+		isCorrupt := errors.Is(failure, storage.ErrCorrupt) || errors.Is(failure, storage.ErrDamaged)
+		return isCorrupt && !errors.Is(failure, storage.ErrUnavailable)
+	}
 	final, ok := errors.AsType[*rpc.Error](confirmed)
-	return isMissing && ok && final.Reason == v1.Reason_DATA_CORRUPT
+	return ok && final.Reason == v1.Reason_DATA_CORRUPT
 }

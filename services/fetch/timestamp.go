@@ -81,8 +81,18 @@ type timeSearch struct {
 }
 
 func (ts *timeSearch) run(ctx context.Context) error {
+	marks, readsAhead := ts.r.Times, needsTimeMark(ts.r)
 	for !ts.Found {
-		ts.Passed = ts.r.Times.Skip(ts.Passed, ts.Least)
+		ts.Passed = marks.Skip(ts.Passed, ts.Least)
+		if at := ts.Passed.End.Next(); readsAhead && !marks.End().Holds(at) && ts.r.SealedEnd.Holds(at) {
+			// The index is behind, so read several footers at a time. A failure can concern a
+			// segment after the match, so the search then continues with one at a time.
+			ahead, err := ts.s.readTimeMarks(ctx, ts.topic, ts.r, at)
+			if readsAhead = err == nil; readsAhead {
+				marks = ahead
+			}
+			continue
+		}
 		seg, err := ts.s.segmentAt(ctx, ts.topic, ts.r, ts.Passed.End.Next())
 		if err = cmp.Or(err, ctx.Err()); err != nil || seg == nil {
 			return err
@@ -126,14 +136,14 @@ func (ts *timeSearch) searchSegment(ctx context.Context, seg *metadata.Segment, 
 	return err
 }
 
-// passLost returns nil if a segment's object went missing before it was indexed, and the segment
+// passLost returns nil if a segment went missing or became corrupt before it was indexed, and it
 // was sealed before the wanted time. Nobody can read its records, and only timestamps from its
 // future could match, so it must not fail every search of its range.
 func (ts *timeSearch) passLost(ctx context.Context, seg *metadata.Segment, failure error) error {
 	err := ts.s.confirmMissingObject(ctx, ts.topic, seg, failure)
 	marks := ts.r.Times.From(ts.Passed.End.Next())
 	isIndexed := len(marks) > 0 && marks[0].Max != timeindex.Unknown
-	if !isObjectLost(failure, err) || isIndexed || seg.SealTime >= ts.Least {
+	if !isLost(failure, err) || isIndexed || seg.State == metadata.SegmentOpen || seg.SealTime >= ts.Least {
 		return err
 	}
 	ts.proven = cmp.Or(ts.proven, new(ts.Passed)) // the object can return

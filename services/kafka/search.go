@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// searchStep is how much a search by append time reads at once.
+	// searchStep is how much scan reads at once.
 	searchStep  = 256 << 10
 	millisecond = storage.Time(time.Millisecond)
 )
@@ -27,6 +27,9 @@ type search struct {
 	*Call
 	server  *Server
 	scanned atomic.Int64
+	// These limit estimates.
+	began    time.Time
+	maxBytes int64
 }
 
 // findFirst answers with the first record whose timestamp is at least the given one. If there is
@@ -72,8 +75,8 @@ func (s *search) findFirstAppended(ctx context.Context, l *lookup, p metadata.Pa
 		if err != nil {
 			return err
 		}
-		found := false
-		err = s.scan(ctx, l, r, from, storage.Offset(partition.MaxOffset), func(offset int64, at storage.Time) bool {
+		found, end := false, storage.Offset(partition.MaxOffset)
+		err = s.scanRecords(ctx, l, r, from, end, func(offset int64, at storage.Time) bool {
 			if found = at >= least; found {
 				l.answer(offset, at)
 			}
@@ -100,7 +103,7 @@ func (s *search) findLastAppended(ctx context.Context, l *lookup, p metadata.Par
 		found := false
 		for span := storage.Offset(1); err == nil && end > r.FirstVisible() && !found; span *= 4 {
 			from := end - min(span, end-r.FirstVisible())
-			err = s.scan(ctx, l, r, from, end, func(offset int64, at storage.Time) bool {
+			err = s.scanRecords(ctx, l, r, from, end, func(offset int64, at storage.Time) bool {
 				if found = true; at > newest {
 					newest = at
 					l.answer(offset, at)
@@ -119,10 +122,24 @@ func (s *search) findLastAppended(ctx context.Context, l *lookup, p metadata.Par
 	return s.findFirstAppended(ctx, l, p, newest-newest%millisecond)
 }
 
-// scan visits the Kafka offsets and append times of a range's records, from an offset until it has
-// passed end or visit returns false.
-func (s *search) scan(
+// scanRecords is scan for single records.
+func (s *search) scanRecords(
 	ctx context.Context, l *lookup, r *metadata.Range, at, end storage.Offset, visit func(int64, storage.Time) bool,
+) error {
+	return s.scan(ctx, l, r, at, end, func(batches []pageBatch) (bool, error) {
+		more := true
+		err := l.visitRecords(batches, timeindex.None, func(offset int64, at storage.Time) bool {
+			more = visit(offset, at)
+			return more
+		})
+		return more, err
+	})
+}
+
+// scan reads a range from an offset, a step at a time, until it has passed end or visit stops it.
+func (s *search) scan(
+	ctx context.Context, l *lookup, r *metadata.Range, at, end storage.Offset,
+	visit func([]pageBatch) (more bool, _ error),
 ) error {
 	ticket := s.Ticket.Temporary()
 	defer ticket.ReleaseResponse()
@@ -139,7 +156,8 @@ func (s *search) scan(
 			frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at},
 			fetch.Options{MaxBytes: searchStep, Part: fetch.Part{Uncounted: true}}, &step)
 		s.scanned.Add(int64(step.decoded))
-		if more, damage := visitRecords(step.batches, visit); !more || damage != nil {
+		l.scanned += step.decoded
+		if more, damage := visit(step.batches); !more || damage != nil {
 			return damage
 		}
 		if err != nil || next == at {
@@ -152,20 +170,36 @@ func (s *search) scan(
 
 func (l *lookup) showsAppendTime() bool { return l.topic.Overrides.Declared.ShowsAppendTime() }
 
-func visitRecords(batches []pageBatch, visit func(int64, storage.Time) bool) (more bool, _ error) {
+func (l *lookup) latestTimeOf(h *batch.Header) storage.Time {
+	if l.showsAppendTime() {
+		return h.AppendTime
+	}
+	return h.MaxTime
+}
+
+// visitRecords visits the records whose timestamp is at least the given one, until visit returns
+// false.
+func (l *lookup) visitRecords(batches []pageBatch, least storage.Time, visit func(int64, storage.Time) bool) error {
 	var d batch.Decoder
+	showsAppendTime := l.showsAppendTime()
 	for _, b := range batches {
+		if l.latestTimeOf(&b.Header) < least {
+			continue
+		}
 		_, _ = d.Open(b.Data) // Err reports a failure
 		for r := new(batch.Record); d.Next(r); {
-			if d.Offset() >= b.from && !visit(b.base+int64(d.Offset()), d.AppendTime()) {
-				return false, nil
+			if showsAppendTime {
+				r.Time = d.AppendTime()
+			}
+			if d.Offset() >= b.from && r.Time >= least && !visit(b.base+int64(d.Offset()), r.Time) {
+				return nil
 			}
 		}
 		if d.Err() != nil {
-			return false, d.Err()
+			return d.Err()
 		}
 	}
-	return true, nil
+	return nil
 }
 
 func (l *lookup) answer(offset int64, at storage.Time) {

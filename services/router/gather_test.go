@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // onePrimary has one committed batch in each segment, but no longer serves the first.
@@ -107,5 +108,30 @@ func TestTailsHaveAllEndsAndTheBatchesThatFit(t *testing.T) {
 				t.Errorf("%d seals were requested for one stale segment and a canceled call", seals)
 			}
 		})
+	}
+}
+
+func (oldPrimary) OffsetAt(context.Context, *intrav1.OffsetAtRequest) (*intrav1.OffsetAtResponse, error) {
+	return &intrav1.OffsetAtResponse{}, nil
+}
+
+type indexedObject struct{ Cold }
+
+func (indexedObject) ReadTimes(context.Context, *metadata.Segment) (timeindex.Marks, error) {
+	return timeindex.Marks{{End: 1}}, nil
+}
+
+func TestTimesComeFromTheObjectIfThePeerIsOlder(t *testing.T) {
+	server := httptest.NewServer(rpc.PeerHandler(slog.New(slog.DiscardHandler), 2, func(s *connect.Server) {
+		intrav1connect.RegisterReplicaServiceHandler(s, oldPrimary{})
+	}))
+	defer server.Close()
+	peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return server.Listener.Addr().String(), true }, nil)
+	defer peers.Close()
+	never := func(storage.BrokerID) bool { return false }
+	r := New(Config{Self: 1}, Deps{Peers: peers, Impaired: never, Near: never, Cold: indexedObject{}})
+	seg := &metadata.Segment{State: metadata.SegmentSealed, Replicas: []storage.BrokerID{2}, Object: &metadata.Object{}}
+	if marks, err := r.ReadTimes(t.Context(), seg); len(marks) != 1 {
+		t.Errorf("got %v: %v", marks, err)
 	}
 }

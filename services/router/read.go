@@ -238,7 +238,11 @@ func (r *Router) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeinde
 		}
 		ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 		defer cancel()
-		return there.ReadTimes(ctx, seg.ID)
+		marks, err := there.ReadTimes(ctx, seg.ID)
+		if err == nil && len(marks) == 0 && seg.State != metadata.SegmentOpen { // a search would read it all
+			err = fmt.Errorf("broker %s serves no timestamp index: upgrade it: %w", b, storage.ErrUnavailable)
+		}
+		return marks, err
 	}
 	if seg.State == metadata.SegmentOpen {
 		return read(ctx, seg.Primary())

@@ -147,7 +147,39 @@ func TestFoldedSegmentsShareTheirMarks(t *testing.T) {
 	})
 }
 
+func TestSearchWithoutMarksReadsFootersConcurrently(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		const segments, latency = 48, 50 * time.Millisecond
+		w.Store = memstore.New(memstore.Config{Latency: latency})
+		w.Fold.Segments = 100
+		topic := w.CreateTopic("orders", 1)
+		var last storage.Time
+		for range segments {
+			last = sealNow(w, topic)
+		}
+		w.StartAll()
+		w.Await("evicted", func() bool { return w.Evicted(topic) })
+		began := time.Now()
+		got := searchAfterRestart(w, topic, last)
+		if rounds := int(time.Since(began) / latency); got != segments-1 || rounds > segments/3 {
+			t.Errorf("got offset %d after %d round trips", got, rounds)
+		}
+	})
+}
+
 func TestSearchPassesAnOldObjectThatIsMissing(t *testing.T) {
+	searchPastLostObject(t, func(w *World, key string) { DeleteKeysWith(w.T, w.Store, key) })
+}
+
+func TestSearchPassesAnOldObjectThatIsCorrupt(t *testing.T) {
+	searchPastLostObject(t, func(w *World, key string) {
+		for at := range len(w.Object(key)) {
+			w.Store.Damage(key, int64(at))
+		}
+	})
+}
+
+func searchPastLostObject(t *testing.T, lose func(w *World, key string)) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
 		w.Fold.Segments = 100
 		topic := w.CreateTopic("orders", 1)
@@ -155,13 +187,13 @@ func TestSearchPassesAnOldObjectThatIsMissing(t *testing.T) {
 		old, recent := sealNow(w, topic), sealNow(w, topic)
 		w.Await("evicted", func() bool { return w.Evicted(topic) })
 		first := w.Brokers[BrokerA].LiveSegments(w.Topic(topic.UID))[0]
-		DeleteKeysWith(t, w.Store, w.KeyOf(first))
+		lose(w, w.KeyOf(first))
 		for range 2 {
 			if a, b := searchAfterRestart(w, topic, recent), searchAfterRestart(w, topic, old); a != 1 || b != -1 {
-				t.Errorf("got offset %d for a recent time, and %d for the time of the missing object", a, b)
+				t.Errorf("got offset %d for a recent time, and %d for the time of the lost object", a, b)
 			}
 			if markTimes(w, topic) == 0 {
-				t.Error("the index stops at the missing object")
+				t.Error("the index stops at the lost object")
 			}
 		}
 	})
