@@ -39,7 +39,7 @@ type conditional struct {
 	retry  bool   // an earlier attempt may be stored
 
 	topic       *metadata.Topic // in which the key has one place
-	current     *metadata.Topic // with all trims that preceded the call
+	current     *metadata.Topic // with all earlier trims of open segments
 	tombstoneID string          // of the key's last record, if a lookup has found a tombstone
 	scanned     int             // bytes
 	readHistory bool
@@ -114,10 +114,11 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 	return key, nil
 }
 
-// readTrims sets cond.current. The cache could lack a trim that has ended in the open segment, and
-// the primary would then compare the condition with a deleted record.
+// readTrims sets cond.current. The cache could lack a trim that has ended in the open segment of a
+// partition, and the primary would then compare the condition with a deleted record. The trim of an
+// elastic range seals that segment first.
 func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *conditional) (err error) {
-	if cond.current = t; s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
+	if cond.current = t; t.IsPinned() && s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
 		cond.current, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}
 	return err

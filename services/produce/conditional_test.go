@@ -110,10 +110,13 @@ func (currentLevel) CachedState() *root.State { return &root.State{Level: storag
 func TestConditionKnowsATrimThatTheCacheLacks(t *testing.T) {
 	cluster := staleCluster{storage.CurrentLevel, true}
 	s := newConditionalService(t, cluster, &v1.ReadLastResponse{})
+	w := s.deps.Topics.(*world)
+	w.must(&metadata.ReplaceRanges{
+		TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{w.rangeAt(0)}, Partitions: new(uint32(1)),
+	})
 	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil {
 		t.Fatal(err)
 	}
-	w := s.deps.Topics.(*world)
 	before, _ := w.CachedTopic("t")
 	w.must(&metadata.TrimRange{TopicName: "t", Range: before.Owners()[0].ID, Before: 1})
 	s.deps.Topics, s.deps.Cluster = staleTopics{w, before}, currentLevel{cluster}
@@ -126,6 +129,29 @@ func TestConditionKnowsATrimThatTheCacheLacks(t *testing.T) {
 	}
 	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil || trimmed != 1 {
 		t.Errorf("the primary ignores the records before offset %d: %v", trimmed, err)
+	}
+}
+
+// leaderless has a cache, but no linearizable reads.
+type leaderless struct{ *world }
+
+func (leaderless) ReadTopic(context.Context, string) (*metadata.Topic, error) {
+	return nil, storage.ErrUnavailable
+}
+
+type indexedCluster struct{ staleCluster }
+
+func (c indexedCluster) CachedState() *root.State {
+	state, _ := c.ReadState(context.Background())
+	return state
+}
+
+func TestConditionInAnElasticTopicReadsNoMetadata(t *testing.T) {
+	cluster := staleCluster{storage.CurrentLevel, true}
+	s := newConditionalService(t, cluster, &v1.ReadLastResponse{})
+	s.deps.Topics, s.deps.Cluster = leaderless{s.deps.Topics.(*world)}, indexedCluster{cluster}
+	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil {
+		t.Error(err)
 	}
 }
 

@@ -157,7 +157,7 @@ type Service struct {
 	log  *slog.Logger
 
 	recordedTrims sync.Map // by topic UID, the last version that recordTrim has written
-	failedRecords sync.Map // by bucket URL, when tryRecordTrim has last failed
+	failedRecords sync.Map // by bucket URL, when tryRecordTrim has last timed out
 
 	Topics    *topics.View       // shared view of the metadata
 	Buckets   *buckets.Buckets   // open buckets and cold reads

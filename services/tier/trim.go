@@ -109,13 +109,17 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	bound.SkipsPages = bound.IsExact && trim.BucketOptional
 	var open []storage.SegmentID
 	var openOffsets uint64
-	if trim.All {
+	if bound.IsExact {
+		open = listSealsFor(t, bound, trim.All)
+	} else if trim.All {
 		if open, openOffsets, err = s.findNonEmptyOpen(ctx, t); err != nil {
 			return out, err
 		}
 	}
 	if len(open) > 0 && !trim.DryRun {
-		if err := s.sealAndWait(ctx, t, open); err != nil {
+		if bound.IsExact {
+			unresolved = cmp.Or(unresolved, s.sealOrSpare(ctx, t, open, bound))
+		} else if err := s.sealAndWait(ctx, t, open); err != nil {
 			return out, err
 		}
 		if t, err = s.readTrimmable(ctx, trim); err != nil {
@@ -144,7 +148,7 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	switch {
 	case unresolved != nil:
 		return out, fmt.Errorf("topic %s is trimmed only in part, by %d offsets, because a range could not be "+
-			"searched (%s): repeat the trim when that range is readable: %w",
+			"searched or sealed (%s): repeat the trim when that range is available: %w",
 			t.Name, out.Offsets, storage.Text(unresolved), storage.ErrUnavailable)
 	case err != nil:
 		return out, fmt.Errorf("topic %s is trimmed, but a restore would bring the records back, because its manifest "+
@@ -152,6 +156,38 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 			t.Name, storage.Text(err), storage.ErrUnavailable)
 	}
 	return out, nil
+}
+
+// listSealsFor returns the open segments that an exact trim must seal first. A trim never ends in
+// the open segment of an elastic range, whose primary can therefore check a condition without a
+// read of the metadata (INV-K2). Kafka Streams trims its partitions too often for that.
+func listSealsFor(t *metadata.Topic, bound retention.Bound, all bool) (open []storage.SegmentID) {
+	for _, r := range t.Ranges() {
+		if r.Open != nil && bound.Offsets[r.ID] > r.Open.Base && (all || !r.Partition.Pinned) {
+			open = append(open, r.Open.ID)
+		}
+	}
+	return open
+}
+
+// sealOrSpare seals segments. If it fails, it lowers the bound so that it spares those that may
+// still be open.
+func (s *Service) sealOrSpare(
+	ctx context.Context, t *metadata.Topic, open []storage.SegmentID, bound retention.Bound,
+) error {
+	ctx, cancel := limitStep(ctx, maxBoundTime)
+	defer cancel()
+	err := s.sealAndWait(ctx, t, open)
+	if now, gone := s.Topics.CachedActiveTopic(t.UID); gone == nil && now.MetaVersion > t.MetaVersion {
+		t = now
+	}
+	for _, id := range open {
+		if r := t.Range(id.Range); r != nil && r.Open != nil && r.Open.ID == id {
+			bound.Offsets[r.ID] = r.Open.Base
+			err = cmp.Or(err, fmt.Errorf("segment %s is not sealed yet: %w", id, storage.ErrUnavailable))
+		}
+	}
+	return err
 }
 
 // resolveBound converts a request into an offset for each range, if the feature level allows that.
@@ -184,8 +220,8 @@ const (
 	// maxConcurrentBounds limits the ranges whose replicas a trim asks at a time.
 	maxConcurrentBounds = 32
 	maxBoundTime        = time.Minute
-	// With Trim.BucketOptional, a bucket gets maxRecordTime. After a failure it is left alone for
-	// recordPause, so that a request for many topics waits only once.
+	// With Trim.BucketOptional, a bucket gets maxRecordTime. If it needs more, it is left alone
+	// for recordPause, so that a request for many topics waits only once.
 	maxRecordTime, recordPause = 5 * time.Second, 10 * time.Second
 )
 
@@ -255,10 +291,13 @@ func (s *Service) tryRecordTrim(ctx context.Context, t *metadata.Topic, trim Tri
 	if failed, ok := s.failedRecords.Load(bucket); ok && time.Since(failed.(time.Time)) < recordPause {
 		return
 	}
+	began := time.Now()
 	ctx, cancel := limitStep(ctx, maxRecordTime)
 	defer cancel()
 	if err := s.recordTrim(ctx, trim); err != nil {
-		s.failedRecords.Store(bucket, time.Now())
+		if time.Since(began) >= maxRecordTime { // an earlier failure can be the caller's or the topic's
+			s.failedRecords.Store(bucket, time.Now())
+		}
 		s.log.WarnContext(ctx, "failed to record a trim in the bucket, so a restore would undo it; will retry",
 			"topic", t.Name, "error", err)
 	}

@@ -239,3 +239,62 @@ func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
 		}
 	})
 }
+
+func TestTrimNeverEndsInTheOpenSegmentOfAnElasticRange(t *testing.T) {
+	inv.Covers(t, "INV-K2")
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = metadata.LevelExactTrim
+		topic := w.CreateTopic("orders", 1)
+		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, 7)...))
+		w.StartAll()
+		trim := func(want error, first storage.Offset) {
+			t.Helper()
+			_, err := w.Brokers[BrokerB].Service.Trim(t.Context(),
+				tier.Trim{Topic: topic.Name, Before: storage.Time(time.Now().UnixNano())})
+			if got := w.Topic(topic.UID).Ranges()[0].FirstVisible(); !errors.Is(err, want) || got != first {
+				t.Fatalf("got offset %d and %v, want %d and %v", got, err, first, want)
+			}
+		}
+		trim(storage.ErrUnavailable, 0) // a World ignores requests to seal
+		time.AfterFunc(time.Second, func() { w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{})) })
+		trim(nil, 1)
+	})
+}
+
+func TestTrimOfAllFreesSpaceWithoutOnePrimary(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = metadata.LevelExactTrim
+		topic := w.CreateTopic("orders", 2)
+		w.Unreachable = w.Seal(topic, 0, 3, BrokerA).ID.Range
+		w.Seal(topic, 1, 3, BrokerA)
+		w.LeaveOpen(topic, w.Topic(topic.UID).Range(w.Unreachable), w.BuildBatch(batch.Options{}, batch.Record{}))
+		w.StartAll()
+		did, err := w.Brokers[BrokerB].Service.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true})
+		if !errors.Is(err, storage.ErrUnavailable) || did.Segments != 2 || did.Hidden != 0 {
+			t.Errorf("deleted %+v, want both sealed segments and an error: %v", did, err)
+		}
+	})
+}
+
+func TestOnlyAHungBucketIsSkippedByLaterTrims(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = metadata.LevelExactTrim
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 3, BrokerB)
+		convert(w, topic, 1)
+		w.StartAll()
+		w.Await("uploaded", w.Tiered)
+		w.Store.Inject(memstore.Fault{Kind: memstore.HangBefore})
+		trim := tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: 1}, BucketOptional: true}
+		for i, timeout := range []time.Duration{time.Second, time.Minute, time.Minute} {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			began := time.Now()
+			_, err := w.Brokers[BrokerB].Service.Trim(ctx, trim)
+			cancel()
+			if tried := time.Since(began) > 0; err != nil || tried != (i < 2) {
+				t.Errorf("trim %d has tried the bucket: %v: %v", i, tried, err)
+			}
+		}
+		w.Store.Heal()
+	})
+}

@@ -56,7 +56,7 @@ func Earliest() *v1.StartPosition {
 // bucketReader implements fetch.Topics, and fetch.Replicas for sealed segments.
 type bucketReader struct {
 	*Broker
-	fetch.Replicas // nil: no segment is open
+	fetch.Replicas // nil: no open segment is read
 }
 
 func (r bucketReader) CachedTopic(name string) (*metadata.Topic, bool) {
@@ -101,7 +101,15 @@ func (w *World) MadeBatches(id storage.SegmentID) (out []reader.Batch) {
 	return out
 }
 
+func (bucketReader) Committed(_ context.Context, seg *metadata.Segment) (storage.End, error) {
+	return storage.EndAfter(seg.Base, 7), nil
+}
+
+// OffsetAt finds every time after the first record of an open segment.
 func (r bucketReader) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
+	if seg.State == metadata.SegmentOpen {
+		return seg.Base + 1, nil
+	}
 	return r.Service.Buckets.OffsetAt(ctx, seg, at)
 }
 

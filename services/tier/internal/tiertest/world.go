@@ -73,8 +73,9 @@ type World struct {
 	BeforeTier         func(metadata.TierCommand) error // can delay or fail a command
 	LosePolicyResponse func() bool                      // is the same for an update of a policy
 	Made               map[storage.SegmentID]segmenttest.Sealed
-	Clock              string        // what all brokers say of their clocks
-	Ahead              time.Duration // offset of the clock for seal times
+	Unreachable        storage.RangeID // its primary does not report its end
+	Clock              string          // what all brokers say of their clocks
+	Ahead              time.Duration   // offset of the clock for seal times
 	asked              []storage.SegmentID
 	Root               root.State
 	changes            watch.Hub
@@ -156,6 +157,9 @@ func (b *Broker) Start() {
 			return b.Fetcher().SeekRange(ctx, t, r, at)
 		},
 		Committed: func(_ context.Context, seg *metadata.Segment) (storage.End, error) {
+			if seg.ID.Range == b.Unreachable {
+				return 0, storage.ErrUnavailable
+			}
 			return storage.EndAfter(seg.Base, 7), nil
 		},
 		Open: func(_ context.Context, url string, create bool) (buckets.Opened, error) {
