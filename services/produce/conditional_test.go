@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -237,6 +238,43 @@ func TestRetryOfAForgottenProducerFindsItsRecordBehindNewerOnes(t *testing.T) {
 		t.Errorf("the retry of a stored request: %v, %v", res, err)
 	}
 	if _, err := send("newer", "newer", named); nameOutcome(err) != "CONDITION_FAILED" {
+		t.Errorf("the retry of a request that was lost: %v", err)
+	}
+}
+
+func TestRetryOfIfAbsentReadsOnlyTheOldestRecord(t *testing.T) {
+	inv.Covers(t, "INV-K2")
+	s := newConditionalService(t, staleCluster{11, true})
+	var oldest []byte
+	s.deps.AppendIf = func(
+		_ context.Context, _ *metadata.Segment, req *intrav1.AppendIfRequest,
+	) (*intrav1.AppendIfResponse, error) {
+		if oldest == nil {
+			oldest = slices.Clone(req.GetBatch())
+			batch.Stamp(oldest, 0, 1, storage.Slice{})
+		}
+		return &intrav1.AppendIfResponse{Outcome: &intrav1.AppendIfResponse_LastId{LastId: "newer"}}, nil
+	}
+	s.deps.ReadLast = func(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
+		t.Error("the history is read from its end")
+		return &v1.ReadLastResponse{}, nil
+	}
+	s.holders = holders.New(func(
+		_ context.Context, _ *metadata.Topic, _ *metadata.Range, _ storage.Offset, _ []storage.Position,
+		visit func([]byte, storage.End, bool) bool,
+	) error {
+		if visit(oldest, 2, false) {
+			t.Error("the scan continues after the oldest record")
+		}
+		return nil
+	})
+	req := newIfAbsent([]byte("k"), []byte("k"))
+	req.Producer, req.Retry = "a-forgotten-producer", true
+	if res, err := s.ProduceIf(t.Context(), req); !res.GetDuplicate() {
+		t.Errorf("the retry of a stored request: %v, %v", res, err)
+	}
+	req.Sequence++
+	if _, err := s.ProduceIf(t.Context(), req); nameOutcome(err) != "CONDITION_FAILED" {
 		t.Errorf("the retry of a request that was lost: %v", err)
 	}
 }

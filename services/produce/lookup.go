@@ -38,12 +38,37 @@ func (c *call) holdsAttempt(ctx context.Context, ids []string, lastID string) (b
 	if lastID == own || lastID == "" || !cond.retry {
 		return lastID == own, nil
 	}
+	if cond.lastID == "" {
+		return c.holdsFirst(ctx, ids)
+	}
 	// A stored attempt follows the record that the condition names.
 	found, err := c.findRecord(ctx, historyPageRecords, func(id string) bool { return id == own || id == cond.lastID })
 	if err != nil {
 		return false, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return found.GetId() == own, nil
+}
+
+// holdsFirst is holdsAttempt for if_absent. A stored attempt has the key's oldest records in its
+// range, so the length of the key's history does not matter.
+func (c *call) holdsFirst(ctx context.Context, ids []string) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, maxLookupTime)
+	defer cancel()
+	t, err := c.s.deps.Topics.ReadTopic(ctx, c.name) // the cache may lack the attempt's segment
+	if err != nil {
+		return false, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	cond := c.conditional
+	cond.readHistory = true
+	found, scanned, err := c.s.holders.FindFirst(ctx, t, cond.ticket.Owner(), cond.key, ids)
+	cond.scanned += scanned
+	if found || err == nil {
+		return found, nil
+	}
+	if ctx.Err() != nil {
+		err = newLookupError(c.name, "its time limit")
+	}
+	return false, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 }
 
 // findRecord returns the key's newest committed record whose ID is wanted. It returns nil only after

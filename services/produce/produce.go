@@ -92,7 +92,7 @@ type Deps struct {
 	// for conditional appends.
 	AppendIf func(context.Context, *metadata.Segment, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
 	ReadLast func(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
-	// Scan is fetch.Service.ScanRange. It is required for partitioned topics.
+	// Scan is fetch.Service.ScanRange. It is required for partitioned topics and conditions.
 	Scan holders.Scan
 	// AssumePartitioner is that of package controlplane. It is required for partitioned topics.
 	AssumePartitioner func(context.Context, *metadata.Topic, partition.Partitioner) (*metadata.Topic, error)

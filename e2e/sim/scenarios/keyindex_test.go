@@ -90,7 +90,9 @@ func (f *fixture) checkConditions(b *world.Broker, key string) {
 		f.t.Helper()
 		var e *client.Error
 		f.until("the outcome is final", func() bool {
-			_, err := api.ProduceIf(f.ctx, newProduceIf(key, named, "refused"))
+			req := newProduceIf(key, named, "refused")
+			req.Retry = named == "" // it then looks for an earlier attempt
+			_, err := api.ProduceIf(f.ctx, req)
 			e = client.AsError("produce", err)
 			return e == nil || !e.Temporary()
 		})

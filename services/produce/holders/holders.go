@@ -274,10 +274,41 @@ func (s *search) checkHomes(ctx context.Context) error {
 	return err
 }
 
+// FindFirst reports whether the oldest record of a key in some range has one of these IDs, and how
+// many bytes it has decoded. The topic can be elastic.
+func (f *Finder) FindFirst(
+	ctx context.Context, t *metadata.Topic, owner string, key []byte, ids []string,
+) (found bool, scanned int, _ error) {
+	s, position := f.newSearch(t, Query{Owner: owner}), storage.PositionOfKey(key)
+	var matched atomic.Bool
+	scans, ctx := each.WithContext(ctx)
+	scans.SetLimit(maxScansPerSearch)
+	for _, r := range t.Ranges() {
+		if !r.KeySlice().Holds(position) {
+			continue
+		}
+		scans.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			wanted := map[string]bool{string(key): true}
+			return s.scanRecords(ctx, r, 0, wanted, func(rec *batch.Record, origin origin) {
+				if wanted[string(rec.Key)] && !origin.shadow {
+					matched.CompareAndSwap(false, slices.Contains(ids, origin.decoder.ID(rec)))
+					clear(wanted)
+				}
+			}, func(storage.End, bool) bool { return len(wanted) > 0 })
+		})
+	}
+	err := scans.Wait()
+	return matched.Load(), int(s.scanned.Load()), err
+}
+
 // origin is what a search knows of a record besides its content.
 type origin struct {
 	appended storage.Time
 	shadow   bool
+	decoder  *batch.Decoder // positioned at the record
 }
 
 // scanRecords visits at least the records of r that have a wanted key, and none without a key.
@@ -306,7 +337,7 @@ func (s *search) scanRecords(
 		s.noteProgress()
 		for rec := new(batch.Record); d.Next(rec); {
 			if rec.Key != nil && d.Offset() >= r.FirstVisible() {
-				visit(rec, origin{d.AppendTime(), h.IsShadow()})
+				visit(rec, origin{d.AppendTime(), h.IsShadow(), &d})
 			}
 		}
 		return d.Err() == nil && next(end, skipped)
