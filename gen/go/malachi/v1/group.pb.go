@@ -53,8 +53,8 @@ type PollRequest struct {
 	Encoding Encoding `protobuf:"varint,13,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
 	// Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
 	FailOnGap bool `protobuf:"varint,14,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
-	// If the page is empty, find out whether the member has read all of its ranges. A member without
-	// ranges is at the tail only when the whole group has committed that far.
+	// If the page is empty, report whether the member has read all of its ranges. If it has none, or
+	// until each older owner has sent a heartbeat, the whole group must have committed that far.
 	WantAtTail bool `protobuf:"varint,15,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
 	// A cursor of the topic at which reading stops, as in FetchRequest.
 	End string `protobuf:"bytes,16,opt,name=end,proto3" json:"end,omitempty"`

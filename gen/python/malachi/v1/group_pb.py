@@ -121,8 +121,8 @@ class PollRequest(Message[_PollRequestFields]):
             bool fail_on_gap = 14;
             ```
         want_at_tail:
-            If the page is empty, find out whether the member has read all of its ranges. A member without
-            ranges is at the tail only when the whole group has committed that far.
+            If the page is empty, report whether the member has read all of its ranges. If it has none, or
+            until each older owner has sent a heartbeat, the whole group must have committed that far.
 
             ```proto
             bool want_at_tail = 15;

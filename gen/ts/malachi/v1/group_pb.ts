@@ -124,8 +124,8 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   failOnGap: boolean;
 
   /**
-   * If the page is empty, find out whether the member has read all of its ranges. A member without
-   * ranges is at the tail only when the whole group has committed that far.
+   * If the page is empty, report whether the member has read all of its ranges. If it has none, or
+   * until each older owner has sent a heartbeat, the whole group must have committed that far.
    *
    * @generated from field: bool want_at_tail = 15;
    */
