@@ -52,13 +52,14 @@ func (r oldReplicas) Read(
 }
 
 func TestSearchBelowTheIndexLevelNeedsNoOldSegment(t *testing.T) {
-	w := fakecluster.New(t, fakecluster.BrokerA)
+	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
+	w := fakecluster.New(t, brokers...)
 	topic := w.AddTopic("t")
-	w.AddSealed(topic, fakecluster.BrokerA) // ten offsets
+	w.AddSealed(topic, brokers...) // ten offsets
 	w.MustApply(&metadata.ReplaceRanges{
 		TopicName: "t", Topic: topic.UID, Ranges: []storage.RangeID{topic.Owners()[0].ID}, Partitions: new(uint32(1)),
 	})
-	w.AddOpen(w.Topic(topic.UID), 1, fakecluster.BrokerA)
+	w.AddOpen(w.Topic(topic.UID), 2, brokers...)
 	topic = w.Topic(topic.UID)
 
 	appended := time.Now().Add(time.Hour)
@@ -76,7 +77,8 @@ func TestSearchBelowTheIndexLevelNeedsNoOldSegment(t *testing.T) {
 		Blocked:  func(storage.RangeID) string { return "" },
 	})
 	for i, at := range times {
-		l := &lookup{topic: topic, millis: at.UnixMilli(), response: &kmsg.ListOffsetsResponseTopicPartition{Offset: -1}}
+		l := &lookup{topic: topic, millis: at.UnixMilli()}
+		l.response = &kmsg.ListOffsetsResponseTopicPartition{Offset: -1}
 		// With a start in the future, the search never runs out of time.
 		shared := &search{Call: &Call{Ticket: admission.Internal()}, server: s, began: appended, maxBytes: 1 << 20}
 		if err := shared.findOffset(t.Context(), l); err != nil || l.response.Offset != int64(10+i) {

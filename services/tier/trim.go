@@ -53,23 +53,35 @@ func (s *Service) findNonEmptyOpen(
 	return open, offsets, nil
 }
 
-func (s *Service) sealAndWait(ctx context.Context, t *metadata.Topic, open []storage.SegmentID) (err error) {
+func (s *Service) sealAndWait(ctx context.Context, t *metadata.Topic, open []storage.SegmentID) error {
+	_, err := s.trySeal(ctx, t, open)
+	return err
+}
+
+// trySeal waits until segments of t are sealed. After an error, it returns those that may be open.
+func (s *Service) trySeal(
+	ctx context.Context, t *metadata.Topic, open []storage.SegmentID,
+) ([]storage.SegmentID, error) {
 	for open = slices.Clone(open); len(open) > 0; {
 		for _, id := range open {
 			s.deps.Close(id)
 		}
 		if err := pause.For(ctx, flushPollInterval); err != nil {
-			return fmt.Errorf("%d segments are not sealed yet: %w: %w", len(open), storage.ErrUnavailable, err)
+			return open, fmt.Errorf("%d segments are not sealed yet: %w: %w", len(open), storage.ErrUnavailable, err)
 		}
-		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
-			return err
+		cached, err := s.Topics.CachedActiveTopic(t.UID)
+		if err != nil {
+			return open, err
+		}
+		if cached.MetaVersion > t.MetaVersion { // an older version can lack a segment that is open
+			t = cached
 		}
 		open = slices.DeleteFunc(open, func(id storage.SegmentID) bool {
 			r := t.Range(id.Range)
 			return r == nil || r.Open == nil || r.Open.ID != id
 		})
 	}
-	return nil
+	return nil, nil
 }
 
 // Trim selects the records that Service.Trim deletes.
@@ -177,15 +189,9 @@ func (s *Service) sealOrSpare(
 ) error {
 	ctx, cancel := limitStep(ctx, maxBoundTime)
 	defer cancel()
-	err := s.sealAndWait(ctx, t, open)
-	if now, gone := s.Topics.CachedActiveTopic(t.UID); gone == nil && now.MetaVersion > t.MetaVersion {
-		t = now
-	}
+	open, err := s.trySeal(ctx, t, open)
 	for _, id := range open {
-		if r := t.Range(id.Range); r != nil && r.Open != nil && r.Open.ID == id {
-			bound.Offsets[r.ID] = r.Open.Base
-			err = cmp.Or(err, fmt.Errorf("segment %s is not sealed yet: %w", id, storage.ErrUnavailable))
-		}
+		bound.Offsets[id.Range] = t.Range(id.Range).Open.Base
 	}
 	return err
 }
