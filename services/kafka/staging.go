@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/transaction"
@@ -70,8 +71,12 @@ func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []
 		return
 	}
 	r, err := s.findTransaction(ctx, p.Call, req, who, writes)
-	for i := 0; err == nil && i < len(writes); i++ {
-		err = s.deps.Transactions.ConfirmPartitions(ctx, &r, writes[i].target.UID)
+	if err == nil {
+		topics := make([]storage.TopicUID, len(writes))
+		for i, w := range writes {
+			topics[i] = w.target.UID
+		}
+		err = s.deps.Transactions.ConfirmPartitions(ctx, &r, slices.Compact(topics))
 	}
 	if err == nil {
 		err = s.deps.Transactions.CheckRoom(&r)

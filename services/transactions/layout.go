@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"math"
+	"slices"
 
+	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -72,22 +74,32 @@ type confirmation struct {
 	topic  storage.TopicUID
 }
 
-// ConfirmPartitions must succeed before an open Kafka transaction stages records for one of its
+// ConfirmPartitions must succeed before an open Kafka transaction stages records for some of its
 // topics. Errors: those of transaction.Coordinator.ConfirmPartitions.
-func (s *Service) ConfirmPartitions(ctx context.Context, r *transaction.Record, topic storage.TopicUID) error {
-	key, target := confirmation{r.Identity, r.Serial, topic}, r.FindTarget(topic)
-	if len(target.Partitions) == 0 || s.isConfirmed(key) {
-		return nil
+func (s *Service) ConfirmPartitions(ctx context.Context, r *transaction.Record, topics []storage.TopicUID) error {
+	var reads each.ErrGroup
+	for _, target := range r.Targets {
+		key := confirmation{r.Identity, r.Serial, target.Topic}
+		if len(target.Partitions) == 0 || !slices.Contains(topics, target.Topic) || s.isConfirmed(key) {
+			continue
+		}
+		reads.Go(func() error {
+			err := s.confirmTarget(ctx, target)
+			if err == nil {
+				s.markConfirmed(key)
+			}
+			return err
+		})
 	}
-	if err := s.confirmTarget(ctx, *target); err != nil {
-		return err
-	}
+	return reads.Wait()
+}
+
+func (s *Service) markConfirmed(key confirmation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.confirmed.Put(key, true); s.confirmed.Len() > maxConfirmed {
 		s.confirmed.RemoveOldest()
 	}
-	return nil
 }
 
 func (s *Service) isConfirmed(key confirmation) bool {

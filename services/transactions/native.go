@@ -226,22 +226,29 @@ func followsSplits(t *metadata.Topic, records []*v1.Record) bool {
 
 // check implements transaction.Plan.Check.
 func (n *native) check(ctx context.Context) error {
+	var reads each.ErrGroup
 	for _, t := range n.placedBy {
-		if err := n.s.checkLayout(ctx, t); err != nil {
-			return rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
-		}
+		reads.Go(func() error {
+			if err := n.s.checkLayout(ctx, t); err != nil {
+				return rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
+			}
+			return nil
+		})
 	}
 	for _, target := range n.pinned {
-		err := n.s.confirmTarget(ctx, target)
-		if errors.Is(err, transaction.ErrPartitionsGone) {
-			err = transaction.ErrLayoutChanging // a retry places the records again
-		}
-		if err != nil {
-			return rpc.Annotate(err, "topic "+target.Name, "topic", target.Name)
-		}
+		reads.Go(func() error {
+			err := n.s.confirmTarget(ctx, target)
+			if errors.Is(err, transaction.ErrPartitionsGone) {
+				err = transaction.ErrLayoutChanging // a retry places the records again
+			}
+			if err != nil {
+				return rpc.Annotate(err, "topic "+target.Name, "topic", target.Name)
+			}
+			return nil
+		})
 	}
-	if n.checkMember == nil {
-		return nil
+	if err := reads.Wait(); err != nil || n.checkMember == nil {
+		return err
 	}
 	return n.checkMember(ctx)
 }

@@ -334,3 +334,27 @@ func (f *fixture) abortLayoutLock() bool {
 	_, err := api.AbortTransaction(f.ctx, &v1.AbortTransactionRequest{Id: lock.GetId(), Serial: lock.GetSerial()})
 	return err == nil
 }
+
+func TestTransactionChecksItsTopicsConcurrently(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		const topics, latency = 24, 5 * time.Millisecond
+		var names []string
+		for i := range topics {
+			name := fmt.Sprint("t", i)
+			names = append(names, name)
+			call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: name, Nonce: name, KafkaPartitions: 1})
+		}
+		measure := func(names ...string) time.Duration {
+			began := time.Now()
+			f.must(f.Client.Transact(f.ctx, writeToEach([]string{"k"}, 0, names...)...))
+			return time.Since(began)
+		}
+		measure(names...) // sets the roles, and opens the segments
+		for _, b := range f.Brokers() {
+			b.Host.SetLatency(latency)
+		}
+		if one, all := measure(names[0]), measure(names...); all-one > topics*latency {
+			f.t.Errorf("in simulated time, one topic takes %v, and %d take %v", one, topics, all)
+		}
+	})
+}
