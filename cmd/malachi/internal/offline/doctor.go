@@ -1,6 +1,7 @@
 package offline
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -18,7 +19,8 @@ import (
 
 // NewDoctor returns the doctor command.
 func NewDoctor(std terminal.Streams) *cobra.Command {
-	cmd := flags.Group("doctor", "Check a machine or bucket for problems", newDoctorBucket(std), newDoctorLimits(std))
+	cmd := flags.Group("doctor", "Check a machine or bucket for problems",
+		newDoctorBucket(std, examineBucket), newDoctorLimits(std))
 	var config, data string
 	cmd.Long = `Check this machine's data directory, disk speed, clock, file limit and ports,
 the brokers in "join", and the bucket. It is safe to run next to a running
@@ -49,7 +51,9 @@ Exit code 8 means that a check failed.`
 	return cmd
 }
 
-func newDoctorBucket(std terminal.Streams) *cobra.Command {
+func newDoctorBucket(
+	std terminal.Streams, examine func(ctx context.Context, url string) ([]doctor.Finding, error),
+) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "bucket URL", Short: "Check that a bucket supports Malachi",
 		Long: `Test a bucket's puts, conditional puts, reads, listings, multipart uploads,
@@ -74,7 +78,7 @@ be read, that is a warning, or a failure with --strict.`,
 				return fmt.Errorf("check the directory: %w", err)
 			}
 		}
-		found, err := examineBucket(cmd.Context(), args[0])
+		found, err := examine(cmd.Context(), args[0])
 		if err != nil {
 			return err
 		}
