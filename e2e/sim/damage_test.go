@@ -14,7 +14,9 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // These exercises damage stored data. Exactly the records without an intact copy may be lost.
@@ -103,12 +105,27 @@ func (r *run) restoreDamaged(s step) string {
 		now.Partitioner != before.Partitioner || now.ActiveRanges != before.ActiveRanges {
 		r.violate("topics", "a restore has changed %v to %v", before, now)
 	}
+	if t.Transactional {
+		r.requireOutputRole(t)
+	}
 	if s[3] == "hole" && lost < listedRounds {
 		r.requireLoss(t)
 	}
 	r.writeRounds(t, 1, 0, "none reshape")
 	r.checkOwn(t)
 	return ""
+}
+
+// requireOutputRole checks that a topic is known to hold the records of transactions. Only its
+// manifest shows that.
+func (r *run) requireOutputRole(t *model.Topic) {
+	r.flushTopic(t)
+	objects := r.readBackup(r.describe(t).Topic.Uid)
+	m, err := manifest.DecodeTopic(objects[slices.Max(objects.list(".manifest"))])
+	r.must(err)
+	if !m.Transactions.Has(topicconfig.Output) {
+		r.violate("topics", "a restore has lost the transaction role of %s", t.Name)
+	}
 }
 
 func removeRound(t *model.Topic, objects backup, lost round) {
