@@ -1,9 +1,11 @@
 package kafka
 
 import (
+	"context"
 	"fmt"
 	"hash/crc32"
 	"hash/fnv"
+	"sync"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -69,6 +71,76 @@ func TestDefaultPartitionerDoesNotSeparateAKeyFromItsValue(t *testing.T) {
 	c.wantPlaces("k", at(away, "old"))
 	c.setPartitioner("xxhash")
 	check(t, c.putNatively("k", "new"))
+}
+
+// putLikeJava writes 40 keys as murmur2 places them in a number of partitions.
+func (c *cluster) putLikeJava(count int) {
+	var records []*kgo.Record
+	for i := range 40 {
+		key := fmt.Append(nil, "user", i)
+		records = append(records, &kgo.Record{Topic: "t", Partition: javaHome(key, count), Key: key, Value: key})
+	}
+	c.send(records...)
+}
+
+func javaHome(key []byte, count int) int32 {
+	return partition.Topic{Count: count, Partitioner: partition.Murmur2}.HomeOf(key)
+}
+
+func TestWeakSampleDoesNotDecideThePartitioner(t *testing.T) {
+	for name, write := range map[string]func(*cluster){
+		"former count": func(c *cluster) {
+			c.setPartitions(4)
+			c.putLikeJava(2)
+		},
+		"stray batch": func(c *cluster) {
+			c.putLikeJava(2)
+			c.put(1-javaHome([]byte("k"), 2), "k", "v")
+		},
+		"hot keys": func(c *cluster) {
+			c.putLikeJava(2)
+			for range 2 {
+				testcluster.Call(c.t, c.native.Admin().RollTopic, &v1.RollTopicRequest{Topic: "t"})
+				for number := range int32(2) {
+					key := "k"
+					for javaHome([]byte(key), 2) != number || awayFrom(key, 0, 2) != number {
+						key += "k"
+					}
+					c.put(number, key, "v")
+				}
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := startKeyed(t, 2, "", false)
+			write(c)
+			check(t, c.putNatively("own", "v"))
+			res := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"})
+			if got := res.GetTopic().GetPartitioner(); got != "murmur2" {
+				t.Errorf("the topic has adopted %s", got)
+			}
+		})
+	}
+}
+
+func TestAdoptedPartitionerRefusesARetryWithoutDenyingIt(t *testing.T) {
+	c := startKeyed(t, 2, "", false)
+	c.putLikeJava(2)
+	req := &v1.ProduceRequest{
+		Topic: "t", Producer: "a producer of this test", Sequence: 1,
+		Records: []*v1.Record{{Key: text("k"), Value: text("native")}},
+	}
+	testcluster.Call(t, c.produceAPI().Produce, req)
+	home := javaHome([]byte("k"), 2)
+	c.put(1-home, "k", "kafka")
+	_, err := c.produceAPI().Produce(t.Context(), req)
+	wantText(t, err, "murmur2 to accept that")
+	if !client.AsError("", err).OutcomeUnknown {
+		t.Errorf("the refusal of a stored request is definite: %v", err)
+	}
+	c.setPartitioner("murmur2")
+	testcluster.Call(t, c.produceAPI().Produce, req)
+	c.wantPlaces("k", at(home, "native"), at(1-home, "kafka"))
 }
 
 func TestFirstPartitionerOfACopiedTopicMovesNoKey(t *testing.T) {
@@ -165,4 +237,24 @@ func TestKafkaGroupStartsWhereItWasResetBeforehand(t *testing.T) {
 	if !c.describeGroup().GetKafka() {
 		t.Error("the first commit has not made it a Kafka group")
 	}
+}
+
+func TestGroupThatWasOnlyResetIsManagedLikeAKafkaGroup(t *testing.T) {
+	c := &team{cluster: startKeyed(t, 2, "", false)}
+	c.put(0, "k", "skipped")
+	for _, name := range []string{"g", "moved"} {
+		check(t, c.resetGroup(name, &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}))
+	}
+	c.wantOutput("", 0, "group", "reset", "t", "moved", "--to", "1@0")
+	c.dial(0).wantCommitted("moved", "t", c.findOffset("t", 0, latest), "", nil)
+
+	assigned := make(chan struct{})
+	signal := sync.OnceFunc(func() { close(assigned) })
+	defer c.add(kgo.OnPartitionsAssigned(func(context.Context, *kgo.Client, map[string][]int32) { signal() }))()
+	<-assigned
+	req := &v1.DeleteGroupRequest{Topic: "t", Group: "g"}
+	_, err := c.native.Groups().DeleteGroup(t.Context(), req)
+	wantText(t, err, "stop them first")
+	req.Force = true
+	testcluster.Call(t, c.native.Groups().DeleteGroup, req)
 }

@@ -175,6 +175,7 @@ func (b *Broker) wireAPI() {
 	b.pages = pages
 	b.groups = groups.New(groups.Deps{
 		Records: b.cp, Fetch: pages, Logger: b.log,
+		Level: func() storage.Level { return b.cp.CachedState().Level },
 		Await: func(ctx context.Context, selects transaction.Barrier) error {
 			return b.transactions.Coordinator.Await(ctx, selects)
 		},

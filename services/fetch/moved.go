@@ -7,12 +7,14 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/filter"
 )
 
 // checkMoved keeps a value from passing for its key's last one, if the key can have moved to a
 // partition that has deleted later records (INV-F5). A lookup, which asks for one record, then
-// fails, unless the value is due to expire anyway. A longer page gets the value with a gap.
+// fails, unless the value is due to expire anyway. A longer page gets the value with a gap, as
+// does a lookup if the time of the deleted records is unknown.
 func (p *lastPage) checkMoved(
 	ctx context.Context, walk *backwardReader, in *metadata.Range, m *filter.Match,
 ) (isHidden bool, _ error) {
@@ -20,25 +22,60 @@ func (p *lastPage) checkMoved(
 	if !isByKey || len(p.records) > 0 || m.Record.Tombstone {
 		return false, nil
 	}
-	for _, r := range walk.topic.ListLaterHomes(in, m.Record.Key, m.AppendTime) {
-		until, err := walk.boundDeleted(ctx, r)
-		switch {
-		case err != nil:
-			return false, err
-		case until <= m.AppendTime:
-			continue
-		case p.count > 1:
-			walk.gaps = append(walk.gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Range: r.ID.String()})
-			return false, nil
-		case walk.isDue(m.AppendTime):
-			return true, nil
+	t := walk.topic
+	follows := !t.Partitions.HasDefaultPartitioner()
+	r, isDated, err := walk.findLaterDeletion(ctx, in, m, follows)
+	if r != nil && !follows && in.Partition.Pinned {
+		// Until compaction thins it, a batch is pinned unless XXHash has placed it.
+		var h batch.Header
+		if h, err = walk.readHeader(ctx, in, m.Offset); err == nil && h.Kind == batch.KindData && !h.Pinned {
+			follows = true
+			r, isDated, err = walk.findLaterDeletion(ctx, in, m, follows)
 		}
-		return false, rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"topic": walk.topic.Name},
-			"the key has a value from before the partitions or the partitioner of topic %s changed, but another "+
-				"partition has deleted later records, which may have replaced it: read the key's history "+
-				"(`malachi get --history`), or write the key again", walk.topic.Name)
 	}
-	return false, nil
+	switch {
+	case err != nil || r == nil:
+		return false, err
+	case p.count > 1 || !isDated:
+		walk.gaps = append(walk.gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Range: r.ID.String()})
+		return false, nil
+	case walk.isDue(m.AppendTime):
+		return true, nil
+	}
+	advice := ""
+	if !follows {
+		advice = ". If the topic has only native writers, `malachi topic update " + t.Name +
+			" --partitioner xxhash` limits this to the keys that have moved"
+	}
+	return false, rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"topic": t.Name},
+		"the key has a value from before the partitions or the partitioner of topic %s changed, but another "+
+			"partition has deleted later records, which may have replaced it: to accept the value, read it with "+
+			"`malachi get --history`, and write it again without a condition%s", t.Name, advice)
+}
+
+// findLaterDeletion returns a range that can have deleted a later record of a key, or nil. It
+// prefers one whose deletion is dated. See metadata.Topic.ListLaterHomes for follows.
+func (b *backwardReader) findLaterDeletion(
+	ctx context.Context, in *metadata.Range, m *filter.Match, follows bool,
+) (found *metadata.Range, isDated bool, _ error) {
+	for _, r := range b.topic.ListLaterHomes(in, m.Record.Key, m.AppendTime, follows) {
+		until, dated := r.BoundExpired()
+		if r.FirstVisible() > r.Start { // the trimmed records are still stored
+			h, err := b.readHeader(ctx, r, r.FirstVisible()-1)
+			if err != nil {
+				return nil, false, err
+			}
+			until, dated = h.AppendTime, true
+		}
+		if until <= m.AppendTime {
+			continue
+		}
+		if dated {
+			return r, true, nil
+		}
+		found = r
+	}
+	return found, false, nil
 }
 
 // isDue reports whether a record is older than the topic's retention.
@@ -50,22 +87,20 @@ func (b *backwardReader) isDue(appended storage.Time) bool {
 	return limited && appended.Add(storage.Time(age)) <= storage.Time(b.s.deps.Now().UnixNano())
 }
 
-// boundDeleted returns a time after which no expired or trimmed record of a range was appended.
-func (b *backwardReader) boundDeleted(ctx context.Context, r *metadata.Range) (storage.Time, error) {
-	if r.FirstVisible() == r.Start {
-		return r.BoundExpired(), nil
-	}
-	hidden := &rangeTail{r: r, offset: r.FirstVisible()} // its records are still stored
-	seg, err := b.findSegment(ctx, hidden)
+// readHeader returns the header of the batch at an offset. For a lost batch, it has only the latest
+// possible append time.
+func (b *backwardReader) readHeader(ctx context.Context, r *metadata.Range, at storage.Offset) (batch.Header, error) {
+	tail := &rangeTail{r: r, offset: at + 1}
+	seg, err := b.findSegment(ctx, tail)
 	if err != nil {
-		return 0, err
+		return batch.Header{}, err
 	}
 	if seg.Loss() != nil {
-		return seg.SealTime, nil
+		return batch.Header{AppendTime: seg.SealTime}, nil
 	}
-	got, err := b.read(ctx, hidden, seg, hidden.offset-1, 1)
+	got, err := b.read(ctx, tail, seg, at, 1)
 	if err != nil {
-		return 0, err
+		return batch.Header{}, err
 	}
-	return got[0].Header.AppendTime, nil
+	return got[0].Header, nil
 }

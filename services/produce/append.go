@@ -2,6 +2,7 @@ package produce
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -228,7 +229,8 @@ func (j *job) finish(ctx context.Context) ([]Result, error) {
 // report returns the results of a finished call.
 func (j *job) report(ctx context.Context) ([]Result, error) {
 	s, t, req := j.s, j.topic, j.req
-	if err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes); err != nil {
+	missed, err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes)
+	if err != nil {
 		return nil, err
 	}
 	results, err := s.collectResults(t.UID, j.call.writes, j.call.strict, j.began)
@@ -236,7 +238,7 @@ func (j *job) report(ctx context.Context) ([]Result, error) {
 		results[0].NextSequence = s.suggestSequence(t, j.ticket.Zone(), deriveID(req.scope+req.Producer), req.Sequence)
 	}
 	if len(results) > 0 {
-		results[0].Warning = j.warning
+		results[0].Warning = cmp.Or(missed, j.warning)
 	}
 	return results, err
 }
@@ -284,6 +286,7 @@ func (s *Service) prepareWrites(
 	}
 	if err = s.checkFeatures(ctx, t, req, writes); err == nil {
 		warning, err = s.placeWrites(ctx, ticket, t, req, writes)
+		err = req.doubtRefusal(t, err)
 	}
 	return warning, err
 }

@@ -83,6 +83,23 @@ func (s *Service) settlePartitioner(
 	return now, nil
 }
 
+// refusesGuesses reports whether writes that could miss their key's value are refused. A user
+// accepts them by naming the partitioner, which is not recorded below partition.LevelChoice.
+func (s *Service) refusesGuesses(t *metadata.Topic) bool {
+	return t.Partitions.IsGuessed() && s.deps.Cluster.CachedState().Level >= partition.LevelChoice
+}
+
+// doubtRefusal gives the refusal of an idempotent request an unknown outcome. The searches precede
+// deduplication, and can have let an earlier attempt pass. A sender of batches tracks that itself.
+func (r *Request) doubtRefusal(t *metadata.Topic, err error) error {
+	if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Reason != v1.Reason_CONFLICT || r.Producer == "" {
+		return err
+	}
+	failure := rpc.Annotate(err, "an earlier attempt may be stored, so a retry must be unchanged", "topic", t.Name)
+	failure.OutcomeUnknown = true
+	return failure
+}
+
 // checkAgreement refuses a value if a partitioner that nobody has chosen would separate it from the
 // key's present value. Otherwise it returns a warning if the topic's writers disagree, or "".
 func (s *Service) checkAgreement(
@@ -91,8 +108,7 @@ func (s *Service) checkAgreement(
 	if t.Partitions.Count < 2 || isOpen(t) || !s.holders.WatchNativeWrite(ctx, t) {
 		return "", nil
 	}
-	// Below that level, a user could not confirm the default.
-	if !t.Partitions.HasDefaultPartitioner() || s.deps.Cluster.CachedState().Level < partition.LevelChoice {
+	if !s.refusesGuesses(t) {
 		return describeDisagreement(t), nil
 	}
 	var found holders.Found
@@ -113,10 +129,11 @@ func (s *Service) checkAgreement(
 			s.holders.RefundChecks(t) // or a repeated request would get through
 			s.warn(ctx, t, describeDisagreement(t))
 			return "", rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
-				"partition %d of topic %s has a value of a key that the default partitioner puts into partition %d, "+
+				"partition %d of topic %s has a value of a key that the topic's partitioner puts into partition %d, "+
 					"so consumers could end with the old value: name the partition, or run `malachi topic update "+
 					"%[2]s --partitioner NAME` with murmur2 for Java, crc32 for librdkafka, fnv1a for sarama, or "+
-					"xxhash to accept that", others[0], t.Name, t.Partitions.HomeOf([]byte(key)))
+					"%[4]s to accept that",
+				others[0], t.Name, t.Partitions.HomeOf([]byte(key)), t.Partitions.Partitioner)
 		}
 	}
 	return describeDisagreement(t), nil

@@ -89,7 +89,7 @@ func (s *Service) findResends(
 
 // isJustConverted reports whether a Kafka batch can have an attempt from before a conversion.
 func (s *Service) isJustConverted(t *metadata.Topic) bool {
-	return s.deps.Former != nil && t.Partitions.Epoch > 0 && s.deps.Former.HasRecentChange(t, true) && t.WasConverted()
+	return s.deps.Former != nil && t.Partitions.Epoch > 0 && s.deps.Former.HasRecentConversion(t)
 }
 
 // findKafkaResend sets apart the records of a Kafka batch that were stored before a conversion. No

@@ -233,3 +233,22 @@ func TestChangeThatWasUndoneUnseenStillCounts(t *testing.T) {
 		t.Errorf("the changes are ignored: %v", err)
 	}
 }
+
+func TestOnlyARecentConversionDelaysKafkaWrites(t *testing.T) {
+	p := newPlacedTopic(t, 0)
+	p.addSegment()
+	for i, want := range []bool{true, false} { // the conversion, and then an added partition
+		p.loader.HasRecentConversion(p.topic())
+		p.w.must(&metadata.ReplaceRanges{
+			TopicName: "p", Topic: p.uid, Ranges: []storage.RangeID{p.topic().Owners()[0].ID},
+			Partitions: new(uint32(i + 1)), Time: storage.Time(p.now.UnixNano()),
+		})
+		for restarts := range 2 {
+			if s := (&Service{deps: Deps{Former: p.loader}}); s.isJustConverted(p.topic()) != want {
+				t.Errorf("with %d partitions, after %d restarts: want %t", i+1, restarts, want)
+			}
+			p.restart()
+		}
+		p.now = p.now.Add(2 * time.Hour)
+	}
+}

@@ -22,21 +22,21 @@ const maxShadowsInFlight = 256
 // consumers, who need none: they read that value before the home.
 //
 // It runs once the tombstones are stored, because a refused one must delete nothing. A retry after
-// an error finds the shadow tombstones that are missing.
+// an error finds the shadow tombstones that are missing. It returns a warning, or "".
 func (s *Service) deleteInherited(
 	ctx context.Context, ticket *admission.Ticket, uid storage.TopicUID, req *Request, writes []*write,
-) error {
+) (warning string, _ error) {
 	if !slices.ContainsFunc(writes, func(w *write) bool { return w.mayDelete }) {
-		return nil
+		return "", nil
 	}
 	state := s.deps.Cluster.CachedState()
 	t, _ := s.deps.Topics.CachedActiveTopic(uid) // it has the ranges that took the writes, or is deleted
 	if t == nil || state.Level < partition.LevelShadows || !t.IsRepartitioned() {
-		return nil
+		return "", nil
 	}
 	deleted, notAtHome := listStoredTombstones(req, writes)
 	if len(deleted) == 0 {
-		return nil
+		return "", nil
 	}
 	query := holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime, NotAtHome: notAtHome}
 	for key, appended := range deleted {
@@ -48,16 +48,22 @@ func (s *Service) deleteInherited(
 	policy, _ := state.PolicyOf(t)
 	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
 	if ticket.Charge(found.Scanned); err != nil {
-		return wrapShadowError(err)
+		return "", wrapShadowError(err)
+	}
+	if !found.Complete {
+		warning = fmt.Sprintf("the records of topic %s from before its partitions were added could not be searched "+
+			"within %s, so Kafka consumers may keep a deleted key until the topic is compacted: set key_index in the "+
+			"topic's policy, and delete the key again", t.Name, maxSearchTime)
+		s.warn(ctx, t, warning)
 	}
 	shadows, err := buildShadows(t, found, deleted)
 	if err == nil {
 		err = s.appendShadows(ctx, t, shadows, req.isStrict())
 	}
 	if err != nil {
-		return wrapShadowError(err)
+		return "", wrapShadowError(err)
 	}
-	return nil
+	return warning, nil
 }
 
 func wrapShadowError(err error) error {

@@ -100,43 +100,66 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 	}
 }
 
-// deleteInEndlessTopic deletes a key of partition 1 in a converted topic, and returns the batches
-// that this has appended. The ranges that endless selects have other keys of that partition.
-func deleteInEndlessTopic(t *testing.T, endless func(*metadata.Range) bool) (appended int, err error) {
+// endlessTopic is a converted topic whose search cannot finish.
+type endlessTopic struct {
+	inHistory                bool // its elastic range is endless, instead of its active ones
+	damaged, named, oldLevel bool
+}
+
+// deleteKey deletes a key of partition 1, and returns the number of batches that this has appended.
+// The endless ranges have other keys of that partition.
+func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResponse, err error) {
 	synctest.Test(t, func(t *testing.T) {
 		w, _ := newConvertedWorld(t)
+		if e.named {
+			w.must(&metadata.UpdateTopic{
+				Name: "t", UID: topicUID, Nonce: w.nonce(), ExpectVersion: w.view().TopicByUID(topicUID).MetaVersion,
+				Partitioner: new(partition.XXHash), Choice: partition.Chosen,
+			})
+		}
 		key, other := w.keyIn(1), "other"
 		for (partition.Topic{Count: 2}).HomeOf([]byte(other)) != 1 {
 			other += "r"
 		}
-		data := w.batch("v", other)
+		data, cluster := w.batch("v", other), staleCluster{partition.LevelShadows, true}
 		w.append = func(a appending) error { appended++; a.done(nil); return nil }
 		s := New(Deps{
-			Self: self, Topics: w, Heads: w, Router: w,
-			Cluster: shadowCluster{staleCluster{partition.LevelShadows, true}},
+			Self: self, Topics: w, Heads: w, Router: w, Cluster: currentLevel{cluster},
 			Scan: func(
 				ctx context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
 				visit func([]byte, storage.End, bool) bool,
 			) error {
-				for endless(r) && pause.For(ctx, 10*time.Millisecond) == nil {
+				endless := (e.inHistory && !r.Partition.Pinned) || (!e.inHistory && r.State == metadata.RangeActive)
+				for endless && pause.For(ctx, 10*time.Millisecond) == nil {
 					visit(data, 0, false)
+					if e.damaged {
+						return storage.ErrCorrupt
+					}
 				}
 				return ctx.Err()
 			},
 		})
+		if e.oldLevel {
+			s.deps.Cluster = shadowCluster{cluster}
+		}
 		tombstone := &v1.Record{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}, Tombstone: true}
-		_, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{tombstone}})
+		res, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{tombstone}})
 	})
-	return appended, err
+	return appended, res, err
 }
 
 func TestUnfinishedSearchLeavesNoKeyBehind(t *testing.T) {
-	n, err := deleteInEndlessTopic(t, func(r *metadata.Range) bool { return r.State == metadata.RangeActive })
-	if err == nil || !strings.Contains(err.Error(), "name the partition") || n > 0 {
+	n, _, err := endlessTopic{}.deleteKey(t)
+	if err == nil || !strings.Contains(err.Error(), "update t --partitioner xxhash") || n > 0 {
 		t.Errorf("with keys outside their homes, %d batches were appended: %v", n, err)
 	}
-	n, err = deleteInEndlessTopic(t, func(r *metadata.Range) bool { return !r.Partition.Pinned })
-	if err != nil || n != 2 {
-		t.Errorf("with a long history, %d batches were appended, want a tombstone and its shadow: %v", n, err)
+}
+
+func TestUnfinishedSearchOtherwiseWarnsAndGuessesNoShadow(t *testing.T) {
+	for _, e := range []endlessTopic{{inHistory: true}, {damaged: true}, {named: true}, {oldLevel: true}} {
+		n, res, err := e.deleteKey(t)
+		if err != nil || n != 1 || !strings.Contains(res.GetResults()[0].GetWarning(), "could not be searched") {
+			t.Errorf("%+v: %d batches were appended: %v, %v", e, n, res, err)
+		}
 	}
 }

@@ -42,15 +42,15 @@ func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.
 	return s.holders.Find(ctx, now, q)
 }
 
-// findDeleted is findHolders for tombstones. It fails if the search has not finished, and the topic
-// is known to have keys outside their homes.
+// findDeleted is findHolders for tombstones. It fails if the search runs out of time, and keys are
+// known to be outside the homes that a guessed partitioner gives them.
 func (s *Service) findDeleted(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, keys [][]byte,
 ) (holders.Found, error) {
 	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
 	// A failed search has still read these bytes.
 	ticket.Charge(found.Scanned)
-	if err != nil || !found.MayHaveMissed {
+	if err != nil || !found.MayHaveMissed || !s.refusesGuesses(t) {
 		return found, err
 	}
 	reason, advice := v1.Reason_CONFLICT, "turn on the topic's key index"
@@ -59,7 +59,8 @@ func (s *Service) findDeleted(
 	}
 	return found, rpc.Fail(reason, map[string]string{"topic": t.Name},
 		"topic %s has keys in other partitions than its partitioner chooses, and could not be searched within %s, "+
-			"so a tombstone could miss its key: %s, or name the partition (--partition)", t.Name, maxSearchTime, advice)
+			"so a tombstone could miss its key: %s, name the partition (--partition), or accept that with "+
+			"`malachi topic update %[1]s --partitioner %[4]s`", t.Name, maxSearchTime, advice, t.Partitions.Partitioner)
 }
 
 // deletesInheritedOpenly reports whether inherited values get ordinary tombstones, because the

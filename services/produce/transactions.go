@@ -141,7 +141,7 @@ func (s *Service) Divide(
 func (s *Service) agreeOnKeys(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, records []batch.Record,
 ) (_ *metadata.Topic, err error) {
-	if t.Partitions.Count == 0 || !t.Partitions.HasDefaultPartitioner() {
+	if t.Partitions.Count == 0 || !t.Partitions.IsGuessed() {
 		return t, nil
 	}
 	keys := placedKeys{}

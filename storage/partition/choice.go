@@ -30,6 +30,12 @@ func (c Choice) IsValid() bool { return c <= Chosen }
 // Its Kafka producers can then have put a key into any partition.
 func (t Topic) HasDefaultPartitioner() bool { return t.Partitioner == XXHash && t.Choice != Chosen }
 
+// IsGuessed reports whether no user has named the partitioner. Below LevelChoice, only users set
+// one, and that left no time.
+func (t Topic) IsGuessed() bool {
+	return t.HasDefaultPartitioner() || (t.Choice != Chosen && t.PartitionerTime != 0)
+}
+
 // Fit finds the partitioner that has placed some keys. The zero value has seen none.
 type Fit struct {
 	// Keys counts the keys that were added.
@@ -51,5 +57,18 @@ func (f *Fit) Add(keys [][]byte, number int32, counts []int) {
 	}
 }
 
-// Best returns the first partitioner that explains all keys, or else XXHash.
-func (f *Fit) Best() Partitioner { return Partitioner(max(slices.Index(f.matches[:], f.Keys), 0)) }
+// Best returns the first partitioner that explains the most keys, or XXHash if that leaves over a
+// quarter of them unexplained.
+func (f *Fit) Best() Partitioner {
+	most := slices.Max(f.matches[:])
+	if 4*most < 3*f.Keys {
+		return XXHash
+	}
+	return Partitioner(slices.Index(f.matches[:], most))
+}
+
+// IsTied reports whether no partitioner explains more keys than each of the others.
+func (f *Fit) IsTied() bool {
+	ranked := slices.Sorted(slices.Values(f.matches[:]))
+	return ranked[len(ranked)-1] == ranked[len(ranked)-2]
+}

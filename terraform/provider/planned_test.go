@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // These tests check that an apply destroys or shrinks nothing that its plan did not show.
@@ -96,6 +97,25 @@ func TestPartitionsGrowAndConvert(t *testing.T) {
 	w.apply(orders("null", 1))
 	w.plan(0)
 	wantDepths(t, c, 0)
+}
+
+func TestNamingTheDefaultPartitionerKeepsIt(t *testing.T) {
+	w, c := start(t)
+	const partitioned = "null\n  kafka_partitions = 2"
+	w.apply(ordersWithRanges(partitioned))
+	w.apply(ordersWithRanges(partitioned + "\n  partitioner = \"xxhash\""))
+	var likeJava []client.Record
+	for i := range 40 {
+		key := fmt.Append(nil, i)
+		home := partition.Topic{Count: 2, Partitioner: partition.Murmur2}.HomeOf(key)
+		likeJava = append(likeJava, client.Record{Key: key, ToPartition: &home})
+	}
+	for _, records := range [][]client.Record{likeJava, {{Key: []byte("native")}}} {
+		if err := c.Produce(t.Context(), "orders", records...); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.plan(0)
 }
 
 func TestPartitionerIsSetAndChangedWithAWarning(t *testing.T) {

@@ -430,7 +430,9 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	if !next.Policy.Equal(now.Policy) {
 		call.Policy = next.Policy.ValueStringPointer()
 	}
-	if p := next.Partitioner; !p.IsNull() && p.ValueString() != partitionerOf(found.GetTopic()) {
+	// Naming the present partitioner confirms it, if a broker has picked it.
+	isNew := !next.Partitioner.Equal(now.Partitioner)
+	if p := next.Partitioner; !p.IsNull() && (isNew || p.ValueString() != partitionerOf(found.GetTopic())) {
 		call.Partitioner = p.ValueStringPointer()
 	}
 	if merge {

@@ -279,8 +279,9 @@ func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]
 	p := &intrav1.ManifestRange{
 		Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
 		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd),
-		Trimmed:     uint64(r.Trimmed),
-		NextSegment: r.NextSegment, Restored: r.Restored, Compaction: r.Compaction.ToProto(),
+		Trimmed:      uint64(r.Trimmed),
+		ExpiredUntil: int64(r.ExpiredUntil),
+		NextSegment:  r.NextSegment, Restored: r.Restored, Compaction: r.Compaction.ToProto(),
 		Partition: r.Partition.ToProto(),
 	}
 	for _, pa := range r.Parents {
@@ -413,16 +414,17 @@ func (d *decoder) rangeOf(p *intrav1.ManifestRange, topic storage.TopicUID) Rang
 		return storage.RangeID{Topic: topic, Timeline: storage.Timeline(timeline), Seq: seq}
 	}
 	r := Range{
-		ID:          id(p.Timeline, p.Seq),
-		Slice:       d.slice(p.SlicePrefix, p.SliceDepth),
-		State:       RangeState(min(uint32(p.State), 255)),
-		Start:       storage.Offset(p.Start),
-		Trimmed:     storage.Offset(p.Trimmed),
-		SealedEnd:   storage.End(p.SealedEnd),
-		NextSegment: p.NextSegment,
-		Restored:    p.Restored,
-		Compaction:  compaction.RangeFromProto(p.Compaction),
-		Partition:   partition.RangeFromProto(p.Partition),
+		ID:           id(p.Timeline, p.Seq),
+		Slice:        d.slice(p.SlicePrefix, p.SliceDepth),
+		State:        RangeState(min(uint32(p.State), 255)),
+		Start:        storage.Offset(p.Start),
+		Trimmed:      storage.Offset(p.Trimmed),
+		ExpiredUntil: storage.Time(p.ExpiredUntil),
+		SealedEnd:    storage.End(p.SealedEnd),
+		NextSegment:  p.NextSegment,
+		Restored:     p.Restored,
+		Compaction:   compaction.RangeFromProto(p.Compaction),
+		Partition:    partition.RangeFromProto(p.Partition),
 	}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{

@@ -103,17 +103,18 @@ type Parent struct {
 
 // Range is a range with what is left of its segments.
 type Range struct {
-	ID          storage.RangeID
-	Slice       storage.Slice
-	State       RangeState
-	Parents     []Parent       // none for a first range, one after a split or a restore, two after a merge
-	Start       storage.Offset // first stored offset
-	Trimmed     storage.Offset // 0, or the first visible offset; it can be past SealedEnd
-	SealedEnd   storage.End    // end of the sealed segments
-	NextSegment uint32
-	Restored    bool // sealed by a restore; data past SealedEnd is lost
-	Compaction  compaction.Range
-	Partition   partition.Range
+	ID           storage.RangeID
+	Slice        storage.Slice
+	State        RangeState
+	Parents      []Parent       // none for a first range, one after a split or a restore, two after a merge
+	Start        storage.Offset // first stored offset
+	Trimmed      storage.Offset // 0, or the first visible offset; it can be past SealedEnd
+	ExpiredUntil storage.Time   // 0, or the seal time of the segment before Start
+	SealedEnd    storage.End    // end of the sealed segments
+	NextSegment  uint32
+	Restored     bool // sealed by a restore; data past SealedEnd is lost
+	Compaction   compaction.Range
+	Partition    partition.Range
 	// Segments is ordered by seq. Those entirely below Start are deleted. Only the last can be
 	// open.
 	Segments []Segment
@@ -244,7 +245,7 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
 	version := max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
-	if slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 }) {
+	if slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 || r.ExpiredUntil != 0 }) {
 		return max(version, level21Version)
 	}
 	return version

@@ -109,6 +109,7 @@ export function CreateTopic(): ReactNode {
             <select name="partitioner" {...control}>
               <option value="murmur2">murmur2, as in Java and franz-go</option>
               <option value="crc32">crc32, as in librdkafka</option>
+              <option value="fnv1a">fnv1a, as in sarama</option>
               <option value="xxhash">xxhash, as in an elastic topic</option>
             </select>
           )}

@@ -343,11 +343,15 @@ func (t *Topic) hasMoved(id int, later *Record) bool {
 	})
 }
 
-// MayRefuseLookup reports whether a key can have moved to a partition that has deleted records.
+// MayRefuseLookup reports whether a key can have moved to a partition that has deleted later
+// records than one of its values. Brokers date those by their segment's seal, on another clock.
 func (t *Topic) MayRefuseLookup(key string) bool {
 	t.permitRemovals()
-	hasValue := slices.ContainsFunc(t.listKey(key), func(r *Record) bool { return r.Value != "" && r.fate != gone })
-	return t.layout > 0 && hasValue && slices.ContainsFunc(t.records, func(r *Record) bool { return r.expires })
+	return t.layout > 0 && slices.ContainsFunc(t.listKey(key), func(value *Record) bool {
+		return value.Value != "" && value.fate != gone && slices.ContainsFunc(t.records, func(r *Record) bool {
+			return r.expires && (r.sealed.IsZero() || value.written.Sub(r.sealed) < time.Minute)
+		})
+	})
 }
 
 // IsStable reports whether a key's last record can change only by a write.

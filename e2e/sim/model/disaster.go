@@ -10,6 +10,9 @@ func (c *Cluster) Flush() {
 	for _, t := range c.Topics {
 		for _, r := range t.records {
 			r.flushed = true
+			if r.sealed.IsZero() && !r.pending && t.HasPolicy() {
+				r.sealed = c.now()
+			}
 		}
 	}
 }

@@ -104,6 +104,7 @@ type Record struct {
 
 	fate    fate
 	written time.Time
+	sealed  time.Time // its segment was sealed by then, or zero
 	layout  int
 	route   Route // never Native
 	pinned  bool  // its writer has chosen the partition

@@ -200,3 +200,20 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyALaterDeletionExcusesARefusedLookup(t *testing.T) {
+	now := time.Unix(1e9, 0)
+	topic := New(func() time.Time { return now }).Create(Topic{Name: "t", Policy: "default", Partitions: 2})
+	topic.Write("earlier", "v", Native).Trim()
+	topic.cluster.Flush()
+	now = now.Add(time.Hour)
+	topic.Write("k", "v", Native)
+	topic.SetLayout(3, false)
+	if topic.MayRefuseLookup("k") {
+		t.Error("an earlier record excuses it")
+	}
+	topic.Write("later", "v", Native).Trim()
+	if !topic.MayRefuseLookup("k") {
+		t.Error("a later record does not excuse it")
+	}
+}

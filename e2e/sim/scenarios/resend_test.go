@@ -219,3 +219,30 @@ func TestUpdateOfATopicWithOnePartitionRollsNothing(t *testing.T) {
 		}
 	})
 }
+
+func TestOpenPartitionerSettlesDuringAFailover(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		f.createPartitioned("")
+		java := partitioning.Topic{Count: 2, Partitioner: partitioning.Murmur2}
+		old := newKeyedRequest("old")
+		for _, r := range old.Records {
+			r.ToPartition = new(java.HomeOf([]byte(r.GetKey().GetText())))
+		}
+		f.resendEverywhere(old, false)
+		f.Kill(f.findPrimary(topic))
+		for _, b := range f.Running() {
+			produce := malachiv1connect.NewProduceServiceClient(f.connectTo(b)).Produce
+			f.await("the update is stored", func() error {
+				_, err := produce(f.ctx, newKeyedRequest("new"))
+				return err
+			})
+		}
+		f.requireOnce(60)
+		records, _ := f.readAll(topic)
+		for _, r := range records {
+			if *r.Partition != java.HomeOf(r.Key) {
+				f.t.Errorf("%s is in partition %d", r.Value, *r.Partition)
+			}
+		}
+	})
+}

@@ -64,7 +64,9 @@ type Deps struct {
 	Records Records
 	Fetch   *fetch.Service
 	// Await is transaction.Coordinator.Await.
-	Await  func(context.Context, transaction.Barrier) error
+	Await func(context.Context, transaction.Barrier) error
+	// Level returns the cached feature level. Only partitioned topics need it.
+	Level  func() storage.Level
 	Logger *slog.Logger
 	Now    func() time.Time
 }

@@ -124,6 +124,12 @@ func measureGroup(t *metadata.Topic, g *group.Group, ends wire.Ends) *lagReport 
 	return lag
 }
 
+// awaitsKafka reports whether g, which may be nil, is no Kafka group yet, but gives Kafka consumers
+// their offsets.
+func (s *Service) awaitsKafka(t *metadata.Topic, g *group.Group) bool {
+	return g.IsUnjoined() && t.Partitions.Count > 0 && s.deps.Level() >= metadata.LevelUnjoined
+}
+
 // checkStopped fails if a Kafka group has consumers of the topic.
 func (s *Service) checkStopped(ctx context.Context, topic, name string) error {
 	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
@@ -164,7 +170,7 @@ func (s *Service) resetPartition(
 	_, g, err := s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup())
 	switch {
 	case err != nil:
-	case g == nil: // the names of Kafka groups are cluster-wide
+	case g == nil || s.awaitsKafka(t, g): // the names of Kafka groups are cluster-wide
 		err = admission.From(ctx).Authorize(ctx, access.Group, access.EscapeGroup(req.GetGroup()))
 	case !g.IsKafka():
 		err = rpc.Fail(v1.Reason_CONFLICT, nil, "group %.250q is a native group, which has no Kafka offsets: "+
@@ -177,7 +183,7 @@ func (s *Service) resetPartition(
 		return nil, err
 	}
 	change := group.Change{Kind: group.Store, Offsets: group.Offsets{{Partition: to.Number, Next: to.Offset}}}
-	if g, err = group.Apply(g, &change, metadata.Lineage{Topic: t}); err != nil {
+	if g, err = group.Apply(t.ShowToKafka(g, s.deps.Level()), &change, metadata.Lineage{Topic: t}); err != nil {
 		return nil, err
 	}
 	record := s.deps.Records.CachedKafkaGroup(req.GetGroup())

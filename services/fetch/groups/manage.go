@@ -188,12 +188,13 @@ func (s *Service) planReset(
 // DeleteGroup deletes a group and its position.
 func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
-	if g.IsKafka() && !req.GetForce() {
+	isKafka := g.IsKafka() || s.awaitsKafka(t, g)
+	if isKafka && !req.GetForce() {
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
 	} else if err == nil && g == nil {
 		err = s.explainUncommitted(ctx, t, req.GetGroup())
 	}
-	if err == nil && g.IsKafka() {
+	if err == nil && isKafka {
 		err = s.AwaitOffsets(ctx, t, req.GetGroup())
 	}
 	if err != nil {

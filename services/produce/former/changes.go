@@ -28,6 +28,8 @@ type placement struct {
 	// The last changes that can have moved a request that names no partition, and one that does.
 	// The latter is never the earlier one.
 	unnamed, named change
+	// converted is the end of the search for attempts from before a conversion, or zero.
+	converted time.Time
 }
 
 type change struct {
@@ -104,6 +106,7 @@ func (l *Loader) observe(t *metadata.Topic) placement {
 			p.unnamed = seen
 		}
 	}
+	p.converted = l.endWindow(t.LastConversionSeal())
 	p.partitions, p.version, p.restored = t.Partitions, t.MetaVersion, t.RestoreTime
 	l.topics[t.UID] = p
 	return p
@@ -116,8 +119,7 @@ func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
 		if at == 0 || t.Segments() == 0 {
 			return change{}
 		}
-		left := time.Unix(0, int64(at)).Sub(l.Now()) + l.History.Window()
-		return change{until: l.Now().Add(min(left, l.History.Window()))} // the other clock can be ahead
+		return change{until: l.endWindow(at)}
 	}
 	layout := t.Partitions
 	p.named = date(max(t.LastResizeSeal(), layout.ResizeTime, layout.PartitionerTime))
@@ -126,6 +128,15 @@ func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
 		p.unnamed = p.named
 	}
 	return p
+}
+
+// endWindow returns when the history's window after a time ends, or zero for 0.
+func (l *Loader) endWindow(after storage.Time) time.Time {
+	if after == 0 {
+		return time.Time{}
+	}
+	ago := max(l.Now().Sub(time.Unix(0, int64(after))), 0) // the other clock can be ahead
+	return l.Now().Add(l.History.Window() - ago)
 }
 
 // Run notes the changes of all topics until ctx ends, because a retry can come to a broker that has

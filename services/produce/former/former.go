@@ -119,6 +119,11 @@ func (l *Loader) HasRecentChange(t *metadata.Topic, named bool) bool {
 	return !until.IsZero() && l.Now().Before(until)
 }
 
+// HasRecentConversion reports whether Load can find batches from before a conversion.
+func (l *Loader) HasRecentConversion(t *metadata.Topic) bool {
+	return l.HasRecentChange(t, true) && l.Now().Before(l.observe(t).converted)
+}
+
 // findLoad returns the load of t's placement, or of a later one, which serves as well. t can be
 // older than p.
 func (l *Loader) findLoad(t *metadata.Topic, p placement) *load {

@@ -13,18 +13,21 @@ import (
 const (
 	// With two partitions, a wrong partitioner fits fitKeys different keys once in 2^64 topics.
 	fitKeys = 64
-	// fitBytes limits what is read of a range that has few keys.
+	// fitBytes limits what is read from one offset on, if there are few keys.
 	fitBytes = 1 << 20
 )
 
 // FindPartitioner returns the partitioner that fits a sample of the topic's keys: see
 // partition.Fit. It ignores q.Keys, and fails as Find does if the sample is too small.
 func (f *Finder) FindPartitioner(ctx context.Context, t *metadata.Topic, q Query) (partition.Partitioner, error) {
-	s := &fitSearch{search: f.newSearch(t, q), fewest: t.FewestPartitions(), seen: map[string]bool{}}
+	s := &fitSearch{search: f.newSearch(t, q), fewest: t.FewestPartitions(), seen: map[storage.Position]bool{}}
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
-	err := s.eachPartition(limited, s.sampleRange)
-	if s.hasEnough() {
+	err := s.eachPartition(limited, s.sampleNewest)
+	if err == nil && s.fit.IsTied() {
+		err = s.eachPartition(limited, s.sampleOlder)
+	}
+	if s.fit.Keys >= fitKeys {
 		err = nil
 	}
 	return s.fit.Best(), s.keepRetryable(ctx, limited, err)
@@ -35,32 +38,51 @@ type fitSearch struct {
 	*search
 	fewest int
 	fit    partition.Fit
-	seen   map[string]bool
+	seen   map[storage.Position]bool
 }
 
 func (s *fitSearch) hasEnough() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.fit.Keys >= fitKeys
+	return s.fit.Keys >= fitKeys && !s.fit.IsTied()
 }
 
-// sampleRange reads from the start of the last sealed segment, because the open one can be empty.
-func (s *fitSearch) sampleRange(ctx context.Context, r *metadata.Range) error {
+// listStarts returns where the sealed segments with records begin, newest first, and then the
+// range's start.
+func listStarts(r *metadata.Range) (starts []storage.Offset) {
+	for _, seg := range slices.Backward(r.Closed) {
+		if seg.Base > r.Start && seg.HasData() && !seg.HasOnlyControls() {
+			starts = append(starts, seg.Base)
+		}
+	}
+	return append(starts, r.Start)
+}
+
+// sampleNewest reads from the start of the last sealed segment, because the open one can be empty.
+func (s *fitSearch) sampleNewest(ctx context.Context, r *metadata.Range) error {
+	return s.sampleFrom(ctx, r, listStarts(r)[0])
+}
+
+// sampleOlder goes back to the start of a range, in steps that double.
+func (s *fitSearch) sampleOlder(ctx context.Context, r *metadata.Range) (err error) {
+	starts := listStarts(r)
+	for i := 0; i < len(starts)-1 && err == nil; {
+		i = min(2*i+1, len(starts)-1)
+		err = s.sampleFrom(ctx, r, starts[i])
+	}
+	return err
+}
+
+func (s *fitSearch) sampleFrom(ctx context.Context, r *metadata.Range, from storage.Offset) error {
 	if r.Len() == 0 || !s.current[r.ID] || r.Slice.Depth == 0 || s.hasEnough() {
 		return nil
 	}
+	// A producer can use an earlier number of partitions until it refreshes its metadata.
 	var counts []int
-	for n := max(s.fewest, int(r.Partition.Number)+1); n <= s.topic.Partitions.Count; n++ {
-		if partition.SliceOf(r.Partition.Number, n) == r.Slice {
-			counts = append(counts, n)
-		}
+	for n := s.topic.Partitions.Count; n >= max(s.fewest, int(r.Partition.Number)+1); n-- {
+		counts = append(counts, n)
 	}
-	from, read := r.Start, 0
-	for _, seg := range r.Closed {
-		if seg.HasData() && !seg.HasOnlyControls() {
-			from = seg.Base
-		}
-	}
+	read := 0
 	release, err := s.slots.Acquire(ctx, s.Owner)
 	if err != nil {
 		return err
@@ -82,8 +104,8 @@ func (s *fitSearch) addBatch(data []byte, number int32, counts []int) int {
 	var keys [][]byte
 	for r := new(batch.Record); len(keys) < fitKeys && d.Next(r); {
 		// librdkafka spreads empty keys at random, and an erasure can put a tombstone anywhere.
-		if len(r.Key) > 0 && !r.Tombstone && !s.seen[string(r.Key)] {
-			s.seen[string(r.Key)] = true
+		if at := storage.PositionOfKey(r.Key); len(r.Key) > 0 && !r.Tombstone && !s.seen[at] {
+			s.seen[at] = true
 			keys = append(keys, slices.Clone(r.Key))
 		}
 	}

@@ -87,7 +87,7 @@ type Found struct {
 	Keys map[string]partition.Holders
 	// Complete is false if the topic is too large for the time limit, or has damaged records.
 	Complete bool
-	// MayHaveMissed means that some records were not searched, and that the topic is known to have
+	// MayHaveMissed means that the search ran out of time, and that the topic is known to have
 	// keys outside their homes.
 	MayHaveMissed bool
 	// Scanned is the number of bytes that were decoded.
@@ -129,7 +129,7 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, e
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
 	err := s.eachPartition(limited, s.findTraces)
-	mayHaveMissed := err != nil && (s.sawStray.Load() || f.isScattered(t))
+	mayHaveMissed := err != nil && limited.Err() != nil && (s.sawStray.Load() || f.isScattered(t))
 	if err == nil && len(s.found) > 0 {
 		f.noteScattered(t)
 		err = s.checkHomes(limited)

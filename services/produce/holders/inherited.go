@@ -19,7 +19,6 @@ type Inherited struct {
 	// Values has, by key and partition, the append time of each value that was found.
 	Values map[string]map[int32]storage.Time
 	// Complete is false if the topic is too large for the time limit, or has damaged records.
-	// Values then has every partition that can have one.
 	Complete bool
 	// Scanned is the number of bytes that were decoded.
 	Scanned int
@@ -29,44 +28,18 @@ type Inherited struct {
 // record in another partition. Native consumers read them before the home, but Kafka consumers in
 // any order. indexed says whether the topic has a key index. It fails as Find does.
 func (f *Finder) FindInherited(ctx context.Context, t *metadata.Topic, q Query, indexed bool) (Inherited, error) {
-	s := &inheritedSearch{search: f.newSearch(t, q), values: map[string]map[int32]storage.Time{}}
-	out := Inherited{Values: s.values}
 	if !indexed && f.update(t, func(w *watched) bool { return time.Since(w.gaveUp) < giveUpFor }) {
-		s.assumeValues()
-		return out, nil
+		return Inherited{}, nil
 	}
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
+	s := &inheritedSearch{search: f.newSearch(t, q), values: map[string]map[int32]storage.Time{}}
 	err := s.eachPartition(limited, s.findValues)
-	out.Complete, out.Scanned = err == nil, int(s.scanned.Load())
-	if err = s.keepRetryable(ctx, limited, err); err != nil || out.Complete {
-		return out, err
-	}
-	if limited.Err() != nil {
+	out := Inherited{Values: s.values, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	if err = s.keepRetryable(ctx, limited, err); err == nil && !out.Complete && limited.Err() != nil {
 		f.update(t, func(w *watched) bool { return renew(&w.gaveUp, 0) })
 	}
-	s.assumeValues()
-	return out, nil
-}
-
-// assumeValues notes a value wherever a key can have inherited one, as late as it can have been
-// appended. A needless shadow tombstone deletes a key that is being deleted anyway.
-func (s *inheritedSearch) assumeValues() {
-	for _, r := range s.topic.Ranges() {
-		if r.State != metadata.RangeSealed || len(r.Closed) == 0 || !r.SealedEnd.Holds(r.FirstVisible()) {
-			continue
-		}
-		for _, key := range s.Keys {
-			if !s.isInherited(r, key) {
-				continue
-			}
-			if s.values[string(key)] == nil {
-				s.values[string(key)] = map[int32]storage.Time{}
-			}
-			latest := s.values[string(key)]
-			latest[r.Partition.Number] = max(latest[r.Partition.Number], r.Last().SealTime)
-		}
-	}
+	return out, err
 }
 
 // inheritedSearch is the state of one call of FindInherited.

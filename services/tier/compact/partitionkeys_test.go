@@ -3,6 +3,7 @@ package compact_test
 import (
 	"context"
 	"errors"
+	"strconv"
 	"testing"
 	"time"
 
@@ -31,7 +32,10 @@ func (f *fixture) recreate(n int) {
 	})
 }
 
-func (f *fixture) repartition(n int) {
+// repartition leaves no time, as below partition.LevelChoice.
+func (f *fixture) repartition(n int) { f.repartitionAt(n, time.Unix(0, 0)) }
+
+func (f *fixture) repartitionAt(n int, at time.Time) {
 	for {
 		round, err := resize.ToPartitions(n)(f.topic())
 		if f.must(err); len(round.Steps) == 0 {
@@ -39,6 +43,7 @@ func (f *fixture) repartition(n int) {
 		}
 		f.MustApply(&metadata.ReplaceRanges{
 			TopicName: name, Topic: f.uid, Ranges: round.Steps[0], Partitions: round.Partitions,
+			Time: storage.Time(at.UnixNano()),
 		})
 	}
 }
@@ -168,35 +173,138 @@ func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
 	})
 }
 
+// findKey returns a key with these homes, for a number of partitions and the following numbers.
+func findKey(layout partition.Topic, homes ...int32) string {
+	for i := 0; ; i++ {
+		key, next, fits := strconv.Itoa(i), layout, true
+		for _, home := range homes {
+			fits = fits && next.HomeOf([]byte(key)) == home
+			next.Count++
+		}
+		if fits {
+			return key
+		}
+	}
+}
+
+func (f *fixture) trimPartition(number int32) {
+	_, err := f.Brokers[BrokerA].Service.Trim(f.T.Context(),
+		tier.Trim{Topic: name, KafkaOffsets: map[int32]int64{number: f.topic().Partition(number).SealedEnd()}})
+	f.must(err)
+}
+
+// deleteMovedKey writes two keys to a partition that the topic's growth does not split. It deletes
+// the one that moves.
+func (f *fixture) deleteMovedKey(grown time.Time) (stays, moved string) {
+	f.Policy.Compaction = false
+	f.recreate(2)
+	f.MustApply(&metadata.UpdateTopic{
+		Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
+		Partitioner: new(partition.Murmur2),
+		Overrides:   &override.Set{Bytes: override.Limit{IsSet: true, Value: 1000}},
+	})
+	stays, moved = findKey(f.topic().Partitions, 1, 1), findKey(f.topic().Partitions, 1, 2)
+	f.put(1, stays, "stays")
+	f.put(1, moved, "old")
+	f.put(0, "other", "v")
+	f.repartitionAt(3, grown)
+	f.put(2, moved, "")
+	return stays, moved
+}
+
+func (f *fixture) overfillLastPartition() {
+	for range 45 {
+		f.put(2, "busy", "v")
+	}
+	f.Policy.RetentionBytes = tiering.Max(uint64(3000))
+	f.StartAll()
+	Pass(10 * time.Minute)
+	if f.topic().Partition(2).Head().Start == 0 {
+		f.T.Fatal("nothing has expired")
+	}
+}
+
 func TestLookupDoesNotReviveAKeyWhoseTombstoneHasExpired(t *testing.T) {
 	inv.Covers(t, "INV-F5")
-	bubble(t, func(t *testing.T, f *fixture) {
-		f.Policy.Compaction = false
-		f.recreate(1)
-		f.MustApply(&metadata.UpdateTopic{
-			Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
-			Partitioner: new(partition.Murmur2),
-			Overrides:   &override.Set{Bytes: override.Limit{IsSet: true, Value: 1000}},
-		})
-		var keys [2]string // by their later home
-		for key := "k"; keys[0] == "" || keys[1] == ""; key += "k" {
-			keys[partition.Topic{Count: 2, Partitioner: partition.Murmur2}.HomeOf([]byte(key))] = key
-		}
-		f.put(0, keys[0], "stays")
-		f.put(0, keys[1], "old")
-		f.repartition(2)
-		f.put(1, keys[1], "")
-		for range 30 {
-			f.put(1, "busy", "v")
-		}
-		f.Policy.RetentionBytes = tiering.Max(uint64(2000))
+	bubble(t, func(_ *testing.T, f *fixture) {
+		stays, moved := f.deleteMovedKey(time.Now())
+		f.overfillLastPartition()
+		f.expectLast(stays, "stays") // the busy partition has not displaced it
+		f.expectLast(moved, "refused")
+	})
+}
+
+func TestKeyThatMovedAtAnUnknownTimeStaysDeleted(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		_, moved := f.deleteMovedKey(time.Unix(0, 0))
+		f.overfillLastPartition()
+		f.expectLast(moved, "absent")
+	})
+}
+
+func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
 		f.StartAll()
-		Pass(10 * time.Minute)
-		if f.topic().Partition(1).Start() == 0 {
-			t.Fatal("nothing has expired")
+		f.trimPartition(2)
+		f.expectLast(stays, "stays")
+		f.expectLast(moved, "refused")
+	})
+}
+
+func TestEarlierDeletionRefusesNoLookupAfterARestore(t *testing.T) {
+	for want, isDated := range map[string]bool{"v": true, "v TRIMMED": false} {
+		t.Run(want, func(t *testing.T) {
+			bubble(t, func(_ *testing.T, f *fixture) {
+				f.Policy.Compaction = false
+				f.recreate(2)
+				f.StartAll()
+				f.put(1, "gone", "v")
+				f.trimPartition(1)
+				f.put(0, "k", "v")
+				if isDated {
+					f.repartitionAt(3, time.Now())
+				} else {
+					f.repartition(3)
+				}
+				Pass(10 * time.Minute)
+				f.KillAll()
+				f.restoreWith(func() { f.StartAll() })
+				f.expectLast("k", want)
+			})
+		})
+	}
+}
+
+func TestTrimRefusesNoLookupOfAKeyThatHasNotMoved(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.Policy.Compaction = false
+		f.recreate(2)
+		f.StartAll()
+		stays, moved := findKey(f.topic().Partitions, 0, 0, 0), findKey(f.topic().Partitions, 1, 1, 3)
+		for _, key := range []string{stays, moved} {
+			r := batch.Record{Key: []byte(key), Value: []byte("native")}
+			in := f.topic().RangeAt(storage.PositionOfKey(r.Key)).Slice
+			f.SealBatches(f.topic(), in.First(), f.BuildBatch(batch.Options{Slice: in}, r))
 		}
-		f.expectLast(keys[0], "stays") // the busy partition has not displaced it
-		f.expectLast(keys[1], "refused")
+		f.put(0, "kafka", "v")
+		f.repartitionAt(4, time.Now())
+		f.put(3, "gone", "v")
+		f.trimPartition(3)
+		f.expectLast(stays, "native")
+		f.expectLast(moved, "refused")
+		f.expectLast("kafka", "refused")
+	})
+}
+
+func TestTrimRefusesNoLookupInATopicThatWasConvertedEmpty(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.repartitionAt(2, time.Now())
+		f.StartAll()
+		f.put(0, "k", "v")
+		f.put(1, "gone", "v")
+		f.trimPartition(1)
+		f.expectLast("k", "v")
 	})
 }
 

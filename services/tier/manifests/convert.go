@@ -24,7 +24,11 @@ func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 		m.State = manifest.TopicDeleting
 	}
 	for _, r := range t.Ranges() {
-		m.Ranges = append(m.Ranges, rangeOf(r))
+		out := rangeOf(r)
+		if t.Partitions.NeedsLevelChoice() { // the time alone must not raise the level of a restore
+			out.ExpiredUntil = r.ExpiredUntil
+		}
+		m.Ranges = append(m.Ranges, out)
 	}
 	return m
 }

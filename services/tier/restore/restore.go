@@ -528,16 +528,17 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
 		out := &metadata.Range{
-			ID:          r.ID,
-			Slice:       r.Slice,
-			State:       metadata.RangeActive,
-			Start:       r.Start,
-			Trimmed:     r.Trimmed,
-			SealedEnd:   r.SealedEnd,
-			NextSegment: r.NextSegment,
-			Restored:    r.Restored,
-			Compaction:  r.Compaction,
-			Partition:   r.Partition,
+			ID:           r.ID,
+			Slice:        r.Slice,
+			State:        metadata.RangeActive,
+			Start:        r.Start,
+			Trimmed:      r.Trimmed,
+			ExpiredUntil: r.ExpiredUntil,
+			SealedEnd:    r.SealedEnd,
+			NextSegment:  r.NextSegment,
+			Restored:     r.Restored,
+			Compaction:   r.Compaction,
+			Partition:    r.Partition,
 		}
 		if r.State.Closed() {
 			out.State = metadata.RangeSealed

@@ -25,7 +25,9 @@ func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
 	if v.CachedState().Level >= metadata.LevelFold {
 		in.KeepSmall = v.KeepSmall
 	}
-	if own := t.Overrides.Bytes; own.Value > 0 && t.Partitions.Count > 1 {
+	// With a floor, a partition can keep a value whose replacement has expired. Lookups detect that
+	// by the time of the move, so without one the topic's oldest records must expire first.
+	if own := t.Overrides.Bytes; own.Value > 0 && t.Partitions.Count > 1 && !t.HasUndatedMoves() {
 		in.PartitionBytes = uint64(own.Value)
 	}
 	if limit := &in.Policy.RetentionBytes; limit.On && len(t.Compaction.Erasures) > 0 {

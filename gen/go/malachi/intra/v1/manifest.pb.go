@@ -456,7 +456,9 @@ type ManifestRange struct {
 	// From format version 4.
 	Partition *RangePartition `protobuf:"bytes,13,opt,name=partition,proto3" json:"partition,omitempty"`
 	// If not 0, a trim has hidden the records before this offset; from format version 9.
-	Trimmed       uint64 `protobuf:"varint,14,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	Trimmed uint64 `protobuf:"varint,14,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	// If not 0, the seal time of the last segment before the start; from format version 9.
+	ExpiredUntil  int64 `protobuf:"fixed64,15,opt,name=expired_until,json=expiredUntil,proto3" json:"expired_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -585,6 +587,13 @@ func (x *ManifestRange) GetPartition() *RangePartition {
 func (x *ManifestRange) GetTrimmed() uint64 {
 	if x != nil {
 		return x.Trimmed
+	}
+	return 0
+}
+
+func (x *ManifestRange) GetExpiredUntil() int64 {
+	if x != nil {
+		return x.ExpiredUntil
 	}
 	return 0
 }
@@ -1598,7 +1607,7 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
-	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xd8\x04\n" +
+	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xfd\x04\n" +
 	"\rManifestRange\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -1618,7 +1627,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"compaction\x18\f \x01(\v2$.malachi.internal.v1.RangeCompactionR\n" +
 	"compaction\x12A\n" +
 	"\tpartition\x18\r \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\x12\x18\n" +
-	"\atrimmed\x18\x0e \x01(\x04R\atrimmed\"\x94\x01\n" +
+	"\atrimmed\x18\x0e \x01(\x04R\atrimmed\x12#\n" +
+	"\rexpired_until\x18\x0f \x01(\x10R\fexpiredUntil\"\x94\x01\n" +
 	"\x0eManifestParent\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
