@@ -6,6 +6,7 @@ import (
 	"encoding/json/jsontext"
 	"encoding/json/v2"
 	"errors"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -90,8 +91,15 @@ func (k *Key) spell(d *Decoder, s *Compiled) ([]byte, error) {
 func (k *Key) AppendPayload(dst []byte, d *Decoder, s *Compiled) ([]byte, error) {
 	var b Budget
 	defer func() { d.Steps += b.Steps() + len(k.Text)/StepBytes }()
-	out, misfit := AppendKey(dst, s.Schema, k.Text, s.TypeName, &b)
 	name := cmp.Or(s.TypeName, NameType(s.Schema, nil))
+	out, misfit := AppendAs(dst, s, k.Text, name, &b)
+	if errors.Is(misfit, storage.ErrInvalid) {
+		// It can be a string without its quotes.
+		other, err := AppendKey(dst, s.Schema, k.Text, name, &b)
+		if IsPending(err) || (err == nil && hasType(s, other[len(dst):], name)) {
+			return other, err
+		}
+	}
 	mayLackFields := s.Type != JSON && name != "" && jsontext.Value(k.Text).Kind() == '{'
 	if !errors.Is(misfit, storage.ErrInvalid) || !mayLackFields {
 		return out, misfit
@@ -103,66 +111,131 @@ func (k *Key) AppendPayload(dst []byte, d *Decoder, s *Compiled) ([]byte, error)
 		} else if latest.Schema == nil || latest.ID == s.ID {
 			continue
 		}
-		if out, err := k.appendOlder(dst, s.Schema, latest.Schema, name, &b); err == nil || IsPending(err) {
+		if out, err := k.appendOlder(dst, s, &latest, name, &b); err == nil || IsPending(err) {
 			return out, err
 		}
 	}
 	return dst, misfit
 }
 
+// AppendAs is Schema.AppendPayload for the type that has a full name, or for any type if the name
+// is empty. It adds or removes the wrapper that names the branch of an Avro union.
+func AppendAs(dst []byte, s *Compiled, text []byte, name string, b *Budget) ([]byte, error) {
+	out, err := s.AppendPayload(dst, text, name, b)
+	if err == nil && !hasType(s, out[len(dst):], name) {
+		out, err = dst, Mismatchf("it does not have the type %.200s", name)
+	}
+	if !errors.Is(err, storage.ErrInvalid) || s.Type != Avro || name == "" || !jsontext.Value(text).IsValid() {
+		return out, err
+	}
+	text = unwrap(text, name)
+	if isUnion := NameType(s.Schema, nil) == ""; isUnion {
+		opening, _ := jsontext.AppendQuote([]byte("{"), name) // no type has a name that is not UTF-8
+		text = slices.Concat(opening, []byte(":"), text, []byte("}"))
+	}
+	out, again := s.AppendPayload(dst, text, name, b)
+	if IsPending(again) || (again == nil && NameType(s.Schema, out[len(dst):]) == name) {
+		return out, again
+	}
+	return dst, err
+}
+
+// hasType is also true if either type has no name.
+func hasType(s *Compiled, payload []byte, name string) bool {
+	got := NameType(s.Schema, payload)
+	return got == name || got == "" || name == ""
+}
+
+// unwrap returns the value in {"name": value}, and other text unchanged.
+func unwrap(text []byte, name string) []byte {
+	var members map[string]jsontext.Value
+	if json.Unmarshal(text, &members) == nil && len(members) == 1 && members[name] != nil {
+		return members[name]
+	}
+	return text
+}
+
 var errOtherKey = Mismatchf("the latest version reads it as another key")
 
-// appendOlder leaves out the fields that an older version of a type lacks. That is the same key
-// only if the latest version, which fills in its defaults, encodes both alike.
-func (k *Key) appendOlder(dst []byte, older, latest Schema, name string, b *Budget) ([]byte, error) {
-	want, err := latest.AppendPayload(nil, k.Text, name, b)
-	describer, hasShape := older.(shape.Describer)
-	if err != nil || !hasShape || NameType(latest, want) != name {
+// appendOlder gives the fields their names in an older version of a type, and leaves out those that
+// it lacks. That is the same key only if the latest version, which fills in its defaults, encodes
+// both alike.
+func (k *Key) appendOlder(dst []byte, older, latest *Compiled, name string, b *Budget) ([]byte, error) {
+	want, err := AppendAs(nil, latest, k.Text, name, b)
+	from, hasFrom := latest.Schema.(shape.Describer)
+	to, hasTo := older.Schema.(shape.Describer)
+	if err != nil || !hasFrom || !hasTo || NameType(latest.Schema, want) != name {
 		return dst, cmp.Or(err, errOtherKey)
 	}
 	text, err := latest.AppendJSON(nil, want, b)
-	if err == nil {
-		text, err = keepFields(text, describer.Describe(name), b)
-	}
 	if err != nil {
 		return dst, err
 	}
-	if got, err := latest.AppendPayload(nil, text, name, b); err != nil || !bytes.Equal(got, want) {
+	if latest.Type == Avro && NameType(latest.Schema, nil) == "" {
+		text = unwrap(text, name)
+	}
+	kept, renamed, err := keepFields(text, from.Describe(name), to.Describe(name), b)
+	if err != nil {
+		return dst, err
+	}
+	if got, err := AppendAs(nil, latest, kept, name, b); err != nil || !bytes.Equal(got, want) {
 		return dst, cmp.Or(err, errOtherKey)
 	}
-	return older.AppendPayload(dst, text, name, b)
+	return AppendAs(dst, older, renamed, name, b)
 }
 
-// keepFields returns decoded JSON without the fields that a record and its nested records lack.
-func keepFields(text jsontext.Value, t *shape.Type, b *Budget) ([]byte, error) {
+// keepFields removes the fields that an older record and its nested records lack from the JSON of
+// the latest. It returns the result with the latest names, and with the older names.
+func keepFields(text jsontext.Value, latest, older *shape.Type, b *Budget) (kept, renamed []byte, err error) {
 	if text.Kind() != '{' {
-		return text, nil
+		return text, text, nil
 	}
-	alternatives := t.ListAlternatives()
-	steps := len(t.Branches) + len(text)/StepBytes
-	for _, one := range alternatives {
-		steps += len(one.Fields)
+	if err := b.Spend(countSteps(latest) + countSteps(older) + len(text)/StepBytes); err != nil {
+		return nil, nil, err
 	}
-	if err := b.Spend(steps); err != nil {
-		return nil, err
-	}
+	latest, older = shape.Merge(latest.ListAlternatives()), shape.Merge(older.ListAlternatives())
 	var given map[string]jsontext.Value
-	record := shape.Merge(alternatives)
-	if record.Kind != shape.Record {
-		return text, nil
+	if latest.Kind != shape.Record || older.Kind != shape.Record {
+		return text, text, nil
 	} else if json.Unmarshal(text, &given) != nil {
-		return nil, errOtherKey
+		return nil, nil, errOtherKey
 	}
-	kept := map[string]jsontext.Value{}
-	for _, f := range record.Fields {
-		if value, isGiven := given[f.Name]; isGiven {
-			var err error
-			if kept[f.Name], err = keepFields(value, f.Type, b); err != nil {
-				return nil, err
-			}
+	byName, byAlias := map[string]*shape.Field{}, map[string]*shape.Field{}
+	byNumber := map[int]*shape.Field{}
+	for i := range latest.Fields {
+		f := &latest.Fields[i]
+		byName[f.Name] = f
+		byNumber[f.Number] = f
+		for _, alias := range f.Aliases {
+			byAlias[alias] = f
 		}
 	}
-	return json.Marshal(kept)
+	delete(byNumber, 0)
+	asLatest, asOlder := map[string]jsontext.Value{}, map[string]jsontext.Value{}
+	for _, was := range older.Fields {
+		f := cmp.Or(byNumber[was.Number], byName[was.Name], byAlias[was.Name])
+		if f == nil || given[f.Name] == nil || asLatest[f.Name] != nil {
+			continue
+		}
+		if asLatest[f.Name], asOlder[was.Name], err = keepFields(given[f.Name], f.Type, was.Type, b); err != nil {
+			return nil, nil, err
+		}
+	}
+	if kept, err = json.Marshal(asLatest); err == nil {
+		renamed, err = json.Marshal(asOlder)
+	}
+	return kept, renamed, err
+}
+
+// countSteps returns the cost of merging and indexing the fields of a type.
+func countSteps(t *shape.Type) int {
+	steps := len(t.Branches)
+	for _, one := range t.ListAlternatives() {
+		for _, f := range one.Fields {
+			steps += 1 + len(f.Aliases)
+		}
+	}
+	return steps
 }
 
 // normalizeJSON sorts names, and removes spaces and needless escapes, in place. Numbers stay as

@@ -7,8 +7,8 @@
 // times and UUIDs are text. A union is {"branch": value} where its value could be taken for another
 // branch. AppendPayload also takes that form elsewhere, and the numbers of dates and times.
 //
-// If the whole schema is bytes, the payload has no length, as in Confluent's serializers. One that
-// starts with its exact length is read as in Avro's specification, which version 0.5.0 followed.
+// If the whole schema is bytes, Confluent's serializers omit the length. AppendPayload writes it,
+// as in Avro's specification. A payload has a length if it starts with the exact size of its rest.
 //
 // A map that repeats a key has a repeated name in its JSON, in the stored order, so parsers keep
 // the last value as Avro's libraries do. Finding repetitions would need a table for every map.

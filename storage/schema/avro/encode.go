@@ -28,11 +28,30 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 	if err != nil { // it can quote the record
 		return dst, schema.Mismatchf("want one JSON value, in UTF-8 and without repeated names")
 	}
-	e := encoder{out: dst, end: len(dst) + storage.LimitRecord.Max, budget: b, isRaw: n.kind == kindBytes}
+	e := encoder{out: dst, end: len(dst) + storage.LimitRecord.Max, budget: b}
 	if err := e.write(n, value); err != nil {
 		return dst, err
 	}
 	return e.out, nil
+}
+
+// DropLength turns the result of AppendPayload into the payload of Confluent's serializers. They
+// differ only if the whole schema is Avro's bytes.
+func DropLength(s schema.Schema, payload []byte) []byte {
+	n, isAvro := s.(*node)
+	if !isAvro || n.kind != kindBytes {
+		return payload
+	}
+	_, size := binary.Varint(payload)
+	raw := payload[size:]
+	_, isDecimal := n.logical.(decimalType)
+	for isDecimal && hasLength(raw) { // repeating the sign keeps the value for every reader
+		raw = append([]byte{byte(int8(raw[0]) >> 7)}, raw...)
+	}
+	if hasLength(raw) { // the decoder would drop its start
+		return payload
+	}
+	return raw
 }
 
 // encoder writes decoded JSON.
@@ -42,7 +61,6 @@ type encoder struct {
 	budget *schema.Budget
 	// inDefault means that bytes are text, with one character for each.
 	inDefault bool
-	isRaw     bool // the whole schema is bytes
 }
 
 func (e *encoder) write(n *node, value any) error {
@@ -171,14 +189,9 @@ func (e *encoder) writeFloat(n *node, value any) error {
 
 func (e *encoder) writeBytes(n *node, value any) error {
 	b, err := e.parseBytes(n, value)
-	_, isDecimal := n.logical.(decimalType)
-	for e.isRaw && isDecimal && hasLength(b) { // repeating the sign keeps the value for every reader
-		b = append([]byte{byte(int8(b[0]) >> 7)}, b...)
-	}
 	switch {
 	case err != nil:
 		return err
-	case e.isRaw && !hasLength(b): // otherwise the decoder would drop the start
 	case n.kind == kindBytes:
 		e.writeLong(len(b))
 	case len(b) != n.size:

@@ -1,6 +1,7 @@
 package avro
 
 import (
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/storage/schema"
@@ -11,7 +12,12 @@ import (
 func (*node) NameMessage([]byte) string { return "" }
 
 // Describe implements shape.Describer.
-func (n *node) Describe(string) *shape.Type { return n.describe(map[*node]*shape.Type{}) }
+func (n *node) Describe(name string) *shape.Type {
+	if i := slices.IndexFunc(n.branches, func(branch *node) bool { return branch.name == name }); i >= 0 {
+		n = n.branches[i]
+	}
+	return n.describe(map[*node]*shape.Type{})
+}
 
 // Flatten implements shape.Flattener.
 func (n *node) Flatten(payload, decoded []byte) ([]byte, error) {
@@ -56,7 +62,7 @@ func (n *node) describe(known map[*node]*shape.Type) *shape.Type {
 	t := n.describeKind()
 	known[n] = t
 	for _, f := range n.fields {
-		t.Fields = append(t.Fields, shape.Field{Name: f.name, Type: f.describe(known)})
+		t.Fields = append(t.Fields, shape.Field{Name: f.name, Type: f.describe(known), Aliases: f.aliases})
 	}
 	for _, branch := range n.branches {
 		t.Branches = append(t.Branches, branch.describe(known))

@@ -171,6 +171,16 @@ func (n *node) NameType(payload []byte) string {
 	return n.branches[i].name
 }
 
+// ListTypes returns the names that NameType can return for a schema, if it is an Avro union.
+func ListTypes(s schema.Schema) (names []string) {
+	if n, isAvro := s.(*node); isAvro && n.records > 1 {
+		for _, branch := range n.branches {
+			names = append(names, branch.name)
+		}
+	}
+	return names
+}
+
 // NameOnlyType implements schema.TypeNamer.
 func (n *node) NameOnlyType() string {
 	if n.records == 1 {

@@ -95,3 +95,47 @@ func TestOlderKeyHasTheDefaultsOfTheLatestVersion(t *testing.T) {
 		}
 	}
 }
+
+func TestKeyIsFoundInUnionsAndUnderFormerNames(t *testing.T) {
+	record := func(name, fields string) string {
+		return `{"type":"record","name":"` + name + `","fields":[` + fields + `]}`
+	}
+	const id, shop = `{"name":"id","type":"int"}`, `,{"name":"shop","type":"string","default":"a"}`
+	order := record("Order", id)
+	union := "[" + record("User", id) + "," + order + "]"
+	partly := "[" + record("User", id+shop) + "," + order + "]"
+	wider := "[" + record("User", id+shop) + "," + record("Order", id+shop) + "]"
+	for _, c := range []struct {
+		kind                                schema.Type
+		older, latest, payload, same, other string
+	}{
+		{schema.Avro, union, union, "\x02\x02", `{"id":1}`, `{"User":{"id":1}}`},
+		{schema.Avro, order, union, "\x02", `{"Order":{"id":1}}`, `{"User":{"id":1}}`},
+		{schema.Avro, partly, wider, "\x02\x02", `{"Order":{"id":1,"shop":"a"}}`, `{"id":1,"shop":"b"}`},
+		{
+			schema.Avro, order, record("Order", `{"name":"number","aliases":["id"],"type":"int"}`),
+			"\x02", `{"number":1}`, `{"number":2}`,
+		},
+		{
+			schema.Protobuf, `syntax = "proto3"; message K { int32 id = 1; }`,
+			`syntax = "proto3"; message K { int32 user_id = 1; int32 shop = 2; }`,
+			"\x00\x08\x2a", `{"userId":42}`, `{"user_id":42,"shop":1}`,
+		},
+	} {
+		compile := func(id schema.ID, text string) (schema.Compiled, error) {
+			s, err := Compile(&schema.Source{Type: c.kind, Text: text})
+			return schema.Compiled{Schema: s, ID: id, Type: c.kind}, err
+		}
+		d := &schema.Decoder{
+			Find:       func(schema.Name) (schema.Compiled, error) { return compile(1, c.older) },
+			FindLatest: func(string) (schema.Compiled, error) { return compile(2, c.latest) },
+		}
+		for text, want := range map[string]bool{c.same: true, c.other: false} {
+			key := schema.Key{Text: []byte(text), Topic: "t"}
+			got, err := key.Match(d, append(schema.AppendPrefix(nil, 1), c.payload...), nil)
+			if got != want || err != nil {
+				t.Errorf("%s in %s: got %v, %v", text, c.older, got, err)
+			}
+		}
+	}
+}

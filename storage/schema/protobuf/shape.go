@@ -88,7 +88,9 @@ func (known describer) describeMessage(m *message) *shape.Type {
 	t := &shape.Type{Kind: shape.Record, IsDecimal: m.name == "confluent.type.Decimal"}
 	known[m] = t
 	for _, f := range m.fields {
-		t.Fields = append(t.Fields, known.describeField(f))
+		described := known.describeField(f)
+		described.Number = int(f.number)
+		t.Fields = append(t.Fields, described)
 	}
 	return t
 }

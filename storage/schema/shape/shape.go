@@ -11,7 +11,8 @@ import (
 type Describer interface {
 	// NameMessage returns the Protobuf message of a payload, and "" for the other formats.
 	NameMessage(payload []byte) string
-	// Describe returns the type of that message's records, in time linear in the schema.
+	// Describe returns the type of that message's records, in time linear in the schema. For Avro,
+	// message can name a branch of a top-level union.
 	Describe(message string) *Type
 }
 
@@ -91,6 +92,10 @@ type Field struct {
 	Type *Type
 	// Absent is the JSON that a missing member stands for; "" means null.
 	Absent string
+	// Number identifies a Protobuf field in all versions, and Aliases are the former names of an Avro
+	// field.
+	Number  int
+	Aliases []string
 }
 
 // ListAlternatives returns the types that a value of t can have, other than Null and Union.
