@@ -32,8 +32,8 @@ tombstone, which holds the key. This cannot be undone, and needs confirmation or
 --yes. The topic needs a bucket, but not compaction.
 
 --key takes the key as consume --decode shows it, and a string needs no quotes.
-If the topic's keys have schemas, or no record has the plain key, the command
-scans the topic, and starts an erasure for each encoding of the key.
+If the topic's keys have schemas, or with --scan, the command scans the topic,
+and starts an erasure for each encoding of the key.
 --key-base64 erases exactly the given bytes, without a scan.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
@@ -47,6 +47,7 @@ shows when it is complete, and which copies it cannot reach.`,
 	encoded := fl.String("key-base64", "", "the key in base64, for a binary or empty key")
 	keyType := fl.String("key-type", "", "full `NAME` of the key's record or message, if several types have this key")
 	acceptUndecoded := fl.Bool("accept-undecoded", false, "erase even if the schemas of some keys are not available")
+	scan := fl.Bool("scan", false, "scan for encodings of the key even if the topic seems to have plain keys")
 	wait := fl.Bool("wait", false, "wait until the erasure is complete")
 	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
@@ -57,8 +58,8 @@ shows when it is complete, and which copies it cannot reach.`,
 			return exit.Usage("--key-base64: %w", err)
 		case (*text != "") == fl.Changed("key-base64"): // an unset shell variable must not look like success
 			return exit.Usage("pass either a non-empty --key or --key-base64")
-		case *text == "" && *keyType != "":
-			return exit.Usage("--key-type needs --key")
+		case *text == "" && (*keyType != "" || *scan):
+			return exit.Usage("--key-type and --scan need --key")
 		case *text != "":
 			key = []byte(*text)
 		}
@@ -75,6 +76,7 @@ shows when it is complete, and which copies it cannot reach.`,
 		}
 		e := &eraser{
 			session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
+			scan: *scan || *keyType != "",
 		}
 		forms, err := e.findForms(cmd.Context(), *text == "")
 		if err != nil {
@@ -101,15 +103,21 @@ type eraser struct {
 	key             []byte
 	keyType         string
 	acceptUndecoded bool
+	scan            bool
 }
 
 // findForms returns at least one form to erase. isStored means that the key is given as its bytes.
 func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, error) {
-	hasSchemas := e.keyType != "" || codec.HasEncodedKeys(ctx, e.session, e.topic)
-	if hasSchemas && !isStored {
+	if e.scan {
 		return e.resolveKey(ctx)
-	} else if hasSchemas {
+	}
+	switch probe := codec.ProbeKeys(ctx, e.session, e.topic); {
+	case probe.IsEncoded && !isStored:
+		return e.resolveKey(ctx)
+	case probe.IsEncoded:
 		terminal.Say(e.std.Err, "warning: --key-base64 leaves any other encodings of the key: --key erases them all")
+	case probe.IsPartial && !isStored:
+		terminal.Say(e.std.Err, "%s: --scan finds all", codec.PartialWarning)
 	}
 	lookup, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -118,10 +126,13 @@ func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, er
 		if !isStored {
 			terminal.Say(e.std.Err, "warning: topic %s cannot be read, so the key is taken to have no schema", e.topic)
 		}
-	case !isStored && (!found || codec.HasEncodedKey(&last)):
+	case !isStored && codec.HasEncodedKey(&last):
 		return e.resolveKey(ctx)
 	case !found:
 		e.warnOfAbsence()
+		if !isStored {
+			terminal.Say(e.std.Err, "if some of the topic's keys have a schema, pass --scan")
+		}
 	}
 	return []codec.Form{{Key: e.key}}, nil
 }
@@ -135,14 +146,16 @@ func (e *eraser) warnOfAbsence() {
 func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 	resolver := codec.NewResolver(ctx, e.session, e.topic, e.key)
 	resolver.Type = e.keyType
-	stop := showElapsed(e.std, func() string { return "searching for the encodings of the key" })
+	stop := showElapsed(e.std, func() string { return "scanning for encodings (--key-base64 needs no scan)" })
 	forms, err := resolver.FindForms(ctx, false)
 	stop()
 	if err == nil && len(forms) == 0 {
 		e.warnOfAbsence()
 	}
+	forms, taken := resolver.DropDeletedTypes(forms)
+	var notes []string
 	if err == nil {
-		forms, err = resolver.AddHiddenForms(ctx, forms)
+		forms, notes, err = resolver.AddHiddenForms(ctx, forms)
 	}
 	if err == nil && len(forms) == 0 {
 		if e.keyType != "" {
@@ -163,6 +176,12 @@ func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 			"--accept-undecoded to leave those records", err)
 	} else if err != nil {
 		terminal.Say(e.std.Err, "warning: %v", err)
+	}
+	if taken != "" {
+		terminal.Say(e.std.Err, "erasing the key of the type %.200s: other types have only tombstones", taken)
+	}
+	for _, note := range notes {
+		terminal.Say(e.std.Err, "%s", note)
 	}
 	return forms, nil
 }

@@ -55,15 +55,16 @@ func fetchSource(
 	return source, res, nil
 }
 
-// fetchSchema also returns the version, if a subject names the schema.
-func fetchSchema(ctx context.Context, s *session.Session, name *v1.SchemaName) (schema.Compiled, int32, error) {
+func fetchSchema(
+	ctx context.Context, s *session.Session, name *v1.SchemaName,
+) (schema.Compiled, *v1.GetSchemaResponse, error) {
 	source, res, err := fetchSource(ctx, s, name)
 	if err != nil {
-		return schema.Compiled{}, 0, err
+		return schema.Compiled{}, nil, err
 	}
 	compiled, err := formats.Compile(source)
 	if err != nil {
-		return schema.Compiled{}, 0, fmt.Errorf("compile the schema: %w", err)
+		return schema.Compiled{}, nil, fmt.Errorf("compile the schema: %w", err)
 	}
-	return schema.Compiled{Schema: compiled, ID: schema.ID(res.GetId()), Type: source.Type}, res.GetVersion(), nil
+	return schema.Compiled{Schema: compiled, ID: schema.ID(res.GetId()), Type: source.Type}, res, nil
 }

@@ -43,7 +43,7 @@ type Decoder struct {
 	// NeedsSchemas stops the decoder at a schema that is not registered, or needs a grant.
 	NeedsSchemas bool
 	// MayHaveBinaryKeys exempts the prefixes of keys from NeedsSchemas. A number of 8 bytes often
-	// looks like one.
+	// looks like one. A filter has no exemption, because it would drop the record.
 	MayHaveBinaryKeys bool
 
 	inner  schema.Decoder
@@ -106,11 +106,9 @@ func (d *Decoder) retryLookup(ctx context.Context, fetch func() (schema.Compiled
 	return schema.Compiled{}, d.err
 }
 
-// stopIfMissing applies NeedsSchemas to the error of the part that was prepared last.
-func (d *Decoder) stopIfMissing(err error, header string) {
-	_, isMissing := errors.AsType[missingError](err)
-	mayBeBinary := d.MayHaveBinaryKeys && header == schema.KeyHeader && len(d.headers) == 0
-	if isMissing && d.NeedsSchemas && !mayBeBinary && d.err == nil {
+// stopIfMissing applies NeedsSchemas to an error.
+func (d *Decoder) stopIfMissing(err error) {
+	if _, isMissing := errors.AsType[missingError](err); isMissing && d.NeedsSchemas && d.err == nil {
 		d.err = fmt.Errorf("%w (%w)", ErrNoSchema, err)
 	}
 }
@@ -189,6 +187,19 @@ func (d *Decoder) NameOnlyType(id int32) string {
 	return schema.NameType(s.Schema, nil)
 }
 
+// NameTypes adds the names that a broker omits from a decoded record, so that it equals the result
+// of Decode. It returns Err.
+func (d *Decoder) NameTypes(r *client.Record) error {
+	if r.Decoded != nil {
+		for _, use := range [...]*client.SchemaUse{r.Decoded.Key, r.Decoded.Value} {
+			if use.IsJSON() && use.Message == "" {
+				use.Message = d.NameOnlyType(use.ID)
+			}
+		}
+	}
+	return d.err
+}
+
 func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, header string) ([]byte, *client.SchemaUse) {
 	headers := d.prepare(r, header)
 	text, s, err := d.inner.AppendJSON((*buffer)[:0], data, headers, header)
@@ -197,8 +208,12 @@ func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, head
 	}
 	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type), Message: s.TypeName}
 	if err != nil {
-		d.stopIfMissing(err, header)
+		if mayBeBinary := d.MayHaveBinaryKeys && header == schema.KeyHeader && len(headers) == 0; !mayBeBinary {
+			d.stopIfMissing(err)
+		}
 		text, use.Error = data, exit.Message(err)
+	} else if use.Message == "" { // the ID means nothing in another cluster
+		use.Message = schema.NameType(s.Schema, nil)
 	}
 	return text, use
 }

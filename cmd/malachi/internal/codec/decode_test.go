@@ -69,17 +69,17 @@ func TestSubjectsCanContainAnAtSign(t *testing.T) {
 	}
 }
 
-func TestProbeWithoutAnAnswerAssumesSchemas(t *testing.T) {
+func TestProbeWithoutAnAnswerProvesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for code, want := range map[connect.Code]bool{
 			connect.CodeUnavailable: true, connect.CodeNotFound: false, connect.CodePermissionDenied: false,
 		} {
-			fail := func(context.Context) (bool, error) { return false, &client.Error{Code: code} }
-			if runProbe(t.Context(), fail) != want {
+			fail := func(context.Context) error { return &client.Error{Code: code} }
+			if lacksAnswer(t.Context(), fail) != want {
 				t.Errorf("%s: want %v", code, want)
 			}
 		}
-		if !runProbe(t.Context(), func(ctx context.Context) (bool, error) { <-ctx.Done(); return false, nil }) {
+		if !lacksAnswer(t.Context(), func(ctx context.Context) error { <-ctx.Done(); return nil }) {
 			t.Error("a timeout counts as a topic without schemas")
 		}
 	})

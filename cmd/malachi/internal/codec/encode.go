@@ -3,12 +3,12 @@ package codec
 import (
 	"context"
 	"encoding/json"
-	"slices"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/storage/schema/avro"
 )
 
 // Encoder turns JSON into the wire format of one version of a subject.
@@ -16,6 +16,8 @@ type Encoder struct {
 	schema.Compiled
 	// Message names a Protobuf message; "" is the first.
 	Message string
+	// RawBytes omits the length if the whole schema is Avro's bytes.
+	RawBytes bool
 
 	subject string
 	version int32
@@ -23,18 +25,18 @@ type Encoder struct {
 
 // OpenEncoder finds a version of a subject, or the latest for 0.
 func OpenEncoder(ctx context.Context, s *session.Session, subject string, version int32) (*Encoder, error) {
-	compiled, version, err := fetchSchema(ctx, s, &v1.SchemaName{Subject: subject, Version: version})
+	compiled, res, err := fetchSchema(ctx, s, &v1.SchemaName{Subject: subject, Version: version})
 	if err != nil {
 		return nil, err
 	}
-	return &Encoder{Compiled: compiled, subject: subject, version: version}, nil
+	return &Encoder{Compiled: compiled, subject: subject, version: res.GetVersion()}, nil
 }
 
 // Encode returns a usage error, which names the field and the schema, if the JSON does not fit.
 func (e *Encoder) Encode(text []byte) ([]byte, error) {
-	data, err := e.AppendPayload(schema.AppendPrefix(nil, e.ID), text, e.Message, new(schema.Budget))
+	payload, err := e.AppendPayload(nil, text, e.Message, new(schema.Budget))
 	if err == nil {
-		return data, nil
+		return e.addPrefix(payload), nil
 	}
 	if malformed := json.Unmarshal(text, new(json.RawMessage)); malformed != nil {
 		return nil, exit.Usage("is not JSON: %w", malformed)
@@ -44,11 +46,27 @@ func (e *Encoder) Encode(text []byte) ([]byte, error) {
 
 // EncodeKey is like Encode, but also takes a string without its quotes.
 func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
-	data, err := schema.AppendKey(schema.AppendPrefix(nil, e.ID), e.Schema, text, e.Message, new(schema.Budget))
+	payload, err := schema.AppendKey(nil, e.Schema, text, e.Message, new(schema.Budget))
 	if err != nil {
 		return nil, e.describeMisfit(err)
 	}
-	return data, nil
+	return e.addPrefix(payload), nil
+}
+
+func (e *Encoder) addPrefix(payload []byte) []byte {
+	if e.RawBytes {
+		payload = avro.DropLength(e.Schema, payload)
+	}
+	return append(schema.AppendPrefix(nil, e.ID), payload...)
+}
+
+// NameChoice returns the type of an encoded key or value, or "" unless the schema has several.
+func (e *Encoder) NameChoice(data []byte) string {
+	frame, _ := schema.ParseFrame(data, nil, "")
+	if namer, ok := e.Schema.(schema.TypeNamer); ok {
+		return namer.NameType(frame.Payload)
+	}
+	return ""
 }
 
 func (e *Encoder) describeMisfit(err error) error {
@@ -58,14 +76,9 @@ func (e *Encoder) describeMisfit(err error) error {
 // EncodeAs encodes JSON as the Protobuf message, or the branch of an Avro union, that has a full
 // name. It reports false if the schema has no such type, or the JSON does not fit it.
 func (e *Encoder) EncodeAs(name string, text []byte) ([]byte, bool) {
-	for _, text := range [][]byte{text, slices.Concat([]byte("{"+quote(name)+":"), text, []byte("}"))} {
-		payload, err := e.AppendPayload(nil, text, name, new(schema.Budget))
-		if err == nil && schema.NameType(e.Schema, payload) == name {
-			return append(schema.AppendPrefix(nil, e.ID), payload...), true
-		}
-		if e.Type != schema.Avro || schema.NameType(e.Schema, nil) != "" { // it needs no wrapper
-			break
-		}
+	payload, err := schema.AppendAs(nil, &e.Compiled, text, name, new(schema.Budget))
+	if err != nil || schema.NameType(e.Schema, payload) != name {
+		return nil, false
 	}
-	return nil, false
+	return e.addPrefix(payload), true
 }

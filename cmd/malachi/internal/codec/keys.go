@@ -23,16 +23,22 @@ import (
 // ResolveFilter makes the Key of a filter select that key in every encoding. The filter then uses
 // the decoder.
 func (d *Decoder) ResolveFilter(ctx context.Context, s *session.Session, topic string, f *client.Filter) {
-	if f.Key != nil && HasEncodedKeys(ctx, s, topic) {
+	if f.Key == nil {
+		return
+	}
+	// An export cannot return to a record that it has missed, so a warning is not enough there.
+	if p := ProbeKeys(ctx, s, topic); p.IsEncoded || (p.IsPartial && d.NeedsSchemas) {
 		f.DecodedKey, f.MatchKey = f.Key, d.matchKey(&schema.Key{Text: f.Key, Topic: topic}, d.report.AddUnsearched)
 		f.Key = nil
+	} else if p.IsPartial && d.report != nil {
+		d.report.Say(PartialWarning)
 	}
 }
 
 func (d *Decoder) matchKey(key *schema.Key, onUndecoded func(count int, reason string)) func(*client.Record) bool {
 	return func(r *client.Record) bool {
 		isMatch, err := key.Match(&d.inner, r.Key, d.prepare(r, schema.KeyHeader))
-		d.stopIfMissing(err, schema.KeyHeader)
+		d.stopIfMissing(err)
 		if err != nil && d.err == nil {
 			onUndecoded(1, exit.Message(err))
 		}
@@ -49,6 +55,8 @@ type Form struct {
 	Last client.Record
 	// HasValue means that one of its records is not a tombstone.
 	HasValue bool
+
+	typeName string
 }
 
 // Resolver finds the forms of a key, for one goroutine. Lookups, tombstones and erasures use it.
@@ -62,7 +70,11 @@ type Resolver struct {
 	key     schema.Key
 	decoder *Decoder
 
-	types     []string // the named types that the key has matched
+	versions    []version
+	versionsErr error
+	hasVersions bool
+
+	types     []string // the latest names of the types in which the key has values, or will be erased
 	undecoded int
 	reason    string
 }
@@ -79,24 +91,42 @@ func (k *Resolver) matches(r *client.Record) bool {
 	if !k.decoder.matchKey(&k.key, k.addUndecoded)(r) {
 		return false
 	}
-	s, _ := k.findSchema(r) // a plain key has no type
-	if isOtherType(s.TypeName, k.Type) {
+	_, s, _ := k.findSchema(r) // a plain key has no type
+	if k.isOtherType(s.TypeName, k.Type) {
 		return false
 	}
-	k.noteType(s.TypeName)
+	if !r.Tombstone {
+		k.noteType(s.TypeName)
+	}
 	return true
 }
 
-// findSchema returns the schema of a record's key. Its TypeName is set even for an only type.
-func (k *Resolver) findSchema(r *client.Record) (schema.Compiled, error) {
+// findSchema returns the payload and the schema of a key. TypeName is set even for an only type.
+func (k *Resolver) findSchema(r *client.Record) ([]byte, schema.Compiled, error) {
 	payload, s, err := k.decoder.inner.Resolve(r.Key, k.decoder.prepare(r, schema.KeyHeader), schema.KeyHeader)
 	s.TypeName = schema.NameType(s.Schema, payload)
-	return s, err
+	return payload, s, err
 }
 
-func isOtherType(a, b string) bool { return a != b && a != "" && b != "" }
+func (k *Resolver) isOtherType(a, b string) bool {
+	return a != "" && b != "" && k.findLatestName(a) != k.findLatestName(b)
+}
+
+// DropDeletedTypes removes the forms of types that have only tombstones, if one type has values. It
+// returns the name of that type if it removes any, because the user may have meant another.
+func (k *Resolver) DropDeletedTypes(forms []Form) (_ []Form, taken string) {
+	if len(k.types) != 1 {
+		return forms, ""
+	}
+	kept := slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && k.isOtherType(f.typeName, k.types[0]) })
+	if len(kept) < len(forms) {
+		taken = k.types[0]
+	}
+	return kept, taken
+}
 
 func (k *Resolver) noteType(name string) {
+	name = k.findLatestName(name)
 	if i, isKnown := slices.BinarySearch(k.types, name); !isKnown && name != "" {
 		k.types = slices.Insert(k.types, i, name)
 	}
@@ -136,11 +166,11 @@ func (k *Resolver) Owns(r *client.Record) bool {
 // FindForms returns the forms that have records, the most recently written first. With onlyNewest,
 // it can omit forms that were last written before the key's current value.
 func (k *Resolver) FindForms(ctx context.Context, onlyNewest bool) ([]Form, error) {
+	_ = k.loadVersions(ctx) // without them, a renamed type counts as two, which only causes a refusal
 	forms, err := k.scanForms(ctx, onlyNewest)
 	if err != nil {
 		return nil, err
 	}
-	isTextAnotherKey := false
 	for i := range forms {
 		f := &forms[i]
 		// A lookup knows which partition decides, and also finds a tombstone without a header.
@@ -150,13 +180,25 @@ func (k *Resolver) FindForms(ctx context.Context, onlyNewest bool) ([]Form, erro
 		} else if found && k.Owns(&last) {
 			f.Last = last
 		}
-		isTextAnotherKey = isTextAnotherKey || !k.matches(&client.Record{Key: k.key.Text, Headers: f.Headers})
-	}
-	if isTextAnotherKey { // a tombstone with the bytes "2" is then that of the Avro number 25
-		forms = slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && bytes.Equal(f.Key, k.key.Text) })
 	}
 	sortByArrival(forms)
-	return forms, k.decoder.Err()
+	return k.dropForeignTombstone(forms), k.decoder.Err()
+}
+
+// isTextAnotherKey reports whether the key's text decodes to another key if it has these headers.
+func (k *Resolver) isTextAnotherKey(headers []client.Header) bool {
+	r := client.Record{Key: k.key.Text, Headers: headers}
+	isMatch, _ := k.key.Match(&k.decoder.inner, r.Key, k.decoder.prepare(&r, schema.KeyHeader))
+	return !isMatch
+}
+
+// dropForeignTombstone removes a plain tombstone that belongs to another key. Where headers name
+// the schema, the bytes "2" are the Avro number 25.
+func (k *Resolver) dropForeignTombstone(forms []Form) []Form {
+	if !slices.ContainsFunc(forms, func(f Form) bool { return k.isTextAnotherKey(f.Headers) }) {
+		return forms
+	}
+	return slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && bytes.Equal(f.Key, k.key.Text) })
 }
 
 func sortByArrival(forms []Form) {
@@ -191,7 +233,7 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 			positions[string(r.Key)] = i
 			forms = append(forms, Form{Key: r.Key})
 		}
-		forms[i].add(&r)
+		k.addRecord(&forms[i], &r)
 		if r.AppendTime.After(newest.AppendTime) {
 			newest = r
 		}
@@ -199,11 +241,13 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 	return forms, nil
 }
 
-func (f *Form) add(r *client.Record) {
+func (k *Resolver) addRecord(f *Form, r *client.Record) {
 	f.HasValue = f.HasValue || !r.Tombstone
 	if r.AppendTime.After(f.Last.AppendTime) {
 		f.Last = *r
 		f.Headers = copyKeyHeaders(r)
+		_, s, _ := k.findSchema(r)
+		f.typeName = s.TypeName
 	}
 }
 

@@ -1,8 +1,11 @@
 package codec
 
 import (
+	"bytes"
 	"context"
 	"iter"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/client"
@@ -15,38 +18,80 @@ import (
 const (
 	// sampleRecords are examined at each end of a topic.
 	sampleRecords = 100
-	probeTimeout  = 5 * time.Second
+	probeTimeout  = 3 * time.Second
 )
 
-// HasEncodedKeys reports whether a key must be resolved, which reads the whole topic. That is so if
-// the topic has a key subject, or if one of its newest or oldest keys names a schema, as with
-// subjects that are named after records. It is also so if an outage leaves that open.
-func HasEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
-	return HasKeySubject(ctx, s, topic) || runProbe(ctx, func(ctx context.Context) (bool, error) {
-		for r, err := range sampleEnds(ctx, s, topic) {
-			if err != nil || HasEncodedKey(&r) {
-				return err == nil, err
-			}
-		}
-		return false, nil
+// Probe is what a few quick reads show about the keys of a topic.
+type Probe struct {
+	// IsEncoded means that the topic has a key subject, or that one of its newest or oldest keys
+	// names a schema, as with subjects that are named after records.
+	IsEncoded bool
+	// IsPartial means that an outage has left a read without an answer. The caller must then say
+	// what it may miss. It must not fail, because most topics have no schemas.
+	IsPartial bool
+	// IsLimited means that the caller may not read all keys.
+	IsLimited bool
+
+	sample []client.Record
+}
+
+// PartialWarning starts a warning about a Probe that is partial.
+const PartialWarning = "warning: the registry or a part of the topic did not respond in time, " +
+	"so encodings of the key with a schema may be missed"
+
+// ProbeKeys returns within probeTimeout.
+func ProbeKeys(ctx context.Context, s *session.Session, topic string) *Probe {
+	var hasSubject, isSubjectUnknown bool
+	var lookup sync.WaitGroup
+	lookup.Go(func() { hasSubject, isSubjectUnknown = probeSubject(ctx, s, topic) })
+	p := new(Probe)
+	isSampleUnknown := lacksAnswer(ctx, func(ctx context.Context) (err error) {
+		p.sample, err = sampleKeys(ctx, s, topic)
+		p.IsLimited = exit.Code(err) == exit.Denied
+		return err
 	})
+	lookup.Wait()
+	p.IsEncoded = hasSubject || slices.ContainsFunc(p.sample, func(r client.Record) bool { return HasEncodedKey(&r) })
+	p.IsPartial = isSubjectUnknown || isSampleUnknown
+	return p
 }
 
 // HasKeySubject reports whether the caller sees the subject TOPIC-key, or an outage leaves that
 // open.
 func HasKeySubject(ctx context.Context, s *session.Session, topic string) bool {
-	return runProbe(ctx, func(ctx context.Context) (bool, error) {
-		_, _, err := fetchSource(ctx, s, &v1.SchemaName{Subject: topic + "-key"})
-		return err == nil, err
-	})
+	exists, isUnknown := probeSubject(ctx, s, topic)
+	return exists || isUnknown
 }
 
-// runProbe reports false only for an answer, which can be a refusal. No answer proves nothing.
-func runProbe(ctx context.Context, check func(context.Context) (bool, error)) bool {
+func probeSubject(ctx context.Context, s *session.Session, topic string) (exists, isUnknown bool) {
+	isUnknown = lacksAnswer(ctx, func(ctx context.Context) error {
+		_, _, err := fetchSource(ctx, s, &v1.SchemaName{Subject: topic + "-key"})
+		exists = err == nil
+		return err
+	})
+	return exists, isUnknown
+}
+
+// lacksAnswer runs a read within probeTimeout. A refusal is an answer too.
+func lacksAnswer(ctx context.Context, read func(context.Context) error) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	found, err := check(ctx)
-	return found || ctx.Err() != nil || exit.Code(err) == exit.Unavailable
+	err := read(ctx)
+	return ctx.Err() != nil || exit.Code(err) == exit.Unavailable
+}
+
+// sampleKeys returns the keyed records at the ends of a topic, without their values. After an
+// error, it returns those that it has read.
+func sampleKeys(ctx context.Context, s *session.Session, topic string) (all []client.Record, _ error) {
+	for r, err := range sampleEnds(ctx, s, topic) {
+		if err != nil {
+			return all, err
+		} else if r.Key != nil {
+			key := bytes.Clone(r.Key)
+			all = append(all, client.Record{Key: key, Headers: copyKeyHeaders(&r), Tombstone: r.Tombstone})
+		}
+	}
+	return all, ctx.Err()
 }
 
 // sampleEnds yields the newest records of a topic, and then the oldest. An error ends it.

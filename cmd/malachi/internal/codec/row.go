@@ -21,6 +21,8 @@ import (
 type RowEncoder struct {
 	// RawTimes takes a number for a date or time in the unit of its field.
 	RawTimes bool
+	// AssumedUTC is the last timestamp that was taken as UTC, because its cell has no zone.
+	AssumedUTC time.Time
 
 	encoder *Encoder
 	record  *shape.Type
@@ -43,6 +45,7 @@ type column struct {
 // cell has the JSON that its text can stand for, the likeliest first. "" omits the field.
 type cell struct {
 	*column
+	text     string
 	readings []string
 }
 
@@ -80,6 +83,7 @@ func (r *RowEncoder) Encode(row []byte) ([]byte, error) {
 		data, err := r.encoder.Encode(joinCells(cells))
 		misfit, ok := errors.AsType[*schema.Mismatch](err)
 		if !ok {
+			r.noteZones(cells)
 			return data, err
 		}
 		i := slices.IndexFunc(cells, func(c cell) bool { return c.field == misfit.Field && len(c.readings) > 1 })
@@ -87,6 +91,17 @@ func (r *RowEncoder) Encode(row []byte) ([]byte, error) {
 			return nil, err
 		}
 		cells[i].readings = cells[i].readings[1:]
+	}
+}
+
+func (r *RowEncoder) noteZones(cells []cell) {
+	for _, c := range cells {
+		if isConverted := c.kind == shape.Timestamp && len(c.readings) == 1; !isConverted {
+			continue
+		}
+		if at, ok := textinput.RecognizeTime([]byte(c.text)); ok && textinput.LacksZone(at) {
+			r.AssumedUTC = at
+		}
 	}
 }
 
@@ -103,7 +118,7 @@ func (r *RowEncoder) readCells(row []byte) (cells []cell, _ error) {
 		if err != nil {
 			return nil, err
 		}
-		cells = append(cells, cell{c, c.listReadings(text.String())})
+		cells = append(cells, cell{c, text.String(), c.listReadings(text.String())})
 	}
 	return cells, nil
 }
@@ -187,9 +202,12 @@ func (c *column) listTimes(text string, isNumber bool) (readings []string) {
 		readings = append(readings, quote(text))
 	}
 	at, ok := textinput.RecognizeTime([]byte(text))
+	if isNumber && c.perSecond != 0 {
+		at, ok = c.parseUnixTime(text)
+	}
 	_, offset := at.Zone()
 	switch {
-	case !ok, isNumber && !c.hasUnit(text, at):
+	case !ok:
 	case c.kind == shape.Timestamp:
 		readings = append(readings, quote(at.Format(time.RFC3339Nano)))
 	case offset != 0: // the other types would lose it
@@ -201,14 +219,20 @@ func (c *column) listTimes(text string, isNumber bool) (readings []string) {
 	return readings
 }
 
-// hasUnit reports whether a number means a time in the field's own unit too, or the field has none.
-func (c *column) hasUnit(number string, at time.Time) bool {
-	if c.perSecond == 0 {
-		return true
-	}
-	own := at.UnixNano() / (int64(time.Second) / c.perSecond)
-	return strings.TrimSuffix(strings.TrimSpace(number), ".0") == strconv.FormatInt(own, 10)
+// parseUnixTime reads a number in the field's unit. The accepted magnitudes span a factor of 1,000,
+// so no number is accepted in two units.
+func (c *column) parseUnixTime(text string) (_ time.Time, ok bool) {
+	const minSeconds, maxSeconds = 1e7, 1e10 // 116 days and 317 years
+	text = strings.TrimSuffix(strings.TrimSpace(text), ".0")
+	n, err := strconv.ParseInt(text, 10, 64)
+	seconds := n / c.perSecond
+	distance := max(seconds, -seconds)
+	at := time.Unix(seconds, n%c.perSecond*(int64(time.Second)/c.perSecond)).UTC()
+	return at, err == nil && distance >= minSeconds && distance < maxSeconds && !calendarDigits.MatchString(text)
 }
+
+// calendarDigits matches times such as 202603041000, also with seconds and milliseconds.
+var calendarDigits = regexp.MustCompile(`^(19|20)\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d[0-5]\d(\d\d|\d{5})?$`)
 
 // ambiguous matches numbers such as 1.000 and 1.23457E+15.
 var ambiguous = regexp.MustCompile(`^-?\d+[.eE]`)

@@ -84,9 +84,9 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 // lookup is a get command.
 type lookup struct {
 	*finder
-	key                    []byte
-	history                bool
-	keySubject, keyMessage string
+	key                     []byte
+	history, scan, rawBytes bool
+	keySubject, keyMessage  string
 }
 
 // read yields the stored records of the key.
@@ -98,7 +98,7 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		return l.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
 	}
 	if l.keySubject != "" {
-		e, err := openEncoder(ctx, s, l.keySubject, l.keyMessage)
+		e, err := openEncoder(ctx, s, l.keySubject, l.keyMessage, l.rawBytes)
 		if err != nil {
 			return nil, err
 		}
@@ -108,11 +108,18 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		}
 		return readForm(key), nil
 	}
-	if !l.output.decode || !codec.HasEncodedKeys(ctx, s, l.topic) {
+	probe := new(codec.Probe)
+	if l.output.decode && !l.scan {
+		probe = codec.ProbeKeys(ctx, s, l.topic)
+	}
+	if probe.IsPartial {
+		terminal.Say(l.std.Err, "malachi: %s: --scan finds all", codec.PartialWarning)
+	}
+	if !probe.IsEncoded && !l.scan {
 		return readForm(l.key), nil
 	}
 	resolver := codec.NewResolver(ctx, s, l.topic, l.key)
-	forms, err := l.findForms(ctx, resolver)
+	forms, err := l.findForms(ctx, resolver, probe)
 	return func(yield func(client.Record, error) bool) {
 		if !l.history && len(forms) > 0 {
 			yield(forms[0].Last, nil)
@@ -131,28 +138,38 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 }
 
 // findForms also prints why the result may surprise.
-func (l *lookup) findForms(ctx context.Context, resolver *codec.Resolver) ([]codec.Form, error) {
+func (l *lookup) findForms(
+	ctx context.Context, resolver *codec.Resolver, probe *codec.Probe,
+) (forms []codec.Form, err error) {
 	if resolver.Search.OnProgress = l.showProgress; !l.history { // a history reports its own gaps
 		resolver.Search.OnGap = l.reportGap
 	}
-	forms, err := resolver.FindForms(ctx, !l.history)
-	if exit.Code(err) == exit.Denied {
-		if forms, err = resolver.LookUpForms(ctx); err == nil {
-			terminal.Say(l.std.Err, limitedTokenNote)
-		}
+	scans := l.scan || !resolver.CanPredict(ctx, probe)
+	if scans {
+		forms, err = resolver.FindForms(ctx, !l.history)
+	} else {
+		forms, err = resolver.LookUpForms(ctx, probe)
 	}
 	if err != nil {
 		return nil, err
 	}
 	l.clearProgress()
 	l.progress = ""
+	if probe.IsLimited {
+		terminal.Say(l.std.Err, limitedTokenNote)
+	} else if !scans && len(forms) == 0 {
+		terminal.Say(l.std.Err, "malachi: only the usual encodings of the key were looked up: --scan finds all")
+	}
+	if !l.history {
+		forms, _ = resolver.DropDeletedTypes(forms)
+	}
 	if err := resolver.CheckComplete(); err != nil && len(forms) == 0 { // the key must not seem absent
 		return nil, fmt.Errorf("the lookup is incomplete: %w", err)
 	} else if err != nil {
 		terminal.Say(l.std.Err, "malachi: warning: %v", err)
 	}
 	if err := resolver.CheckOneType(); err != nil && !l.history {
-		return nil, fmt.Errorf("choose a type with --key-schema and --key-message: %w", err)
+		return nil, fmt.Errorf("choose a type with --key-schema and --key-message, or as {\"TYPE\": KEY}: %w", err)
 	}
 	live := slices.IndexFunc(forms, func(f codec.Form) bool { return !f.Last.Tombstone })
 	if live > 0 && !l.history {
@@ -202,7 +219,7 @@ func (f *finder) searchDecoded(
 	matcher.ResolveFilter(ctx, s, f.topic, &byKey.Filter)
 	hasText, err := (&client.Filter{Contains: cfg.Filter.Contains, UnescapeJSON: true}).Matcher()
 	if byKey.Filter.DecodedKey == nil || err != nil { // the search reports an invalid text
-		return f.search(ctx, s, cfg)
+		return f.searchWithTypes(ctx, s, cfg, decoder)
 	}
 	byKey.Decode, byKey.Filter.Contains, byKey.Limit = false, nil, 0
 	return func(yield func(client.Record, error) bool) {
@@ -210,7 +227,7 @@ func (f *finder) searchDecoded(
 		for r, err := range f.search(ctx, s, byKey) {
 			if found == 0 && exit.Code(err) == exit.Denied {
 				terminal.Say(f.std.Err, limitedTokenNote)
-				f.search(ctx, s, cfg)(yield)
+				f.searchWithTypes(ctx, s, cfg, decoder)(yield)
 				return
 			}
 			if err = cmp.Or(err, matcher.Err()); err == nil {
@@ -227,6 +244,22 @@ func (f *finder) searchDecoded(
 		}
 		if err := matcher.Err(); err != nil {
 			yield(client.Record{}, err)
+		}
+	}
+}
+
+// searchWithTypes lets the broker decode, and names the types if the output shows them.
+func (f *finder) searchWithTypes(
+	ctx context.Context, s *session.Session, cfg client.SearchConfig, decoder *codec.Decoder,
+) iter.Seq2[client.Record, error] {
+	return func(yield func(client.Record, error) bool) {
+		for r, err := range f.search(ctx, s, cfg) {
+			if err == nil && f.output.kind.Value == "json" {
+				err = decoder.NameTypes(&r)
+			}
+			if !yield(r, err) || err != nil {
+				return
+			}
 		}
 	}
 }

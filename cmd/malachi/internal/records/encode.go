@@ -2,11 +2,12 @@ package records
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -22,7 +23,7 @@ import (
 type schemaEncoder struct {
 	keySubject, valueSubject string
 	keyMessage, message      string
-	rawTimes                 bool
+	rawTimes, rawBytes       bool
 	key, value               *codec.Encoder    // set by load; nil without their flag
 	rows                     *codec.RowEncoder // set by expectRows
 
@@ -32,6 +33,8 @@ type schemaEncoder struct {
 	warnedOfType     bool
 }
 
+const rawBytesHelp = "omit the length if an Avro schema is only bytes, as Confluent's serializers do"
+
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
 	e, fl := new(schemaEncoder), cmd.Flags()
 	fl.StringVar(&e.valueSubject, "schema", "", "encode JSON values with the schema of this `SUBJECT[@VERSION]`")
@@ -40,6 +43,7 @@ func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
 		"`NAME` of the values' Protobuf message (default: the decoded record's, or the schema's first)")
 	fl.StringVar(&e.keyMessage, "key-message", "", "`NAME` of the keys' Protobuf message, with defaults as for values")
 	fl.BoolVar(&e.rawTimes, "raw-times", false, "store a number in a CSV cell unchanged in an Avro date or time field")
+	fl.BoolVar(&e.rawBytes, "raw-bytes", false, rawBytesHelp)
 	return e
 }
 
@@ -60,14 +64,14 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 // load fetches the schemas, before any input is read.
 func (e *schemaEncoder) load(ctx context.Context, s *session.Session, stderr io.Writer) (err error) {
 	e.sources, e.stderr = codec.NewDecoder(ctx, s, nil), stderr
-	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage); err == nil {
-		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message)
+	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage, e.rawBytes); err == nil {
+		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message, e.rawBytes)
 	}
 	return err
 }
 
 // openEncoder takes SUBJECT[@VERSION], and returns nil for "".
-func openEncoder(ctx context.Context, s *session.Session, name, message string) (*codec.Encoder, error) {
+func openEncoder(ctx context.Context, s *session.Session, name, message string, rawBytes bool) (*codec.Encoder, error) {
 	if name == "" {
 		return nil, nil
 	}
@@ -79,6 +83,7 @@ func openEncoder(ctx context.Context, s *session.Session, name, message string) 
 	if err != nil {
 		return nil, err
 	}
+	e.RawBytes = rawBytes
 	if e.Message = message; message != "" && e.Type != schema.Protobuf {
 		return nil, exit.Usage("a message name needs a Protobuf schema, but %s has the type %s", name, e.Type)
 	}
@@ -108,27 +113,46 @@ func (e *schemaEncoder) keepType(
 		return encode(text)
 	}
 	name := from.Message
-	if name != "" && to.Type == schema.Protobuf { // it is refused if the schema lacks that message
-		to.Message = name
-		defer func() { to.Message = "" }()
-		return encode(text)
-	} else if name == "" {
-		name = e.sources.NameOnlyType(from.ID)
-	}
-	if name == "" {
+	if name == "" { // 0.5.0 printed none, and the ID may be that of another cluster
 		data, err := encode(text)
-		return data, cmp.Or(e.sources.Err(), err)
+		if chosen := to.NameChoice(data); err == nil && chosen != "" {
+			e.warnOfType("a record that does not name its type is stored as %.200s of schema %d", chosen, to.ID)
+		}
+		return data, err
 	}
 	if data, ok := to.EncodeAs(name, text); ok {
 		return data, nil
 	}
+	if to.Type == schema.Protobuf && e.sources.NameOnlyType(from.ID) != name {
+		to.Message = name // it may be one of several messages, so it is refused
+		defer func() { to.Message = "" }()
+		data, err := encode(text)
+		if err != nil {
+			err = fmt.Errorf("%w (--message and --key-message choose another message)", err)
+		}
+		return data, err
+	}
 	data, err := encode(text)
-	if err == nil && !e.warnedOfType { // no refusal, because the type may have been renamed
-		e.warnedOfType = true
-		terminal.Say(e.stderr, "malachi: warning: a record of the type %.200s is stored as another type of schema %d: "+
-			"if the input has several types, produce each with its own subject", name, to.ID)
+	if err == nil { // no refusal, because the type may have been renamed
+		e.warnOfType("a record of the type %.200s is stored as another type of schema %d", name, to.ID)
 	}
 	return data, err
+}
+
+func (e *schemaEncoder) warnOfType(format string, args ...any) {
+	if !e.warnedOfType {
+		e.warnedOfType = true
+		terminal.Say(e.stderr, "malachi: warning: "+format+": if the input has several types, produce each with "+
+			"its own subject", args...)
+	}
+}
+
+// findAssumedUTC returns the last time in a CSV cell that had no zone, or the zero time.
+func (e *schemaEncoder) findAssumedUTC() time.Time {
+	if e == nil || e.rows == nil {
+		return time.Time{}
+	}
+	return e.rows.AssumedUTC
 }
 
 func (e *schemaEncoder) encodesValues() bool { return e != nil && e.value != nil }

@@ -385,6 +385,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 			j.warnOfEncoding(line)
 			j.warnOfNull()
 			j.warnOfZone(r.Time)
+			j.warnOfZone(j.input.schemas.findAssumedUTC())
 			j.warnOfExactTombstone(ctx, &r)
 			err = send(r)
 		}

@@ -16,7 +16,10 @@ import (
 // sendTombstones is send for --tombstone. It deletes each form of the key that has a value, because
 // compaction compares stored bytes.
 func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
-	if !codec.HasEncodedKeys(ctx, j.session, j.topic) {
+	if probe := codec.ProbeKeys(ctx, j.session, j.topic); !probe.IsEncoded {
+		if probe.IsPartial {
+			terminal.Say(j.stderr, "malachi: %s: if the keys have one, repeat the command later", codec.PartialWarning)
+		}
 		return j.send(ctx, given)
 	}
 	resolver := codec.NewResolver(ctx, j.session, j.topic, given.Key)
@@ -27,6 +30,10 @@ func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
 		return j.send(ctx, given)
 	} else if err != nil {
 		return fmt.Errorf("find the encodings of the key (a tombstone in --input json needs no scan): %w", err)
+	}
+	forms, taken := resolver.DropDeletedTypes(forms)
+	if taken != "" {
+		terminal.Say(j.stderr, "malachi: deleting the key of the type %.200s: other types have only tombstones", taken)
 	}
 	// A form whose newest record is a tombstone can still have a value in another partition.
 	forms = slices.DeleteFunc(forms, func(f codec.Form) bool { return !f.HasValue })
@@ -60,7 +67,7 @@ func (j *job) warnOfExactTombstone(ctx context.Context, r *client.Record) {
 	if !r.Tombstone || j.resolvesKey || j.sawTombstone || r.Key == nil || codec.HasEncodedKey(r) {
 		return
 	}
-	if j.sawTombstone = true; codec.HasEncodedKeys(ctx, j.session, j.topic) {
+	if j.sawTombstone = true; codec.ProbeKeys(ctx, j.session, j.topic).IsEncoded {
 		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
 			"has a schema: add --key-schema, or delete all encodings with --key and --tombstone alone")
 	}
