@@ -199,11 +199,36 @@ test("an erasure scans for rare encodings, covers older versions, and keeps othe
     await ui.dialog.getByLabel("Key", { exact: true }).fill(key);
     await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   };
+  await ui.dialog.getByLabel("Scan the whole topic").check();
   await erase('{"id":1}');
   await expect(ui.dialog.getByRole("alert")).toContainText("several types");
   await register(cluster, `${topic}-key`, record("User", { name: "shop", type: "string", default: "a" }));
   await erase('{"id":1,"shop":"a"}');
   await expect(ui.dialog).toContainText("Erasures 1, 2 have started");
+  await expect(ui.dialog).toContainText("as plain text");
+});
+
+test("an erasure warns of a version that the key does not fit", async ({ ui, cluster }) => {
+  const topic = "avro.misfit";
+  await cluster.addTopic(topic);
+  await register(cluster, `${topic}-key`, '"long"');
+  await register(cluster, `${topic}-key`, '["long","string"]');
+  await ui.open(`/topics/${topic}`);
+  await ui.button("Erase key").click();
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
+  await ui.dialog.getByRole("button", { name: "Erase key" }).click();
+  await expect(ui.dialog).toContainText("Erasures 1, 2 have started"); // plain, and version 2
+  await expect(ui.dialog).toContainText("Version 1 of the key's schema");
+});
+
+test("a plain key is found without a scan while the registry is down", async ({ ui, page, cluster }) => {
+  await cluster.addTopic("avro.down");
+  await cluster.produce("avro.down", [{ key: "k", value: "v" }]);
+  await page.route(/SchemaService/, (route) => route.fulfill({ status: 503 }));
+  await ui.open("/topics/avro.down?key=k");
+  await expect(ui.records).toHaveCount(1);
+  await expect(page.locator(".notice")).toHaveText(/may be missed/);
 });
 
 test("versions are checked, registered and compared with only the subject grant", async ({ ui, page, cluster }) => {

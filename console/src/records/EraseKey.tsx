@@ -5,7 +5,7 @@ import { compaction, fetcher, slow } from "../api/client";
 import { visible } from "../lib/format";
 import { useParam } from "../lib/location";
 import { ActionForm } from "../ui/Dialog";
-import { Facts, Notice, TextField } from "../ui/elements";
+import { Checkbox, Facts, Notice, TextField } from "../ui/elements";
 import { useLatestSchema } from "./encode";
 import { exactKeyHint, isHexKey, parseExactKey } from "./filter";
 import { resolveErasures } from "./keys";
@@ -16,7 +16,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
   const caller = useCaller();
   const filtered = useParam("key"); // of the record list
   const keySchema = useLatestSchema(`${topic}-key`);
-  const erase = async (typed: string): Promise<ReactNode> => {
+  const erase = async (typed: string, scans: boolean): Promise<ReactNode> => {
     const canRead = caller.can("read", topic);
     if (!canRead && keySchema.data && !isHexKey(typed)) {
       throw new Error("Finding a key that has a schema needs the grant to read. Enter the key's bytes in hex.");
@@ -24,7 +24,9 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
     const ids: bigint[] = [];
     let outOfReach: string[] = [];
     let isAbsent = true;
-    const forms = canRead ? await resolveErasures(topic, typed) : [{ key: parseExactKey(typed) }];
+    const warnings: string[] = [];
+    const warn = (text: string): void => void warnings.push(text);
+    const forms = canRead ? await resolveErasures(topic, typed, scans, warn) : [{ key: parseExactKey(typed) }];
     for (const { key: value } of forms) {
       const key = { form: { case: "data", value } } as const;
       // Expired records can still need the erasure, so a failed search is only a warning.
@@ -45,6 +47,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
             : `Erasures ${ids.join(", ")} have started, one for each encoding. The Details tab shows their progress.`}
         </Notice>
         {isAbsent && <Notice tone="warn">The topic had no record with this key. Check its spelling.</Notice>}
+        {warnings.length > 0 && <Notice tone="warn">{warnings.join(" ")}</Notice>}
         <Facts rows={[["Copies can remain in", outOfReach.map((place) => <div key={place}>{visible(place)}</div>)]]} />
       </>
     );
@@ -54,7 +57,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
       submit="Erase key"
       confirm={topic}
       disabled={keySchema.isPending}
-      action={(field) => erase(field("key"))}
+      action={(field) => erase(field("key"), field("scan") === "on")}
     >
       <p>
         This removes all records of a key from the brokers and the bucket, and cannot be undone. It leaves a tombstone,
@@ -67,6 +70,9 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
         defaultValue={filtered.endsWith("*") ? "" : filtered}
         hint={exactKeyHint}
       />
+      {!keySchema.data && caller.can("read", topic) && (
+        <Checkbox label="Scan the whole topic for encodings with a schema" name="scan" />
+      )}
       <UncheckedSchema error={keySchema.error} />
       {keySchema.data && <Notice>The key is erased in every encoding, unless you enter its bytes in hex.</Notice>}
     </ActionForm>

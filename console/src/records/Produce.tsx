@@ -16,8 +16,7 @@ import { SubjectField, UncheckedSchema } from "./SubjectField";
 export const producedEvent = "malachi-produced";
 
 /** Stores records, and returns the confirmation. */
-async function produce(topic: string, ...records: ProducerRecord[]): Promise<ReactNode> {
-  let warning: string | undefined;
+async function produce(topic: string, records: ProducerRecord[], warning?: string): Promise<ReactNode> {
   const producer = new Producer(
     createReportingClient((text) => (warning = text)),
     topic,
@@ -46,7 +45,7 @@ export function ProduceAgain({ topic, record }: { topic: string; record: StoredR
       action={(field) => {
         const named = partition === undefined ? "" : field("partition").trim();
         const toPartition = named === "" ? undefined : Number(named);
-        return produce(field("topic").trim(), { key, value, headers, tombstone, toPartition });
+        return produce(field("topic").trim(), [{ key, value, headers, tombstone, toPartition }]);
       }}
     >
       <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
@@ -80,6 +79,7 @@ async function buildRecords(
   field: Fields,
   tombstone: boolean,
   canRead: boolean,
+  warn: (text: string) => void,
 ): Promise<ProducerRecord[]> {
   const [key, keySubject, value, valueSubject] = [
     field("key"),
@@ -91,7 +91,7 @@ async function buildRecords(
   const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
   const record = { value, headers, tombstone, toPartition };
   if (tombstone && canRead) {
-    const forms = await resolveTombstones(topic, keySubject, key);
+    const forms = await resolveTombstones(topic, keySubject, key, warn);
     return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
   }
   return [
@@ -116,7 +116,11 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
       submit="Produce"
       confirm={tombstone ? name : undefined}
       disabled={isPending}
-      action={async (field) => produce(name, ...(await buildRecords(name, field, tombstone, canRead)))}
+      action={async (field) => {
+        let warning: string | undefined;
+        const records = await buildRecords(name, field, tombstone, canRead, (text) => (warning = text));
+        return produce(name, records, warning);
+      }}
     >
       <TextField
         label="Key"

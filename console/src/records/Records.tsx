@@ -100,6 +100,7 @@ export function Records({ topic }: { topic: string }): ReactNode {
       />
       {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
       {save.error && <Failure error={save.error} onRetry={() => save.mutate()} />}
+      {state.keyWarning && <Notice tone="warn">{state.keyWarning}</Notice>}
       {state.decodesKeys && (
         <Notice>
           The key is searched in every encoding, which reads all ranges. Its stored bytes in hex are faster.

@@ -61,6 +61,8 @@ export interface FeedState {
   undecodedReason?: string | undefined;
   /** The search compares decoded keys. */
   decodesKeys?: boolean;
+  /** Why the search may miss records of its key. */
+  keyWarning?: string;
 }
 
 export const initialState: FeedState = {
@@ -151,7 +153,8 @@ export class Feed {
   /** A key that has a schema can be stored in many ways, so the broker must compare it after decoding. */
   async #prepareFilter(): Promise<Filter | undefined> {
     const { topic, search } = this.#query;
-    if (search?.keyText === undefined || !(await hasEncodedKeys(topic))) return search?.filter;
+    const warn = (keyWarning: string): void => this.#update({ keyWarning });
+    if (search?.keyText === undefined || !(await hasEncodedKeys(topic, warn))) return search?.filter;
     this.#update({ decodesKeys: true });
     return { ...search.filter, key: undefined, decodedKey: search.filter.key };
   }

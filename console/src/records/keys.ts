@@ -2,6 +2,7 @@
 import { Code, MalachiError, Reason } from "@malachilog/client";
 import { Encoding } from "@malachilog/client/v1/common_pb";
 import type { ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
+import type { GetSchemaResponse } from "@malachilog/client/v1/schema_pb";
 import { fetcher, schemas, slow } from "../api/client";
 import { hasCode } from "../api/queries";
 import { encodeKey, isAbsent, lookupMs } from "./encode";
@@ -25,29 +26,41 @@ type KeyEncoding = Pick<ShownRecord, "headers"> & {
 
 const selectHeaders = ({ headers }: KeyEncoding): KeyForm["headers"] => headers.filter((h) => h.key === schemaHeader);
 
-/** Returns the decoded records at both ends of a topic. */
-async function sampleEnds(topic: string, options: { timeoutMs: number }): Promise<ShownRecord[]> {
+/** Returns the decoded records at each end of a topic. */
+function sampleEnds(topic: string, options: { timeoutMs: number }): Promise<ShownRecord[]>[] {
   const request = { topic, decode: true, encoding: Encoding.DATA };
   const start = { at: { case: "earliest", value: true } } as const;
-  const pages = await Promise.all([
+  const pages = [
     fetcher.readLast({ ...request, count: sampleRecords, maxValueBytes: 1 }, options),
     fetcher.fetch({ ...request, start, maxRecords: sampleRecords }, options),
-  ]);
-  return pages.flatMap((page) => page.records.map(convertRecord));
+  ];
+  return pages.map(async (page) => (await page).records.map(convertRecord));
 }
 
+const partialWarning =
+  "The registry or a part of the topic did not respond in time, so encodings of the key with a schema may be missed.";
+
+type Warn = (text: string) => void;
+
 /**
- * Reports whether a topic has a key subject, or keys with a schema at one of its ends, or an outage leaves that open.
- * It is false for a caller who cannot read all keys, and so cannot scan.
+ * Reports whether a topic has a key subject, or keys with a schema at one of its ends. If an outage leaves that open,
+ * it only warns, because most topics have no schemas. It is false for a caller who cannot read all keys.
  */
-export async function hasEncodedKeys(topic: string): Promise<boolean> {
+export async function hasEncodedKeys(topic: string, warn: Warn): Promise<boolean> {
   const options = { timeoutMs: lookupMs };
-  const [subject, sample] = await Promise.allSettled([
-    schemas.getSchema({ schema: { subject: `${topic}-key` } }, options),
-    sampleEnds(topic, options),
+  const [subject, ends] = await Promise.all([
+    schemas.getSchema({ schema: { subject: `${topic}-key` } }, options).then(
+      () => "present",
+      (error: unknown) => (isAbsent(error) ? "absent" : "unknown"),
+    ),
+    Promise.allSettled(sampleEnds(topic, options)),
   ]);
-  if (sample.status === "rejected") return !hasCode(sample.reason, Code.PermissionDenied);
-  return subject.status === "fulfilled" || !isAbsent(subject.reason) || sample.value.some((r) => r.keySchema);
+  const failed = ends.filter((end) => end.status === "rejected");
+  if (failed.some((end) => hasCode(end.reason, Code.PermissionDenied))) return false;
+  const sample = ends.flatMap((end) => (end.status === "fulfilled" ? end.value : []));
+  if (subject === "present" || sample.some((r) => r.keySchema)) return true;
+  if (subject === "unknown" || failed.length > 0) warn(partialWarning);
+  return false;
 }
 
 /** An older broker ignores a decoded key, and returns the records of all keys. */
@@ -74,16 +87,14 @@ async function* readValues(
   }
 }
 
-/** Returns the encodings at the ends of a topic, and those of every version of its key subject. */
-async function listEncodings(topic: string): Promise<KeyEncoding[]> {
-  const sample = await sampleEnds(topic, slow);
-  // An erase marker has no header, and would pass for a plain key.
-  const all: KeyEncoding[] = sample.filter((r) => r.key && !r.tombstone && !r.keySchema?.error);
+/** Returns the live versions of a topic's key subject, the latest first. */
+async function listVersions(topic: string): Promise<GetSchemaResponse[]> {
+  const all: GetSchemaResponse[] = [];
   let version = 0; // the latest
   do {
     try {
       const found = await schemas.getSchema({ schema: { subject: `${topic}-key`, version } });
-      all.push({ keySchema: { id: found.id }, headers: [] });
+      all.push(found);
       version = found.version;
     } catch (error) {
       if (!isAbsent(error)) throw error;
@@ -118,15 +129,34 @@ class Resolver {
   }
 
   /** Adds the forms that trimmed or expired records can have. */
-  async addHidden(): Promise<void> {
+  async addHidden(warn: Warn): Promise<void> {
     const [wanted] = this.#types.keys();
+    const sample = (await Promise.all(sampleEnds(this.#topic, slow))).flat();
+    // An erase marker has no header, and would pass for a plain key.
+    const encodings: KeyEncoding[] = sample.filter((r) => r.key && !r.tombstone && !r.keySchema?.error);
+    const headers = [...encodings, ...this.#forms.values()].map(selectHeaders).find((found) => found.length > 0);
+    // Beside headers, the text can be the payload of another key.
+    if (this.#forms.size === 0 && !headers) encodings.push({ headers: [] });
+    const versions = await listVersions(this.#topic);
+    for (const { id } of versions) {
+      encodings.push({ keySchema: { id }, headers: [] });
+      if (headers) encodings.push({ keySchema: { id }, headers }); // an erasure uses only the key's bytes
+    }
+    const fitting = new Set<number | undefined>();
     this.#tried.clear();
-    for (const encoding of await listEncodings(this.#topic)) {
+    for (const encoding of encodings) {
       const { key, type } = await this.#predictOnce(encoding, wanted);
-      const isOtherType = type && wanted && type !== wanted;
-      if (!key || isOtherType || this.#forms.has(printHexKey(key)) || !(await this.#isExclusive(key))) continue;
+      if (!key || (type && wanted && type !== wanted)) continue;
+      fitting.add(encoding.keySchema?.id);
+      if (this.#forms.has(printHexKey(key)) || !(await this.#isExclusive(key))) continue;
       this.#forms.set(printHexKey(key), { key, headers: selectHeaders(encoding) });
       if (type) this.#types.set(type, key);
+    }
+    const other = versions.find((v) => !fitting.has(v.id) || (v.type === "JSON" && /"default"\s*:/.test(v.text)));
+    if (other) warn(`Version ${other.version} of the key's schema can spell it differently. Such records remain.`);
+    const plain = printHexKey(parseExactKey(this.#text));
+    if (!this.#forms.has(plain) && !headers) {
+      warn(`If trimmed or expired records have this key as plain text, erase ${plain} too.`);
     }
   }
 
@@ -181,24 +211,26 @@ function identify(key: Uint8Array, record: ShownRecord): string {
 }
 
 /** Returns the forms that need a tombstone. A subject other than the topic's own names one encoding. */
-export async function resolveTombstones(topic: string, subject: string, text: string): Promise<KeyForm[]> {
-  const scans = !isHexKey(text) && (subject ? subject === `${topic}-key` : await hasEncodedKeys(topic));
+export async function resolveTombstones(topic: string, subject: string, text: string, warn: Warn): Promise<KeyForm[]> {
+  const scans = !isHexKey(text) && (subject ? subject === `${topic}-key` : await hasEncodedKeys(topic, warn));
   if (!scans) return [{ key: await encodeKey(subject, text), headers: [] }];
   const resolver = new Resolver(topic, text);
   await resolver.scan();
   return resolver.finish(subject);
 }
 
-/** Returns the forms to erase. It scans unless a record has the plain key, and nothing suggests other encodings. */
-export async function resolveErasures(topic: string, text: string): Promise<KeyForm[]> {
+/** Returns the forms to erase. It scans if it is asked to, or if something suggests encodings. */
+export async function resolveErasures(topic: string, text: string, scans: boolean, warn: Warn): Promise<KeyForm[]> {
   const plain = { key: parseExactKey(text), headers: [] };
   if (isHexKey(text)) return [plain];
-  if (!(await hasEncodedKeys(topic))) {
-    const last = await readValues(topic, "key", plain.key).next();
-    if (!last.done && !last.value.keySchema) return [plain];
+  if (!scans && !(await hasEncodedKeys(topic, warn))) {
+    const filter = { key: { form: { case: "data", value: plain.key } } } as const;
+    const request = { topic, filter, count: 1, maxValueBytes: 1, decode: true };
+    const last = await fetcher.readLast(request, { timeoutMs: lookupMs }).catch(() => undefined);
+    if (!last?.records[0]?.keySchema) return [plain];
   }
   const resolver = new Resolver(topic, text);
   await resolver.scan();
-  await resolver.addHidden();
+  await resolver.addHidden(warn);
   return resolver.finish("");
 }
