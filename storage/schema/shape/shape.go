@@ -92,8 +92,8 @@ type Field struct {
 	Type *Type
 	// Absent is the JSON that a missing member stands for; "" means null.
 	Absent string
-	// Number identifies a Protobuf field in all versions, and Aliases are the former names of an Avro
-	// field.
+	// Number identifies a Protobuf field in all versions, and Aliases are the former names of an
+	// Avro field.
 	Number  int
 	Aliases []string
 }
