@@ -24,16 +24,16 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 	c.createPartitioned("t", 4)
 	asked, want := kmsg.FetchRequestTopic{Topic: "t"}, ledger{}
 	for p := range int32(4) {
-		var batch []*kgo.Record
-		for range 6 {
-			batch = append(batch, &kgo.Record{Topic: "t", Partition: p, Value: make([]byte, 1000)})
+		// A client could send the first record before it has added the others to its batch.
+		var batch []kmsg.Record
+		for i := range int32(6) {
+			value := make([]byte, 1000)
+			batch = append(batch, kmsg.Record{OffsetDelta: i, Value: value})
+			want.add(&kgo.Record{Topic: "t", Partition: p, Offset: int64(i), Value: value})
 		}
-		k := c.connect(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ManualFlushing())
-		for _, r := range batch {
-			k.Produce(t.Context(), r, nil)
-		}
-		check(t, k.Flush(t.Context()))
-		want.add(batch...)
+		req := request("t", 0, 0, batch...)
+		req.Topics[0].Partitions[0].Partition = p
+		check(t, c.dial(0).produce(req))
 		asked.Partitions = append(asked.Partitions, kmsg.FetchRequestTopicPartition{Partition: p})
 	}
 	// The limits of the response and of each partition, and the records that fit. Only the
