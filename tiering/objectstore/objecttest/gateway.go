@@ -127,9 +127,10 @@ func (g *Gateway) start(t testing.TB, command func(g *Gateway, addr string) *exe
 	return false
 }
 
-// waitUntilReady waits until the server speaks HTTP.
+// waitUntilReady waits until the server speaks HTTP. The deadline only ends the wait for a server
+// that hangs: restarting one that is slow on a busy machine would discard its progress.
 func (g *Gateway) waitUntilReady(t testing.TB, ended <-chan struct{}) bool {
-	deadline := time.After(20 * time.Second)
+	deadline := time.After(3 * time.Minute)
 	for {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, g.URL, nil)
 		requireOK(t, err)
