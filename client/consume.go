@@ -191,7 +191,8 @@ func (c *Consumer) Cursor() string {
 // redelivers the records already yielded from that page.
 func (c *Consumer) CursorAtPage() string { return c.cursor }
 
-// PortableCursor asks a broker for the position of Cursor in a form that the API and all SDKs accept.
+// PortableCursor asks a broker for the position of Cursor in a form that the API and all SDKs
+// accept.
 func (c *Consumer) PortableCursor(ctx context.Context) (string, error) {
 	other, err := c.client.Consume(c.topic, ConsumeConfig{From: Cursor(c.Cursor())})
 	if err != nil {

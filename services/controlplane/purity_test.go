@@ -62,6 +62,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
 	"github.com/malachilog/malachi/storage/group/classic":          true,
+	"github.com/malachilog/malachi/storage/timeindex":              true,
 	"github.com/malachilog/malachi/storage/keyindex":               true,
 	"github.com/malachilog/malachi/storage/compaction":             true,
 	"github.com/malachilog/malachi/storage/partition":              true,

@@ -66,7 +66,8 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",
 				"give_arc", "take_arc", "drop_arc", "set_key_runs", "compact", "put_kafka_group",
-				"put_transaction", "expire_transactions", "store_positions", "edit_schemas"}},
+				"put_transaction", "expire_transactions", "store_positions", "edit_schemas", "trim_range",
+				"add_time_marks"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			applied := replayReleased(t, "testdata/"+name+".gz", c.fresh, c.command)

@@ -3,14 +3,13 @@ package metadata
 import (
 	"cmp"
 	"slices"
-	"time"
 
 	"github.com/malachilog/malachi/storage"
 )
 
 // placementLag is how long writers can go on using a former number of partitions. Kafka clients
 // refresh their metadata every five or ten minutes.
-const placementLag = storage.Time(10 * time.Minute)
+const placementLag storage.Time = 10 * 60 * 1e9
 
 // LastConversionSeal returns when the last segment from before the topic's last conversion was
 // sealed: 0 if there is none, and storage.Never if one is still open.

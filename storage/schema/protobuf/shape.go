@@ -25,7 +25,8 @@ func (f *file) Describe(name string) *shape.Type {
 	}
 	t := describer{}.describeMessage(f.messages[name])
 	if field := f.nameTypeField(f.messages[name]); field != "" {
-		// A message that is nested in itself becomes JSON text, so only the outermost gets the column.
+		// A message that is nested in itself becomes JSON text, so only the outermost gets
+		// the column.
 		t.Fields = append(t.Fields, shape.Field{Name: field, Type: &shape.Type{Kind: shape.String}})
 	}
 	return t
