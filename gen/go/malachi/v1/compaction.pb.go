@@ -176,9 +176,12 @@ type EraseKeyRequest struct {
 	// The key, which is never logged. It stays in the tombstone.
 	Key *Payload `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// Check the request without changing anything.
-	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// The value of the tombstone's header `__key_schema_id`, for a key whose records have that
+	// header. Consumers need it to decode the key. It has at most 256 bytes, and selects no records.
+	KeySchemaHeader []byte `protobuf:"bytes,5,opt,name=key_schema_header,json=keySchemaHeader,proto3" json:"key_schema_header,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *EraseKeyRequest) Reset() {
@@ -239,6 +242,13 @@ func (x *EraseKeyRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *EraseKeyRequest) GetKeySchemaHeader() []byte {
+	if x != nil {
+		return x.KeySchemaHeader
+	}
+	return nil
+}
+
 type EraseKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic's UID.
@@ -246,9 +256,11 @@ type EraseKeyResponse struct {
 	// ID of the new erasure; 0 in a dry run.
 	ErasureId uint64 `protobuf:"varint,2,opt,name=erasure_id,json=erasureId,proto3" json:"erasure_id,omitempty"`
 	// Human-readable places that may hold copies, and that an erasure cannot reach.
-	OutOfReach    []string `protobuf:"bytes,3,rep,name=out_of_reach,json=outOfReach,proto3" json:"out_of_reach,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OutOfReach []string `protobuf:"bytes,3,rep,name=out_of_reach,json=outOfReach,proto3" json:"out_of_reach,omitempty"`
+	// Whether the tombstone gets `key_schema_header`. Brokers before 0.6.0 ignore that field.
+	HasKeySchemaHeader bool `protobuf:"varint,4,opt,name=has_key_schema_header,json=hasKeySchemaHeader,proto3" json:"has_key_schema_header,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *EraseKeyResponse) Reset() {
@@ -300,6 +312,13 @@ func (x *EraseKeyResponse) GetOutOfReach() []string {
 		return x.OutOfReach
 	}
 	return nil
+}
+
+func (x *EraseKeyResponse) GetHasKeySchemaHeader() bool {
+	if x != nil {
+		return x.HasKeySchemaHeader
+	}
+	return false
 }
 
 type GetCompactionRequest struct {
@@ -635,18 +654,20 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\x13CompactTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"(\n" +
 	"\x14CompactTopicResponse\x12\x10\n" +
-	"\x03uid\x18\x01 \x01(\tR\x03uid\"y\n" +
+	"\x03uid\x18\x01 \x01(\tR\x03uid\"\xa5\x01\n" +
 	"\x0fEraseKeyRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12%\n" +
 	"\x03key\x18\x03 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"e\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12*\n" +
+	"\x11key_schema_header\x18\x05 \x01(\fR\x0fkeySchemaHeader\"\x98\x01\n" +
 	"\x10EraseKeyResponse\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x1d\n" +
 	"\n" +
 	"erasure_id\x18\x02 \x01(\x04R\terasureId\x12 \n" +
 	"\fout_of_reach\x18\x03 \x03(\tR\n" +
-	"outOfReach\"]\n" +
+	"outOfReach\x121\n" +
+	"\x15has_key_schema_header\x18\x04 \x01(\bR\x12hasKeySchemaHeader\"]\n" +
 	"\x14GetCompactionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n" +
