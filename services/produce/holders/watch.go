@@ -19,6 +19,8 @@ const (
 	sampleInterval    = time.Minute
 	sampledPartitions = 4
 	sampleTimeout     = 100 * time.Millisecond
+	// sampleBytes is how much of each partition is read. Its first batches can be native ones.
+	sampleBytes = 64 << 10
 	// scatteredMemory is how long a key outside its home causes warnings.
 	scatteredMemory = 10 * time.Minute
 	// checkBudget is how long a broker checks the values of a topic in each sampleInterval.
@@ -35,6 +37,9 @@ type topicLayout struct {
 type watched struct {
 	checked, sampled, scattered, logged, gaveUp, budgeted time.Time
 	spent                                                 time.Duration // of checkBudget
+
+	pause    time.Duration // from the last sample to the next
+	sampling chan struct{} // closed when the current sample ends; nil if there is none
 }
 
 // update calls change under the lock, and returns its result.
@@ -89,10 +94,39 @@ func (f *Finder) WatchKafkaWrite(t *metadata.Topic, number int32, data []byte) (
 
 // WatchNativeWrite reports whether a key of the topic was recently seen outside its home.
 func (f *Finder) WatchNativeWrite(ctx context.Context, t *metadata.Topic) (disagrees bool) {
-	if f.update(t, func(w *watched) bool { return renew(&w.sampled, sampleInterval) }) {
+	var sampling chan struct{}
+	isDue := f.update(t, func(w *watched) bool {
+		due := w.sampling == nil && renew(&w.sampled, w.pause)
+		if due { // the first pauses are short, because the writers of a new topic start one by one
+			w.pause = min(max(2*w.pause, checkInterval), sampleInterval)
+			w.sampling = make(chan struct{})
+		}
+		if time.Since(w.sampled) < sampleTimeout {
+			sampling = w.sampling
+		}
+		return due
+	})
+	switch {
+	case isDue:
+		defer f.update(t, (*watched).endSample)
 		f.sampleRanges(ctx, t)
+	case sampling != nil && t.Partitions.IsGuessed(): // the result can refuse this write too
+		select {
+		case <-sampling:
+		case <-time.After(sampleTimeout):
+		case <-ctx.Done():
+		}
 	}
 	return f.isScattered(t)
+}
+
+// endSample wakes the writes that wait for the sample. There is none if the cache was cleared.
+func (w *watched) endSample() bool {
+	if w.sampling != nil {
+		close(w.sampling)
+		w.sampling = nil
+	}
+	return true
 }
 
 func (f *Finder) isScattered(t *metadata.Topic) bool {
@@ -118,28 +152,45 @@ func (f *Finder) RefundChecks(t *metadata.Topic) {
 	f.update(t, func(w *watched) bool { w.spent = 0; return true })
 }
 
-// sampleRanges checks the first batch in the newest segment of some partitions.
+// sampleRanges checks the first batches in the newest segments of some partitions.
 func (f *Finder) sampleRanges(ctx context.Context, t *metadata.Topic) {
 	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 	left := sampledPartitions
 	for _, i := range rand.Perm(len(t.Owners())) {
 		r := t.Owners()[i]
-		newest := r.Open
-		if newest == nil && len(r.Closed) > 0 {
-			newest = r.Closed[len(r.Closed)-1]
-		}
-		if newest == nil {
+		if r.Len() == 0 {
 			continue
 		}
-		err := f.scan(ctx, t, r, newest.Base, nil, func(data []byte, _ storage.End, _ bool) bool {
-			f.checkBatch(t, r.Partition.Number, data)
-			return false
-		})
-		if left--; err != nil || left == 0 { // a missing warning must not fail the write
+		err := f.sampleRange(ctx, t, r)
+		left--
+		if err != nil || left == 0 { // a missing warning must not fail the write
 			return
 		}
 	}
+}
+
+func (f *Finder) sampleRange(ctx context.Context, t *metadata.Topic, r *metadata.Range) error {
+	var starts []storage.Offset
+	if r.Open != nil {
+		starts = append(starts, r.Open.Base)
+	}
+	// The open segment is empty after a roll or a restart. A sealed one can be in the bucket, which
+	// is too slow for a mere warning.
+	if len(r.Closed) > 0 && (r.Open == nil || t.Partitions.IsGuessed()) {
+		starts = append(starts, listStarts(r)[0])
+	}
+	read := 0
+	for _, from := range starts {
+		err := f.scan(ctx, t, r, from, nil, func(data []byte, _ storage.End, _ bool) bool {
+			read += len(data)
+			return !f.checkBatch(t, r.Partition.Number, data) && read < sampleBytes
+		})
+		if err != nil || read >= sampleBytes {
+			return err
+		}
+	}
+	return nil
 }
 
 // ShouldLog limits the warnings about a topic in the broker's log.
