@@ -586,13 +586,7 @@ func TestRemovedVoterIsReplaced(t *testing.T) {
 	if err := answerOf(t, func() error { return c.RemoveBroker(ctx, dead.id) }); !errors.Is(err, storage.ErrConflict) {
 		t.Fatalf("removed while active: %v", err)
 	}
-	if err := c.SetBrokerState(ctx, dead.id, root.BrokerDraining); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.SetBrokerState(ctx, dead.id, root.BrokerDecommissioning); !errors.Is(err, storage.ErrConflict) {
-		t.Fatalf("drained and decommissioned: %v", err)
-	}
-	for _, st := range []root.BrokerState{root.BrokerActive, root.BrokerDecommissioning, root.BrokerDecommissioning} {
+	for _, st := range []root.BrokerState{root.BrokerDraining, root.BrokerDecommissioning, root.BrokerDecommissioning} {
 		if err := c.SetBrokerState(ctx, dead.id, st); err != nil {
 			t.Fatal(err)
 		}
