@@ -175,19 +175,20 @@ func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
 
 func topicToProto(t *metadata.Topic) *v1.Topic {
 	return &v1.Topic{
-		Policy:             cmp.Or(t.Policy, root.DefaultPolicy),
-		Name:               t.Name,
-		Uid:                t.UID.String(),
-		CreateTime:         rpc.Timestamp(t.CreateTime),
-		MetaVersion:        t.MetaVersion,
-		Labels:             t.Labels,
-		DeletionProtection: t.DeletionProtection,
-		InitialRanges:      int32(t.InitialRanges),
-		ActiveRanges:       int32(len(t.Owners())),
-		KafkaPartitions:    int32(t.Partitions.Count),
-		Partitioner:        namePartitioner(t),
-		Repartitioned:      t.IsRepartitioned(),
-		Overrides:          t.Overrides.Texts(),
+		Policy:                 cmp.Or(t.Policy, root.DefaultPolicy),
+		Name:                   t.Name,
+		Uid:                    t.UID.String(),
+		CreateTime:             rpc.Timestamp(t.CreateTime),
+		MetaVersion:            t.MetaVersion,
+		Labels:                 t.Labels,
+		DeletionProtection:     t.DeletionProtection,
+		InitialRanges:          int32(t.InitialRanges),
+		ActiveRanges:           int32(len(t.Owners())),
+		KafkaPartitions:        int32(t.Partitions.Count),
+		Partitioner:            namePartitioner(t),
+		PartitionerProvisional: t.Partitions.Count > 0 && t.Partitions.Choice == partition.Open,
+		Repartitioned:          t.IsRepartitioned(),
+		Overrides:              t.Overrides.Texts(),
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 const (
@@ -193,13 +194,15 @@ func (s *Service) requireKeyIndex(ctx context.Context, t *metadata.Topic) error 
 	if p.KeyIndex {
 		return nil
 	}
-	verb := "update"
-	if !exists {
-		verb = "create"
+	policy := cmp.Or(t.Policy, root.DefaultPolicy)
+	command := "policy update " + policy + " --key-index on"
+	if state.Level >= override.LevelKafka44 {
+		command = "topic override " + t.Name + " key.index=true"
+	} else if !exists {
+		command = "policy create " + policy + " --key-index on"
 	}
 	return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
-		"a conditional append needs the key index, which is off for topic %s: "+
-			"run `malachi policy %s %s --key-index on`", t.Name, verb, cmp.Or(t.Policy, root.DefaultPolicy))
+		"a conditional append needs the key index, which is off for topic %s: run `malachi %s`", t.Name, command)
 }
 
 // appendIf makes one attempt at the segment of a write, and waits for the result.

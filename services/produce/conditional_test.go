@@ -291,6 +291,7 @@ func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
 	}{
 		{staleCluster{10, true}, newIfAbsent(k), "CONFLICT", "malachi cluster level 11"},
 		{staleCluster{11, false}, newIfAbsent(k), "CONFLICT", "malachi policy update default --key-index on"},
+		{staleCluster{21, false}, newIfAbsent(k), "CONFLICT", "key.index=true"},
 		{ready, newIfAbsent(k, []byte("other")), "INVALID_RECORD", "one request per key"},
 		{ready, newIfAbsent([]byte{}, nil), "INVALID_RECORD", "needs a key"},
 		{ready, newIfAbsent(), "INVALID_ARGUMENT", "no records"},

@@ -154,7 +154,7 @@ func describeSearch(t *metadata.Topic, found holders.Found) string {
 	switch {
 	case !found.Complete:
 		return fmt.Sprintf("topic %s could not be searched completely within %s, so a key may remain in another "+
-			"partition: set key_index in the topic's policy, or name the partition", t.Name, maxSearchTime)
+			"partition: turn on the topic's key index, or name the partition", t.Name, maxSearchTime)
 	case t.IsRepartitioned():
 		affected := "consumers"
 		if t.Partitions.Partitioner == partition.XXHash {

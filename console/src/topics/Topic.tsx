@@ -164,7 +164,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],
-            ["Partitioner", topic.partitioner || undefined],
+            ["Partitioner", topic.partitionerProvisional ? "not chosen yet" : topic.partitioner || undefined],
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],
           ]}

@@ -245,6 +245,9 @@ func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
 		row(r.GetKafkaPartition(), r.GetSeq(), end)
 	}
 	if name := d.GetTopic().GetPartitioner(); name != "" {
+		if d.GetTopic().GetPartitionerProvisional() {
+			name = "not chosen yet (the first native key selects the one that fits the Kafka producers)"
+		}
 		row()
 		row("Partitioner: " + name)
 	}
@@ -389,8 +392,9 @@ func checkMovedKeys(ctx context.Context, s *session.Session, req *v1.UpdateTopic
 		return nil
 	}
 	return exit.Usage("topic %s is compacted, and its records would stay in their partitions while their keys move, "+
-		"so a Kafka consumer could end with an old value, or without a key: create a topic with %d partitions and "+
-		"its producers' --partitioner, and fill it with `malachi copy`, or pass --move-keys",
+		"so a Kafka consumer could end with an old value, or without a key: create a topic with %d partitions, "+
+		"the same policy and overrides, and its producers' --partitioner, and fill it with `malachi copy`, "+
+		"or pass --move-keys",
 		req.GetName(), req.GetKafkaPartitions())
 }
 

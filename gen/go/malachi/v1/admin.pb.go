@@ -283,8 +283,11 @@ type Topic struct {
 	// The topic has records from before it had its current number of Kafka partitions, so a key can
 	// be in more than one partition.
 	Repartitioned bool `protobuf:"varint,24,opt,name=repartitioned,proto3" json:"repartitioned,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// `partitioner` is provisional: the first native record with a key replaces it with the one that
+	// fits the keys of the topic's Kafka producers.
+	PartitionerProvisional bool `protobuf:"varint,25,opt,name=partitioner_provisional,json=partitionerProvisional,proto3" json:"partitioner_provisional,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -432,6 +435,13 @@ func (x *Topic) GetPartitioner() string {
 func (x *Topic) GetRepartitioned() bool {
 	if x != nil {
 		return x.Repartitioned
+	}
+	return false
+}
+
+func (x *Topic) GetPartitionerProvisional() bool {
+	if x != nil {
+		return x.PartitionerProvisional
 	}
 	return false
 }
@@ -5769,7 +5779,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xa5\x06\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xde\x06\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -5789,7 +5799,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\rhold_end_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x12\x1a\n" +
 	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12 \n" +
 	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
-	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x1a9\n" +
+	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x127\n" +
+	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
