@@ -360,9 +360,18 @@ func TestOnlyTheEndOfAChangelogWaits(t *testing.T) {
 	check(t, p.create("in", 1))
 	check(t, p.create("state", 1, "cleanup.policy=compact"))
 	check(t, p.create("a-changelog", 1))
-	p.begin(numbered("in", 0), numbered("state", 0), numbered("a-changelog", 0))
+	for topic, value := range map[string]string{"declared": "true", "no-changelog": "false"} {
+		check(t, p.create(topic, 1))
+		testcluster.Call(t, c.native.Admin().UpdateTopic,
+			&v1.UpdateTopicRequest{Name: topic, Overrides: map[string]string{"transaction.changelog": value}})
+	}
+	p.begin(numbered("in", 0), numbered("state", 0), numbered("a-changelog", 0), numbered("declared", 0),
+		numbered("no-changelog", 0))
 	check(t, p.addOffset(0, "", -1))
-	for topic, want := range map[string]error{"in": nil, "state": nil, "a-changelog": kerr.LeaderNotAvailable} {
+	for topic, want := range map[string]error{
+		"in": nil, "state": nil, "no-changelog": nil,
+		"a-changelog": kerr.LeaderNotAvailable, "declared": kerr.LeaderNotAvailable,
+	} {
 		res := c.dial(0).call(&kmsg.ListOffsetsRequest{Version: 5, Topics: []kmsg.ListOffsetsRequestTopic{
 			{Topic: topic, Partitions: []kmsg.ListOffsetsRequestTopicPartition{{Timestamp: latest}}},
 		}})

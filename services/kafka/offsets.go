@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -105,10 +106,11 @@ func (s *Server) prepareLookups(
 // changelogWait is how long a request waits for the transactions that write to a changelog.
 const changelogWait = 2 * time.Second
 
-// isChangelog reports whether Kafka Streams restores exactly-once state from a topic. Other topics
-// must not wait, because lag monitors and new consumers make the same call.
+// isChangelog reports whether applications restore exactly-once state from a topic. Other topics
+// must not wait, even compacted ones, because lag monitors and new consumers make the same call.
 func isChangelog(t *metadata.Topic) bool {
-	return t.Transactions.Has(topicconfig.Output) && strings.HasSuffix(t.Name, "-changelog")
+	isOfStreams := strings.HasSuffix(t.Name, "-changelog")
+	return t.Transactions.Has(topicconfig.Output) && t.Overrides.Declared.Bool(override.NameChangelog, isOfStreams)
 }
 
 // awaitChangelog waits, until waiting ends, for the transactions that the ends of some partitions

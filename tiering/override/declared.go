@@ -17,7 +17,8 @@ import (
 // LevelDeclared is the feature level that introduced Declared.
 const LevelDeclared storage.Level = 18
 
-// LevelKafka44 is the feature level that introduced NameKeyIndex, and the settings of Kafka 4.4.
+// LevelKafka44 is the feature level that introduced NameKeyIndex, NameChangelog, and the settings
+// of Kafka 4.4.
 const LevelKafka44 storage.Level = 21
 
 // maxDeclaredBytes limits the declared settings of a topic.
@@ -39,6 +40,10 @@ const (
 
 	// NameKeyIndex replaces the policy's key_index. Kafka has no such setting.
 	NameKeyIndex = "key.index"
+
+	// NameChangelog says whether applications restore exactly-once state from the topic, so that its
+	// end offsets must wait for transactions. Kafka has no such setting.
+	NameChangelog = "transaction.changelog"
 
 	// NameCleanupText is a tool's own spelling of NameCleanup, such as "delete,compact".
 	NameCleanupText = "cleanup.policy.text"
@@ -64,6 +69,7 @@ var settings = func() map[string]setting {
 	all := map[string]setting{
 		NameCompactionLag: {}, NameTombstones: {}, NameReplicas: {least: 1}, NameInSync: {least: 1},
 		NameKeyIndex:       {values: []string{"true", "false"}, level: LevelKafka44},
+		NameChangelog:      {values: []string{"true", "false"}, level: LevelKafka44},
 		NameTimestampType:  {values: []string{createTime, appendTime}},
 		NameValidateKeys:   {values: []string{"true", "false"}, level: schema.Level},
 		NameValidateValues: {values: []string{"true", "false"}, level: schema.Level},

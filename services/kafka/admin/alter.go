@@ -25,7 +25,8 @@ type changes map[string]string
 
 // isHidden reports whether an override is not a part of the configuration that clients see.
 func isHidden(name string) bool {
-	return name == override.NameReplicas || name == override.NameCleanupText || name == override.NameKeyIndex
+	return name == override.NameReplicas || name == override.NameCleanupText || name == override.NameKeyIndex ||
+		name == override.NameChangelog
 }
 
 // add translates one entry of a topic's configuration.

@@ -26,7 +26,8 @@ clients do. The names are cleanup.policy, retention.ms, retention.bytes,
 min.compaction.lag.ms and message.timestamp.type. If true,
 confluent.key.schema.validation and confluent.value.schema.validation refuse the
 records that fit no schema of the subject TOPIC-key or TOPIC-value.
-key.index=true turns on the key index. Kafka's other topic settings are stored
+key.index=true turns on the key index. transaction.changelog=true makes Kafka's
+end offsets wait for transactions. Kafka's other topic settings are stored
 without effect. The value inherit removes an override.
 
 A change that can delete records needs confirmation or --yes.`,
