@@ -94,7 +94,7 @@ type Error struct {
 	// OutcomeUnknown: the append may have happened.
 	OutcomeUnknown bool
 	// OtherRecord: the broker refused another record of the same batch, which Message describes.
-	// This one may be valid, and can be produced again.
+	// This one may be valid, and can be produced again. See Config.FailWholeBatch.
 	OtherRecord bool
 
 	cause error

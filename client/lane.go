@@ -381,6 +381,9 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 		if e == nil {
 			return r
 		}
+		if ctx.Err() == nil && time.Now().Before(deadline) && l.dropInvalid(p, e) {
+			continue
+		}
 		if !pause.allowsRetry(e) {
 			return Result{Err: errPerRecord}
 		}

@@ -63,12 +63,13 @@ type partOutcome struct {
 	result        Result
 	failed        *Error // nil if stored
 	failedUnknown *Error // failed, with OutcomeUnknown set
+	spared        bool   // the records were refused only because of others
 	done          []entry
 	cost          int64 // of done
 }
 
-// needsRetry reports whether the part failed with a temporary error.
-func (f *partOutcome) needsRetry() bool { return f.failed != nil && f.failed.Temporary() }
+// needsRetry reports whether the part is spared, or failed with a temporary error.
+func (f *partOutcome) needsRetry() bool { return f.spared || (f.failed != nil && f.failed.Temporary()) }
 
 // applyPartResults completes the records whose part has a final result, and leaves the others in p.
 // It returns a temporary error if p must be retried.

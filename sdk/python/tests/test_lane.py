@@ -22,7 +22,7 @@ class Fault:
 
 
 REFUSED, UNKNOWN, PERMANENT = Fault(), Fault(outcome_unknown=True), Fault(temporary=False)
-CONFLICT, SUPERSEDED = Fault(temporary=False), Fault(temporary=False)
+CONFLICT, SUPERSEDED, INVALID = Fault(temporary=False), Fault(temporary=False), Fault(temporary=False)
 
 Call = Callable[[], list[Fault | None]]
 
@@ -57,6 +57,8 @@ class ModelBroker:
         misrouted = step.after is not None and step.broker and self.random.randrange(10) == 0
         if misrouted or (step.after or 0) > self.stored:
             return [CONFLICT] * len(items)
+        if step.sequence > self.calm_until and self.random.randrange(10) == 0:  # validation can change
+            return [INVALID] * len(items)
         by_range = [self.append(r, sequence, [item for item in items if item % RANGES == r]) for r in range(RANGES)]
         faults = [by_range[item % RANGES] for item in items]
         if not any(faults):
@@ -120,8 +122,11 @@ def run(module: ModuleType, random: Random) -> None:
         while later := lane.send_ahead(now):
             ahead[later.sequence] = broker.transmit(later.sequence, later, delayed)
         faults = respond()
-        evidence = _lane.Evidence(conflict=CONFLICT in faults, superseded=SUPERSEDED in faults, broker=1)
+        invalid = frozenset([0] if INVALID in faults else [])
+        evidence = _lane.Evidence(CONFLICT in faults, SUPERSEDED in faults, broker=1, invalid=invalid)
         final = lane.finish(faults, now, evidence, idempotent=bool(sequence))
+        if invalid and not set(step.items) & set(broker.log):  # the sequence is still unused
+            sent.pop(step.sequence, None)
         assert not any(o.fault in (CONFLICT, SUPERSEDED) for o in final), "an item fails because of another batch"
         check_timeout([o.item for o in final if o.fault and o.fault.temporary and (sequence or not o.unknown)])
         outcomes += final
@@ -161,6 +166,8 @@ MUTATIONS = {
     "a batch ahead names no predecessor": ("opened_at, later.after", "opened_at, 0", "acknowledged item is missing"),
     "a batch ahead expires as unsent": ("not batch.after and ", "", "failed item is stored"),
     "a batch ahead is aborted as unsent": ("  entry.unknown = True", "  pass", "failed item is stored"),
+    "a batch in doubt loses an item": ("e.stored or e.unknown", "e.stored", "two contents"),
+    "a partly stored batch loses an item": ("e.stored or e.unknown", "e.unknown", "two contents"),
     "a refusal is final": ("evidence.conflict and", "False and", "because of another batch"),
     "a superseded batch fails": ("batch.followed and", "False and", "because of another batch"),
     "a batch overtakes another": ("self._batches[-1]", "min(self._batches, key=lambda b: b.attempts)", "out of order"),

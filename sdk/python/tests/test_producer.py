@@ -59,6 +59,14 @@ def test_below_level_6_only_records_that_are_certainly_not_stored_are_resent(ser
     assert sent(broker) == [[b"a", b"b", b"c"], [b"b"]]
 
 
+def test_invalid_records_fail_no_others(serve: Serve) -> None:
+    reason = Reason.INVALID_RECORD
+    first = [Refusal("invalid_argument", ErrorDetail(reason=reason, metadata={"invalid_records": "1-1,3-9"}))]
+    broker = serve(at_level(6, lambda call: first.pop() if first else acknowledge(call)))
+    assert produce_together(broker, "abcde") == [None, reason, None, reason, reason]
+    assert sent(broker)[1:] == [[b"a", b"c"]]
+
+
 def test_parts_say_which_records_of_a_failed_request_are_stored(serve: Serve) -> None:
     error = ProduceError(code="not_found", detail=ErrorDetail(reason=Reason.TOPIC_NOT_FOUND))
     parts = [ProducePart(record_indexes=[1]), ProducePart(record_indexes=[0], error=error)]

@@ -48,6 +48,8 @@ export interface Evidence {
   readonly slow?: boolean;
   /** The ID of the broker that has responded. */
   readonly broker?: bigint | undefined;
+  /** The indexes of the items that have caused a refusal. */
+  readonly invalid?: ReadonlySet<number>;
 }
 
 export type Step<T> =
@@ -212,6 +214,8 @@ export class Lane<T, F extends Fault> {
       entry.unknown = !entry.stored && (entry.unknown || fault?.outcomeUnknown === true);
       delay = Math.max(delay, entry.fault?.retryDelayMs ?? 0);
     });
+    const dropped = evidence.invalid && now < batch.deadline ? this.#dropInvalid(batch, evidence.invalid) : [];
+    if (dropped.length > 0) return dropped;
     const mayResend = (entry: Entry<T, F>): boolean =>
       entry.fault?.temporary === true && (idempotent || !entry.unknown);
     batch.resendAt = Math.min(now + Math.max(delay, this.#config.backoffMs(batch.attempts)), batch.deadline);
@@ -224,6 +228,18 @@ export class Lane<T, F extends Fault> {
     const final = batch.entries.filter((entry) => !mayResend(entry));
     batch.entries = batch.entries.filter(mayResend);
     return final;
+  }
+
+  /**
+   * Removes and returns the invalid entries, if there are others that can be resent. The rest keeps
+   * its sequence, and so its place before later batches. That is safe only if no attempt can have
+   * stored any entry, because the broker deduplicates by that sequence.
+   */
+  #dropInvalid(batch: Batch<T, F>, invalid: ReadonlySet<number>): Outcome<T, F>[] {
+    const { entries } = batch;
+    if (invalid.size >= entries.length || entries.some((e) => e.stored || e.unknown)) return [];
+    batch.entries = entries.filter((_, i) => !invalid.has(i));
+    return entries.filter((_, i) => invalid.has(i));
   }
 
   /** Fails all remaining items, once the last step has finished. */

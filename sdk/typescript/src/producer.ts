@@ -313,6 +313,7 @@ export class Producer {
       conflict: step.items.every((_, i) => faults[i]?.reason === Reason.CONFLICT && !faults[i].outcomeUnknown),
       superseded: faults.some((fault) => fault && "superseded" in fault.metadata),
       slow: performance.now() - start > this.#connection.requestTimeoutMs / 10,
+      invalid: listInvalid(faults),
     };
     return [faults, idempotent, evidence];
   }
@@ -403,6 +404,15 @@ export function notify(callback: Pending["onResult"], error: MalachiError | unde
       throw thrown;
     });
   }
+}
+
+/** Returns the indexes that the refusal of a request lists, as in "0-3,7-7". */
+function listInvalid(faults: readonly (MalachiError | undefined)[]): Set<number> {
+  const indexes = new Set<number>();
+  for (const [, first, last] of (faults[0]?.metadata.invalid_records ?? "").matchAll(/(\d+)-(\d+)/g)) {
+    for (let i = Number(first); i <= Number(last) && i < faults.length; i++) indexes.add(i);
+  }
+  return indexes;
 }
 
 /** A record counts as stored only if the response says so. */

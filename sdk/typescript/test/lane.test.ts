@@ -8,7 +8,7 @@ const rangeOf = (item: number): number => item % ranges;
 const refused: lanes.Fault = { temporary: true, outcomeUnknown: false, retryDelayMs: 0 };
 const unknown = { ...refused, outcomeUnknown: true };
 const permanent = { ...refused, temporary: false };
-const [conflict, superseded] = [{ ...permanent }, { ...permanent }];
+const [conflict, superseded, invalid] = [{ ...permanent }, { ...permanent }, { ...permanent }];
 
 type Faults = (lanes.Fault | undefined)[];
 
@@ -24,6 +24,7 @@ class ModelBroker {
   produceAfter({ sequence, items, after, broker }: lanes.Send<number>, random: Random): Faults {
     const misrouted = after !== undefined && broker > 0n && random(10) === 0;
     if (misrouted || (after ?? 0) > this.#stored) return items.map(() => conflict);
+    if (sequence > this.calmUntil && random(10) === 0) return items.map(() => invalid); // validation can change
     const faults = this.produce(sequence, items, random);
     if (!faults.some(Boolean)) this.#stored = Math.max(this.#stored, sequence);
     return faults;
@@ -99,7 +100,10 @@ function run({ Lane }: typeof lanes, random: Random): void {
     for (let next; (next = lane.sendAhead(now));) ahead.set(next.sequence, transmit(next, true));
     const faults = respond();
     const evidence = { conflict: faults[0] === conflict, superseded: faults.includes(superseded), broker: 1n };
-    const finished = lane.finish(faults, idempotent, now, evidence);
+    const listed = new Set(faults[0] === invalid ? [0] : []);
+    const finished = lane.finish(faults, idempotent, now, { ...evidence, invalid: listed });
+    const isUnused = !step.items.some((item) => broker.log.includes(item));
+    if (listed.size > 0 && isUnused) sent.delete(step.sequence);
     for (const { item, fault, unknown } of finished) {
       assert(fault !== conflict && fault !== superseded, "an item fails because of another batch");
       if (fault?.temporary && (idempotent || !unknown)) checkExpired(item);
@@ -140,6 +144,8 @@ simulate("src/lane.ts", run, {
   "a batch ahead names no predecessor": ["after: next.after", "after: 0", /acknowledged item is missing/],
   "a batch ahead expires as unsent": ["!batch.after && ", "", /failed item is stored/],
   "a batch ahead is aborted as unsent": ["entry.unknown = true", "entry.unknown = false", /failed item is stored/],
+  "a batch in doubt loses an item": ["e.stored || e.unknown", "e.stored", /two contents/],
+  "a partly stored batch loses an item": ["e.stored || e.unknown", "e.unknown", /two contents/],
   "a refusal is final": ["evidence.conflict === true", "false", /because of another batch/],
   "a superseded batch fails": ["previous.followed = true;", "", /because of another batch/],
   "a batch never closes": ["now > batch.closeAt", "false", /open too long/],

@@ -3,6 +3,8 @@ import { randomBytes } from "node:crypto";
 import { getEventListeners } from "node:events";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import { create } from "@bufbuild/protobuf";
+import { ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
 import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
 import { Client, Code, type MalachiError, Producer, type ProducerOptions, Reason, text } from "../src/index.js";
 import { type Call, fakeFetch, refuse, reply } from "./fake.js";
@@ -37,6 +39,16 @@ test("below level 6, only records that are certainly not stored are resent", asy
   const [a, b, c] = ["a", "b", "c"].map((value) => producer.send({ value }));
   await Promise.all([a, b, assert.rejects(c as Promise<void>, { reason: Reason.NO_QUORUM, outcomeUnknown: true })]);
   assert.deepEqual(sent(), [["a", "b", "c"], ["b"]]);
+});
+
+test("invalid records fail no others", async () => {
+  const detail = create(ErrorDetailSchema, { reason: Reason.INVALID_RECORD, metadata: { invalid_records: "1-1,3-9" } });
+  const { producer, sent } = start(6, (call) =>
+    sent().length === 1 ? refuse("invalid_argument", detail) : acknowledge(call),
+  );
+  const results = await Promise.allSettled(["a", "b", "c", "d", "e"].map((value) => producer.send({ value })));
+  assert.equal(results.map(({ status }) => status).join(), "fulfilled,rejected,fulfilled,rejected,rejected");
+  assert.deepEqual(sent().slice(1), [["a", "c"]]);
 });
 
 test("parts say which records of a failed request are stored", async () => {

@@ -269,6 +269,7 @@ func (s *Session) connect(cfg client.Config) (_ *Session, err error) {
 	cfg.OnServerChange = s.reportServerChange
 	cfg.Logger = slog.New(retryReporter{slog.DiscardHandler, s})
 	s.cfg = cfg
+	cfg.FailWholeBatch = true // a command is one caller, and stops at its first failure
 	if s.Client, err = client.New(cfg); err != nil {
 		return nil, exit.AsUsage(err)
 	}

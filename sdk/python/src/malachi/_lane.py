@@ -67,6 +67,7 @@ class Evidence:
     superseded: bool = False  # a range has a newer batch of the lane
     slow: bool = False  # several such requests on one link might time out
     broker: int = 0  # the ID of the broker that has responded
+    invalid: frozenset[int] = frozenset()  # the indexes of the items that have caused a refusal
 
 
 @dataclass
@@ -93,6 +94,18 @@ class _Batch(Generic[T, F]):
     full: bool = False  # the next item did not fit
     after: int | None = None  # the predecessor that its request in flight names
     followed: bool = False  # the next batch was sent ahead
+
+    def drop_invalid(self, invalid: frozenset[int]) -> list[Outcome[T, F]]:
+        """Remove and return the invalid entries, if there are others that can be resent.
+
+        The rest keeps its sequence, and so its place before later batches. That is safe only if no
+        attempt can have stored any entry, because the broker deduplicates by that sequence.
+        """
+        if not 0 < len(invalid) < len(self.entries) or any(e.stored or e.unknown for e in self.entries):
+            return []
+        dropped = [entry for i, entry in enumerate(self.entries) if i in invalid]
+        self.entries = [entry for i, entry in enumerate(self.entries) if i not in invalid]
+        return dropped
 
 
 class Lane(Generic[T, F]):
@@ -215,6 +228,8 @@ class Lane(Generic[T, F]):
                 entry.fault = fault
                 entry.unknown = entry.unknown or fault.outcome_unknown
                 delay = max(delay, fault.retry_delay)
+        if now < batch.deadline and (dropped := batch.drop_invalid(evidence.invalid)):
+            return dropped
 
         def may_resend(entry: Outcome[T, F]) -> bool:
             return entry.fault is not None and entry.fault.temporary and (idempotent or not entry.unknown)

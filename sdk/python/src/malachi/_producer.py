@@ -4,6 +4,7 @@ import contextlib
 import copy
 import inspect
 import math
+import re
 import secrets
 import threading
 import time as clock
@@ -446,6 +447,7 @@ class BaseProducer:
                 superseded=any("superseded" in f.metadata for f in filter(None, faults)),
                 slow=clock.monotonic() - started > self._connection.request_timeout / 10,
                 broker=broker,
+                invalid=_list_invalid(faults),
             )
             with self._changed.lock:
                 attempt.faults, attempt.idempotent, attempt.evidence = faults, idempotent, evidence
@@ -662,6 +664,13 @@ def _level_of(record: Record) -> int:
     if record.has_field("to_partition") or (record.tombstone and record.key is None):
         return PLACE_LEVEL
     return STATE_LEVEL if record.tombstone else 0
+
+
+def _list_invalid(faults: list[MalachiError | None]) -> frozenset[int]:
+    """Return the indexes that the refusal of a request lists, as in "0-3,7-7"."""
+    listed = faults[0].metadata.get("invalid_records", "") if faults and faults[0] else ""
+    runs = re.findall(r"(\d{1,9})-(\d{1,9})", listed)
+    return frozenset(i for first, last in runs for i in range(int(first), min(int(last) + 1, len(faults))))
 
 
 def _errors_by_record(response: ProduceResponse, count: int) -> list[MalachiError | None]:
