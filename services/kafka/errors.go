@@ -61,6 +61,8 @@ func describeError(err error) (*kerr.Error, string) {
 	}
 	_, text, detail, _ := rpc.Describe(err)
 	switch code := codes[detail.GetReason()]; {
+	case detail.GetOutcomeUnknown() && code == kerr.InvalidRecord:
+		return kerr.UnknownServerError, text // it ends the retries without denying that records are stored
 	case detail.GetOutcomeUnknown() && code != kerr.OutOfOrderSequenceNumber && code != kerr.InvalidProducerEpoch:
 		return kerr.RequestTimedOut, text // no retry could resolve the other two
 	case code != nil:

@@ -154,7 +154,7 @@ func (p *produceCall) stageInto(
 		producer := transaction.KafkaProducer(r.Producer, w.destination())
 		space.convert(w, records.Target{Pinned: true, Partition: r.Partition, StagedBy: producer})
 		if w.err == nil {
-			w.err = s.deps.Produce.ValidateBatch(ctx, w.target, w.batch)
+			w.err = s.validateStaged(ctx, w)
 		}
 		if w.err == nil {
 			h, _ := batch.ParseHeader(w.batch) // the importer has built it
@@ -180,6 +180,15 @@ func (p *produceCall) stageInto(
 		}
 	}
 	return err
+}
+
+// validateStaged accepts the retry of a staged batch, because a commit would publish that batch.
+func (s *Server) validateStaged(ctx context.Context, w *write) error {
+	refusal := s.deps.Produce.ValidateBatch(ctx, w.target, w.batch)
+	if refusal == nil {
+		return nil
+	}
+	return s.deps.Transactions.ConfirmRefusal(ctx, w.batch, refusal)
 }
 
 func (s *Server) estimateOffset(

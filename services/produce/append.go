@@ -278,8 +278,10 @@ func (s *Service) prepareWrites(
 			return "", err
 		}
 	}
-	if err = s.validateWrites(ctx, t, req, writes); err != nil {
-		return "", err
+	if refusal := s.validateWrites(ctx, t, req, writes); refusal != nil {
+		if err = s.confirmRefusal(ctx, ticket, t, req, writes, refusal); err != nil {
+			return "", err
+		}
 	}
 	if err = s.findResends(ctx, ticket, t, req, writes); err != nil {
 		return "", err

@@ -89,6 +89,7 @@ type call struct {
 	lookingUp   map[storage.RangeID]bool // ranges with a segment lookup in progress
 	lookups     parts.Group
 	lookupSlots chan struct{} // limits concurrent lookups
+	probeSlots  chan struct{} // nil unless the writes are probes: see probe.go
 
 	mu            sync.Mutex
 	appendResults []appendResult

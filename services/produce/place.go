@@ -74,7 +74,17 @@ func (s *Service) checkNamed(ctx context.Context, t *metadata.Topic, req *Reques
 	case err != nil:
 		return nil, fmt.Errorf("write to a named partition: %w", err)
 	case int(highest) >= t.Partitions.Count:
-		return nil, rpc.Fail(v1.Reason_INVALID_RECORD, map[string]string{"topic": t.Name},
+		about := map[string]string{"topic": t.Name}
+		var invalid indexRuns
+		for i, r := range req.named {
+			if r.ToPartition != nil && int(r.GetToPartition()) >= t.Partitions.Count {
+				invalid.add(i)
+			}
+		}
+		if len(invalid) > 0 {
+			about[invalidRecordsKey] = invalid.String()
+		}
+		return nil, rpc.Fail(v1.Reason_INVALID_RECORD, about,
 			"topic %s has no partition %d, because it has %d Kafka partitions: name one that exists, or none",
 			t.Name, highest, t.Partitions.Count)
 	}
@@ -128,9 +138,15 @@ func (s *Service) placeWrites(
 	if warning = cmp.Or(deletes.warning, warning); warning != "" {
 		s.warn(ctx, t, warning)
 	}
+	return warning, s.divideWrites(t, req, writes, deletes.notAtHome)
+}
+
+// divideWrites is the part of placeWrites that does no I/O. It leaves out the tombstones of the
+// keys in notAtHome.
+func (s *Service) divideWrites(t *metadata.Topic, req *Request, writes []*write, notAtHome map[string]bool) error {
 	pins := req.pinsRecords(t)
 	for _, w := range writes {
-		if w.header.Pinned || !pins && len(deletes.notAtHome) == 0 && len(w.resend.stored) == 0 {
+		if w.header.Pinned || !pins && len(notAtHome) == 0 && len(w.resend.stored) == 0 {
 			continue
 		}
 		keyless, one := w.header.KeylessPosition(), []int32{bySlice}
@@ -138,7 +154,7 @@ func (s *Service) placeWrites(
 			switch named := req.namedPartition(w, i); {
 			case w.resend.isStored(i):
 				one[0] = inFirstPart - int32(w.resend.stored[i])
-			case named == nil && r.Tombstone && r.Key != nil && deletes.notAtHome[string(r.Key)]:
+			case named == nil && r.Tombstone && r.Key != nil && notAtHome[string(r.Key)]:
 				one[0] = nowhere
 			case pins:
 				one[0] = choosePartition(t, named, r.Key, keyless)
@@ -148,11 +164,11 @@ func (s *Service) placeWrites(
 			return one
 		})
 		if err != nil {
-			return "", err
+			return err
 		}
 		w.adoptParts(parts, storage.Time(s.deps.Now().UnixNano()))
 	}
-	return warning, nil
+	return nil
 }
 
 func newBecomingElasticError(t *metadata.Topic) error {

@@ -8,6 +8,7 @@
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.
 //   - partitioner.go keeps native writers in agreement with a topic's Kafka producers.
 //   - resend.go finds the records that an earlier attempt has stored in other partitions.
+//   - validate.go checks schemas, and probe.go lets the retry of a stored write pass.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
 //   - classify.go decides which errors are retried.
@@ -98,7 +99,7 @@ type Deps struct {
 	AssumePartitioner func(context.Context, *metadata.Topic, partition.Partitioner) (*metadata.Topic, error)
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
 	Former *former.Loader
-	// Schemas may be nil. It needs Cluster, and ObserveValidation, which counts records.
+	// Schemas may be nil. It needs Cluster, AppendIf, and ObserveValidation, which counts records.
 	Schemas           Schemas
 	ObserveValidation func(accepted, refused int)
 	// Logger may be nil.

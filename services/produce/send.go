@@ -160,6 +160,11 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 		c.retryElsewhere(w)
 		return nil
 	}
+	if c.probeSlots != nil {
+		c.markInFlight(w, r)
+		c.startProbe(ctx, w)
+		return nil
+	}
 	if admit := c.s.deps.AdmitSpace; admit != nil {
 		if err := admit(c.claim, head, len(w.data)); err != nil {
 			return err

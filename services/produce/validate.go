@@ -2,10 +2,11 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strings"
 	"time"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -71,7 +72,7 @@ func (s *Service) validate(ctx context.Context, t *metadata.Topic, records int, 
 	if refusal == nil {
 		s.deps.ObserveValidation(records, 0)
 		return nil
-	} else if _, _, detail, _ := rpc.Describe(refusal); detail.GetReason() != v1.Reason_INVALID_RECORD {
+	} else if !isInvalidRecord(refusal) {
 		return refusal
 	}
 	t, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the validation may just have been turned off
@@ -150,11 +151,63 @@ func (w *write) checkRecords(d *batch.Decoder, check recordCheck) error {
 	}
 	var r batch.Record
 	for i := 0; d.Next(&r); i++ {
-		if err := check(&r); err != nil && w.indexes != nil {
+		switch err := check(&r); {
+		case err == nil:
+		case w.indexes != nil:
 			return rpc.InRecord(int(w.indexes[i]), err)
-		} else if err != nil {
+		case isInvalidRecord(err) && !w.header.Producer.IsZero() && !w.header.Kafka: // as from an SDK
+			return rpc.InRecord(i, rpc.Annotate(err, "", invalidRecordsKey, listInvalid(d, i, check).String()))
+		default:
 			return rpc.InRecord(i, err)
 		}
 	}
 	return d.Err()
+}
+
+const (
+	// invalidRecordsKey names the metadata that lets an SDK resend the rest of a batch. The list can
+	// be incomplete, which only costs another refusal.
+	invalidRecordsKey = "invalid_records"
+	// maxRuns keeps that list small enough for a gRPC trailer.
+	maxRuns = 128
+	// maxRefusedSchemas ends the list too, because each schema can cost a call to a registry.
+	maxRefusedSchemas = 16
+)
+
+// listInvalid returns first, which is the decoder's current record, and later invalid records.
+func listInvalid(d *batch.Decoder, first int, check recordCheck) indexRuns {
+	invalid, schemas := indexRuns{{first, first}}, map[string]bool{}
+	var r batch.Record
+	for i := first + 1; len(invalid) < maxRuns && len(schemas) < maxRefusedSchemas && d.Next(&r); i++ {
+		err := check(&r)
+		if refusal, ok := errors.AsType[*rpc.Error](err); ok && isInvalidRecord(refusal) {
+			invalid.add(i)
+			schemas[refusal.Metadata["schema_id"]] = true
+		} else if err != nil {
+			break
+		}
+	}
+	return invalid
+}
+
+// indexRuns holds up to maxRuns runs of consecutive indexes, in ascending order.
+type indexRuns []indexRun
+
+type indexRun struct{ first, last int }
+
+func (r *indexRuns) add(i int) {
+	if n := len(*r); n > 0 && (*r)[n-1].last == i-1 {
+		(*r)[n-1].last = i
+	} else if n < maxRuns {
+		*r = append(*r, indexRun{i, i})
+	}
+}
+
+// String returns a list such as "0-3,7-7".
+func (r indexRuns) String() string {
+	texts := make([]string, len(r))
+	for i, run := range r {
+		texts[i] = fmt.Sprintf("%d-%d", run.first, run.last)
+	}
+	return strings.Join(texts, ",")
 }

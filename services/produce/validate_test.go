@@ -7,9 +7,11 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -85,4 +87,35 @@ func TestItemThatWaitsForASchemaDelaysNoOther(t *testing.T) {
 			t.Errorf("got %+v", items)
 		}
 	})
+}
+
+func TestRefusalIsDefiniteOnlyIfNoPartIsStored(t *testing.T) {
+	stored, absent := &write{state: written}, &write{state: rejected, err: errNotStored}
+	for _, c := range []struct {
+		other   *write
+		want    v1.Reason
+		unknown bool
+	}{
+		{absent, v1.Reason_INVALID_RECORD, false},
+		{stored, v1.Reason_INVALID_RECORD, true},
+		{&write{state: rejected, err: errOtherRecords}, v1.Reason_INVALID_RECORD, true},
+		{&write{state: rejected, err: wrapBlocked(errNoOpenSegment)}, v1.Reason_RANGE_BLOCKED, false},
+	} {
+		probes := []*write{{parts: []*write{absent, c.other}}}
+		err := judgeProbes(probes, true, rpc.Fail(v1.Reason_INVALID_RECORD, nil, "invalid"))
+		if _, _, d, _ := rpc.Describe(err); d.GetReason() != c.want || d.GetOutcomeUnknown() != c.unknown {
+			t.Errorf("a part with the error %v: got %v", c.other.err, d)
+		}
+	}
+}
+
+func TestRefusalListsTheRecordsWithoutAPartition(t *testing.T) {
+	w := newWorld(t, 1)
+	s, missing := w.service(), &v1.Record{ToPartition: new(int32(7))}
+	s.deps.Cluster = atLevel(storage.CurrentLevel)
+	topic, _ := s.deps.Topics.CachedTopic("t")
+	_, err := s.checkNamed(t.Context(), topic, &Request{named: []*v1.Record{missing, missing, {}, missing}})
+	if _, _, d, _ := rpc.Describe(err); d.GetMetadata()[invalidRecordsKey] != "0-1,3-3" {
+		t.Errorf("got %v: %v", d, err)
+	}
 }

@@ -93,6 +93,15 @@ func measureSpan(staging *metadata.Topic, r *transaction.Record) uint64 {
 	return held.CountBytes(r.Span.Start, end)
 }
 
+// ConfirmRefusal is produce.Service.ConfirmRefusal for a batch of Stage.
+func (s *Service) ConfirmRefusal(ctx context.Context, b []byte, refusal error) error {
+	t, err := s.cp.EnsureStaging(ctx)
+	if err != nil {
+		return err
+	}
+	return s.deps.Produce.ConfirmRefusal(ctx, produce.OwnBatch{Topic: t, Data: b}, refusal)
+}
+
 // Stage appends batches to the staging topic, in any order. They are pinned to their partition.
 // order may be nil.
 func (s *Service) Stage(ctx context.Context, batches [][]byte, order produce.Order) ([]produce.Result, error) {
