@@ -51,7 +51,7 @@ func (f *Filter) Matcher() (func(*Record) bool, error) {
 }
 
 func matchRecord(f *filter.Filter, r *Record) bool {
-	stored := batch.Record{Key: r.Key, Value: r.Value, Time: storage.Time(r.Time.UnixNano())}
+	stored := batch.Record{Key: r.Key, Value: r.Value, Time: storage.Time(r.Time.UnixNano()), Tombstone: r.Tombstone}
 	if f != nil && (len(f.Headers) > 0 || f.DecodedKey != nil) {
 		stored.Headers = toStoredHeaders(r.Headers)
 	}

@@ -218,8 +218,43 @@ test("an erasure warns of a version that the key does not fit", async ({ ui, clu
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
-  await expect(ui.dialog).toContainText("Erasures 1, 2 have started"); // plain, and version 2
+  await expect(ui.dialog).toContainText("Erasure 1 has started"); // version 2, and no plain key
   await expect(ui.dialog).toContainText("Version 1 of the key's schema");
+});
+
+test("an erasure keeps the schema's header, and does not move on to another type", async ({ ui, cluster }) => {
+  const topic = "avro.repeated";
+  await cluster.addTopic(topic);
+  const addType = (name: string): Promise<number> =>
+    register(cluster, name, JSON.stringify({ type: "record", name, fields: [{ name: "id", type: "long" }] }));
+  const [buyer, sale] = [await addType("Buyer"), await addType("Sale")];
+  const headers = [{ key: "__key_schema_id", value: encodeAvro(sale) }];
+  await cluster.produce(topic, [
+    { key: encodeAvro(buyer, 1n), value: "", tombstone: true },
+    ...[1n, 2n].map((n) => ({ key: encodeAvro(sale, n).subarray(5), value: "v", headers })),
+  ]);
+  await ui.open(`/topics/${topic}`);
+  await ui.button("Erase key").click();
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":1}');
+  await ui.dialog.getByRole("button", { name: "Erase key" }).click();
+  await expect(ui.dialog.getByRole("alert")).toContainText("several types");
+  const erased = ui.dialog.page().waitForRequest(/EraseKey$/);
+  await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":2}');
+  await ui.dialog.getByRole("button", { name: "Erase key" }).click();
+  expect((await erased).postDataBuffer()?.includes(encodeAvro(sale))).toBe(true);
+  await expect(ui.dialog).toContainText("Erasure 1 has started");
+  await expect(ui.dialog).not.toContainText("too old");
+});
+
+test("producing Avro's bytes warns of their length", async ({ ui, cluster }) => {
+  await cluster.addTopic("avro.bytes");
+  await register(cluster, "avro.bytes-value", '"bytes"');
+  await ui.open("/topics/avro.bytes");
+  await ui.button("Produce").click();
+  await ui.dialog.getByLabel("Value", { exact: true }).fill('"YWI="');
+  await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  await expect(ui.dialog).toContainText("written with a length");
 });
 
 test("a plain key is found without a scan while the registry is down", async ({ ui, page, cluster }) => {

@@ -28,6 +28,8 @@ func TestErasureIsAuditedWithoutItsKey(t *testing.T) {
 	manager := c.as(c.addUser(&v1.User{Name: "manager", Grants: principals["manage"]}), 0)
 	api, ctx := malachiv1connect.NewCompactionServiceClient(manager.Client), t.Context()
 	wantCode(t, failure(api.EraseKey(ctx, &v1.EraseKeyRequest{Topic: "shop.a"})), connect.CodeInvalidArgument)
+	oversized := &v1.EraseKeyRequest{Topic: "shop.a", Key: key, KeySchemaHeader: make([]byte, 257)}
+	wantCode(t, failure(api.EraseKey(ctx, oversized)), connect.CodeInvalidArgument)
 	replaced := &v1.EraseKeyRequest{Topic: "shop.a", Key: key, Uid: strings.Repeat("1", 32)}
 	wantCode(t, failure(api.EraseKey(ctx, replaced)), connect.CodeNotFound)
 	plan, err := api.EraseKey(ctx, &v1.EraseKeyRequest{Topic: "shop.a", Key: key, DryRun: true})

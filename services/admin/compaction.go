@@ -12,14 +12,19 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/schema"
 )
+
+// maxKeySchemaHeaderBytes is ample for a schema's ID and the path of a Protobuf message.
+const maxKeySchemaHeaderBytes = 256
 
 // Compactor compacts topics and erases keys. See package compact.
 type Compactor interface {
 	RequestPass(ctx context.Context, topic string) error
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)
-	Erase(ctx context.Context, t *metadata.Topic, key []byte) (id uint64, err error)
+	Erase(ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader) (id uint64, err error)
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
 }
 
@@ -58,6 +63,9 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set key: records without a key cannot be erased")
 	case len(key) > storage.MaxKeyBytes:
 		return nil, storage.LimitKey.Exceeded(len(key))
+	case len(req.GetKeySchemaHeader()) > maxKeySchemaHeaderBytes:
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "key_schema_header has more than %d bytes",
+			maxKeySchemaHeaderBytes)
 	}
 	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
 	if err == nil {
@@ -67,13 +75,17 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, err
 	}
 	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.deps.ControlPlane.CachedState(), t)}
+	var headers []batch.RecordHeader
+	if value := req.GetKeySchemaHeader(); len(value) > 0 {
+		headers, out.HasKeySchemaHeader = []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: value}}, true
+	}
 	if req.GetDryRun() {
 		return out, nil
 	}
 	if err := admission.From(ctx).CheckHealth(); err != nil { // an erasure writes records
 		return nil, err
 	}
-	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, key)
+	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, key, headers...)
 	return out, err
 }
 

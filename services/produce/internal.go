@@ -16,9 +16,14 @@ import (
 // AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,
 // and returns its location. The caller checks the grant and the feature level.
 func (s *Service) AppendMarker(
-	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
 ) (storage.RangeID, storage.Offset, error) {
 	marker := batch.Record{Key: append([]byte{}, key...), Tombstone: true, Erase: true} // an empty key is not nil
+	if len(headers) > 0 {
+		// Released brokers and SDKs reject a record with both. The erasure does not need the flag,
+		// because it names the marker by its offset.
+		marker.Headers, marker.Erase = headers, false
+	}
 	w, err := s.appendOwn(ctx, t, batch.Options{Pinned: r.Partition.Pinned, Slice: r.Slice}, &marker, 0)
 	if err != nil {
 		return storage.RangeID{}, 0, err

@@ -12,6 +12,10 @@ import { resolveErasures } from "./keys";
 import { producedEvent } from "./Produce";
 import { UncheckedSchema } from "./SubjectField";
 
+const headerWarning =
+  "The broker is too old to put the key's schema ID in the tombstone's header, so consumers that deserialize keys " +
+  "fail on it. Erase the key again after an upgrade.";
+
 export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): ReactNode {
   const caller = useCaller();
   const filtered = useParam("key"); // of the record list
@@ -24,17 +28,21 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
     const ids: bigint[] = [];
     let outOfReach: string[] = [];
     let isAbsent = true;
-    const warnings: string[] = [];
-    const warn = (text: string): void => void warnings.push(text);
-    const forms = canRead ? await resolveErasures(topic, typed, scans, warn) : [{ key: parseExactKey(typed) }];
-    for (const { key: value } of forms) {
+    const warnings = new Set<string>();
+    const warn = (text: string): void => void warnings.add(text);
+    const forms = canRead
+      ? await resolveErasures(topic, typed, scans, warn)
+      : [{ key: parseExactKey(typed), headers: [] }];
+    for (const { key: value, headers } of forms) {
       const key = { form: { case: "data", value } } as const;
       // Expired records can still need the erasure, so a failed search is only a warning.
       const last = canRead
         ? await fetcher.readLast({ topic, filter: { key }, count: 1, maxValueBytes: 1 }).catch(() => undefined)
         : undefined;
       isAbsent &&= last?.records.length === 0 && !last.hasOlder;
-      const started = await compaction.eraseKey({ topic, uid, key }, slow);
+      const keySchemaHeader = headers.at(-1)?.value;
+      const started = await compaction.eraseKey({ topic, uid, key, keySchemaHeader }, slow);
+      if (keySchemaHeader?.length && !started.hasKeySchemaHeader) warn(headerWarning);
       ids.push(started.erasureId);
       outOfReach = started.outOfReach;
     }
@@ -47,7 +55,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
             : `Erasures ${ids.join(", ")} have started, one for each encoding. The Details tab shows their progress.`}
         </Notice>
         {isAbsent && <Notice tone="warn">The topic had no record with this key. Check its spelling.</Notice>}
-        {warnings.length > 0 && <Notice tone="warn">{warnings.join(" ")}</Notice>}
+        {warnings.size > 0 && <Notice tone="warn">{[...warnings].join(" ")}</Notice>}
         <Facts rows={[["Copies can remain in", outOfReach.map((place) => <div key={place}>{visible(place)}</div>)]]} />
       </>
     );

@@ -68,8 +68,8 @@ export function requireMatchedKeys({ decoding }: Pick<ReadLastResponse, "decodin
   if (!decoding?.matchedKeys) throw new Error("This broker cannot compare decoded keys. Enter the key's bytes in hex.");
 }
 
-/** Yields the records of a key, except its tombstones: decoded for stored bytes, and as stored for a decoded key. */
-async function* readValues(
+/** Yields the records of a key: decoded for stored bytes, and as stored for a decoded key. */
+async function* readRecords(
   topic: string,
   by: "key" | "decodedKey",
   value: Uint8Array,
@@ -82,7 +82,7 @@ async function* readValues(
     if (by === "decodedKey" && page.decoding?.failed) {
       throw new Error(`Some keys cannot be decoded (${page.decoding.reason}). Enter the key's bytes in hex.`);
     }
-    yield* page.records.map(convertRecord).filter((r) => !r.tombstone);
+    yield* page.records.map(convertRecord);
     [before, hasOlder] = [page.startCursor, page.hasOlder];
   }
 }
@@ -112,6 +112,8 @@ class Resolver {
   readonly #own = new Set<string>();
   /** The bytes of the key in each named type. */
   readonly #types = new Map<string, Uint8Array>();
+  /** The forms that have tombstones. */
+  readonly #deleted = new Map<string, KeyForm>();
   readonly #tried = new Set<string>();
 
   constructor(topic: string, text: string) {
@@ -120,43 +122,64 @@ class Resolver {
 
   /** Adds the forms that have values. */
   async scan(): Promise<void> {
-    for await (const r of readValues(this.#topic, "decodedKey", parseExactKey(this.#text))) {
+    for await (const r of readRecords(this.#topic, "decodedKey", parseExactKey(this.#text))) {
       if (!r.key) continue;
-      this.#forms.set(printHexKey(r.key), { key: r.key, headers: selectHeaders(r) });
+      (r.tombstone ? this.#deleted : this.#forms).set(printHexKey(r.key), { key: r.key, headers: selectHeaders(r) });
       this.#own.add(identify(r.key, r));
     }
     for (const { key } of this.#forms.values()) await this.#requireExclusive(key);
+    if (this.#forms.size > 0) await this.#noteDeletedTypes();
   }
 
-  /** Adds the forms that trimmed or expired records can have. */
+  /** Without these types, repeating the deletion of user 1 would delete order 1. It returns their encodings. */
+  async #noteDeletedTypes(): Promise<KeyEncoding[]> {
+    const encodings: KeyEncoding[] = [];
+    for (const [hex, { key }] of this.#deleted) {
+      if (this.#forms.has(hex)) continue;
+      for await (const r of readRecords(this.#topic, "key", key)) {
+        if (!r.keySchema || r.keySchema.error || !this.#own.has(identify(key, r))) continue;
+        encodings.push(r);
+        const { type } = await this.#predictOnce(r);
+        if (type) this.#types.set(type, key);
+        break;
+      }
+    }
+    return encodings;
+  }
+
+  /** Adds the forms that trimmed or expired records can have. It invents no plain key, on which consumers fail. */
   async addHidden(warn: Warn): Promise<void> {
+    const encodings = await this.#noteDeletedTypes();
     const [wanted] = this.#types.keys();
     const sample = (await Promise.all(sampleEnds(this.#topic, slow))).flat();
-    // An erase marker has no header, and would pass for a plain key.
-    const encodings: KeyEncoding[] = sample.filter((r) => r.key && !r.tombstone && !r.keySchema?.error);
+    // An erase marker can lack its header, and would pass for a plain key.
+    encodings.push(...sample.filter((r) => r.key && (r.keySchema ? !r.keySchema.error : !r.tombstone)));
     const headers = [...encodings, ...this.#forms.values()].map(selectHeaders).find((found) => found.length > 0);
-    // Beside headers, the text can be the payload of another key.
-    if (this.#forms.size === 0 && !headers) encodings.push({ headers: [] });
     const versions = await listVersions(this.#topic);
     for (const { id } of versions) {
       encodings.push({ keySchema: { id }, headers: [] });
-      if (headers) encodings.push({ keySchema: { id }, headers }); // an erasure uses only the key's bytes
+      if (headers) encodings.push({ keySchema: { id }, headers }); // the prediction has this version's header
     }
     const fitting = new Set<number | undefined>();
     this.#tried.clear();
     for (const encoding of encodings) {
-      const { key, type } = await this.#predictOnce(encoding, wanted);
+      const { key, type, header } = await this.#predictOnce(encoding, wanted);
       if (!key || (type && wanted && type !== wanted)) continue;
       fitting.add(encoding.keySchema?.id);
       if (this.#forms.has(printHexKey(key)) || !(await this.#isExclusive(key))) continue;
-      this.#forms.set(printHexKey(key), { key, headers: selectHeaders(encoding) });
+      this.#forms.set(printHexKey(key), { key, headers: header ? [{ key: schemaHeader, value: header }] : [] });
       if (type) this.#types.set(type, key);
     }
     const other = versions.find((v) => !fitting.has(v.id) || (v.type === "JSON" && /"default"\s*:/.test(v.text)));
     if (other) warn(`Version ${other.version} of the key's schema can spell it differently. Such records remain.`);
     const plain = printHexKey(parseExactKey(this.#text));
-    if (!this.#forms.has(plain) && !headers) {
+    if (this.#forms.size === 0 && fitting.size === 0 && encodings.length > 0) {
+      throw new Error(`The key has no record, and fits no schema. To erase it as plain text, enter ${plain}.`);
+    }
+    // Beside headers, the text can be the payload of another key.
+    if (this.#forms.size > 0 && !this.#forms.has(plain) && !headers) {
       warn(`If trimmed or expired records have this key as plain text, erase ${plain} too.`);
+      warn("Consumers that deserialize keys fail on that tombstone.");
     }
   }
 
@@ -179,7 +202,8 @@ class Resolver {
 
   /** Reports whether all values with these bytes belong to the key, and notes their types. */
   async #isExclusive(key: Uint8Array): Promise<boolean> {
-    for await (const r of readValues(this.#topic, "key", key)) {
+    for await (const r of readRecords(this.#topic, "key", key)) {
+      if (r.tombstone) continue;
       if (!this.#own.has(identify(key, r))) return false;
       const { type } = await this.#predictOnce(r);
       if (type) this.#types.set(type, key);
@@ -188,7 +212,10 @@ class Resolver {
   }
 
   /** The result is empty if the key does not fit an encoding, or that was tried before. */
-  async #predictOnce(encoding: KeyEncoding, wanted = ""): Promise<{ key?: Uint8Array; type?: string }> {
+  async #predictOnce(
+    encoding: KeyEncoding,
+    wanted = "",
+  ): Promise<{ key?: Uint8Array; type?: string; header?: Uint8Array }> {
     const { id = 0, message = wanted } = encoding.keySchema ?? {};
     const inHeader = selectHeaders(encoding).length > 0;
     const name = [id, message, inHeader].join();
@@ -198,7 +225,8 @@ class Resolver {
     try {
       const got = await schemas.encodeJson({ schema: { id }, json: this.#text, message, keyOfTopic: this.#topic });
       if (!got.prefixBytes) throw new Error("This broker cannot encode keys. Enter the key's bytes in hex.");
-      return { key: got.data.subarray(inHeader ? got.prefixBytes : 0), type: got.typeName };
+      const header = inHeader ? got.data.subarray(0, got.prefixBytes) : undefined;
+      return { key: got.data.subarray(header?.length), type: got.typeName, header };
     } catch (error) {
       if (error instanceof MalachiError && error.reason === Reason.INVALID_RECORD) return {};
       throw error;
@@ -222,11 +250,12 @@ export async function resolveTombstones(topic: string, subject: string, text: st
 /** Returns the forms to erase. It scans if it is asked to, or if something suggests encodings. */
 export async function resolveErasures(topic: string, text: string, scans: boolean, warn: Warn): Promise<KeyForm[]> {
   const plain = { key: parseExactKey(text), headers: [] };
-  if (isHexKey(text)) return [plain];
-  if (!scans && !(await hasEncodedKeys(topic, warn))) {
+  if (isHexKey(text) || (!scans && !(await hasEncodedKeys(topic, warn)))) {
     const filter = { key: { form: { case: "data", value: plain.key } } } as const;
-    const request = { topic, filter, count: 1, maxValueBytes: 1, decode: true };
+    const request = { topic, filter, count: 1, maxValueBytes: 1, decode: !isHexKey(text), encoding: Encoding.DATA };
     const last = await fetcher.readLast(request, { timeoutMs: lookupMs }).catch(() => undefined);
+    const headers = last?.records.map(convertRecord).flatMap(selectHeaders) ?? [];
+    if (isHexKey(text)) return [{ ...plain, headers }];
     if (!last?.records[0]?.keySchema) return [plain];
   }
   const resolver = new Resolver(topic, text);

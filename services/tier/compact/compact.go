@@ -38,6 +38,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -71,7 +72,7 @@ type Peer = intrav1connect.CompactionServiceHandler
 type Appender interface {
 	// AppendMarker appends an erase marker to a range or a successor, and returns its location.
 	AppendMarker(
-		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
+		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
 	) (storage.RangeID, storage.Offset, error)
 	// Checkpoint makes a range's primary write its producer table to the open segment.
 	// It returns the location of a batch that consumers do not see.

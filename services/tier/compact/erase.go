@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
@@ -50,11 +51,14 @@ func listCandidates(t *metadata.Topic, key []byte) []*metadata.Range {
 
 // Erase starts the erasure of all records that a key has now, and returns its ID. t must come from
 // CheckErasable. After an error, the key may be deleted but not erased; repeating the call is safe.
+// The headers are for the markers.
 //
 // A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
-func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id uint64, err error) {
+func (s *Service) Erase(
+	ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader,
+) (id uint64, err error) {
 	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
-	erasures, err := s.appendMarkers(ctx, t, key)
+	erasures, err := s.appendMarkers(ctx, t, key, headers)
 	if err != nil {
 		return 0, err
 	}
@@ -82,7 +86,9 @@ func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id 
 // Partitions have no mutual order, so a tombstone in one that does not hold the key could remove
 // the key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers
 // do not see. Those batches precede the search, so that no record is erased without a tombstone.
-func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key []byte) ([]compaction.Erasure, error) {
+func (s *Service) appendMarkers(
+	ctx context.Context, t *metadata.Topic, key []byte, headers []batch.RecordHeader,
+) ([]compaction.Erasure, error) {
 	ranges := listCandidates(t, key)
 	erasures := make([]compaction.Erasure, len(ranges))
 	endAt := func(i int, r storage.RangeID, o storage.Offset) {
@@ -119,7 +125,7 @@ func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key []by
 		if marked != nil && !slices.Contains(marked, ranges[i].Partition.Number) {
 			return nil
 		}
-		r, o, err := s.Broker.AppendMarker(ctx, t, ranges[i], key)
+		r, o, err := s.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
 		endAt(i, r, o)
 		return err
 	})

@@ -35,6 +35,12 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 	return e.out, nil
 }
 
+// IsBytes reports whether a whole schema is Avro's bytes, with any logical type.
+func IsBytes(s schema.Schema) bool {
+	n, isAvro := s.(*node)
+	return isAvro && n.kind == kindBytes
+}
+
 // DropLength turns the result of AppendPayload into the payload of Confluent's serializers. They
 // differ only if the whole schema is Avro's bytes.
 func DropLength(s schema.Schema, payload []byte) []byte {

@@ -5,7 +5,9 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -128,6 +130,8 @@ func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, er
 		}
 	case !isStored && codec.HasEncodedKey(&last):
 		return e.resolveKey(ctx)
+	case codec.HasEncodedKey(&last):
+		return []codec.Form{{Key: e.key, Headers: codec.CopyKeyHeaders(&last)}}, nil
 	case !found:
 		e.warnOfAbsence()
 		if !isStored {
@@ -152,7 +156,6 @@ func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 	if err == nil && len(forms) == 0 {
 		e.warnOfAbsence()
 	}
-	forms, taken := resolver.DropDeletedTypes(forms)
 	var notes []string
 	if err == nil {
 		forms, notes, err = resolver.AddHiddenForms(ctx, forms)
@@ -177,9 +180,6 @@ func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 	} else if err != nil {
 		terminal.Say(e.std.Err, "warning: %v", err)
 	}
-	if taken != "" {
-		terminal.Say(e.std.Err, "erasing the key of the type %.200s: other types have only tombstones", taken)
-	}
 	for _, note := range notes {
 		terminal.Say(e.std.Err, "%s", note)
 	}
@@ -189,11 +189,23 @@ func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
 // start asks only after a dry run, whose UID protects a topic that takes over the name.
 func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (started []*v1.EraseKeyResponse, _ error) {
 	uid := ""
-	erase := func(key []byte, dryRun bool) (*v1.EraseKeyResponse, error) {
+	warnOfHeader := sync.OnceFunc(func() {
+		terminal.Say(e.std.Err, "warning: the broker is too old to put the key's schema ID in the tombstone's header, "+
+			"so consumers that deserialize keys fail on it: erase the key after an upgrade")
+	})
+	erase := func(f *codec.Form, dryRun bool) (*v1.EraseKeyResponse, error) {
+		var header []byte
+		if len(f.Headers) > 0 {
+			header = f.Headers[len(f.Headers)-1].Value
+		}
 		resp, err := session.Invoke(ctx, e.session, sealTimeout, "erase key", e.session.Compaction().EraseKey,
 			&v1.EraseKeyRequest{
-				Topic: e.topic, Uid: uid, Key: &v1.Payload{Form: &v1.Payload_Data{Data: key}}, DryRun: dryRun,
+				Topic: e.topic, Uid: uid, Key: &v1.Payload{Form: &v1.Payload_Data{Data: f.Key}}, DryRun: dryRun,
+				KeySchemaHeader: header,
 			})
+		if err == nil && len(header) > 0 && !resp.GetHasKeySchemaHeader() {
+			warnOfHeader()
+		}
 		uid = resp.GetUid()
 		return resp, err
 	}
@@ -201,7 +213,8 @@ func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (start
 		terminal.Say(e.std.Err, "the key can be stored in %d encodings, and each needs an erasure", len(forms))
 	}
 	if !yes {
-		if _, err := erase(forms[0].Key, true); err != nil {
+		withHeader := slices.IndexFunc(forms, func(f codec.Form) bool { return len(f.Headers) > 0 })
+		if _, err := erase(&forms[max(withHeader, 0)], true); err != nil {
 			return nil, err
 		}
 		question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.",
@@ -211,7 +224,7 @@ func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (start
 		}
 	}
 	for _, f := range forms {
-		resp, err := erase(f.Key, false)
+		resp, err := erase(&f, false)
 		if err != nil && len(started) > 0 {
 			return nil, fmt.Errorf("repeat the command for the other encodings: %w: %w", exit.ErrPartly, err)
 		} else if err != nil {

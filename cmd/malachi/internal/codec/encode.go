@@ -1,6 +1,7 @@
 package codec
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 
@@ -18,6 +19,8 @@ type Encoder struct {
 	Message string
 	// RawBytes omits the length if the whole schema is Avro's bytes.
 	RawBytes bool
+	// OnLength, unless it is nil, is called when such bytes are encoded with their length.
+	OnLength func()
 
 	subject string
 	version int32
@@ -54,8 +57,12 @@ func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
 }
 
 func (e *Encoder) addPrefix(payload []byte) []byte {
+	standard := payload
 	if e.RawBytes {
 		payload = avro.DropLength(e.Schema, payload)
+	}
+	if e.OnLength != nil && avro.IsBytes(e.Schema) && bytes.Equal(payload, standard) {
+		e.OnLength()
 	}
 	return append(schema.AppendPrefix(nil, e.ID), payload...)
 }

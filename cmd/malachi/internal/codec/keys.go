@@ -113,16 +113,20 @@ func (k *Resolver) isOtherType(a, b string) bool {
 }
 
 // DropDeletedTypes removes the forms of types that have only tombstones, if one type has values. It
-// returns the name of that type if it removes any, because the user may have meant another.
-func (k *Resolver) DropDeletedTypes(forms []Form) (_ []Form, taken string) {
+// is for reads only.
+func (k *Resolver) DropDeletedTypes(forms []Form) []Form {
 	if len(k.types) != 1 {
-		return forms, ""
+		return forms
 	}
-	kept := slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && k.isOtherType(f.typeName, k.types[0]) })
-	if len(kept) < len(forms) {
-		taken = k.types[0]
+	return slices.DeleteFunc(forms, func(f Form) bool { return !f.HasValue && k.isOtherType(f.typeName, k.types[0]) })
+}
+
+// NoteDeletedTypes makes CheckOneType count the types that have only tombstones. Otherwise,
+// repeating the deletion of user 1 would delete order 1.
+func (k *Resolver) NoteDeletedTypes(forms []Form) {
+	for _, f := range forms {
+		k.noteType(f.typeName)
 	}
-	return kept, taken
 }
 
 func (k *Resolver) noteType(name string) {
@@ -158,7 +162,7 @@ func (k *Resolver) CheckComplete() error {
 }
 
 // Owns reports whether a record that has the bytes of a form belongs to the key. A tombstone needs
-// no header to delete those bytes, and the tombstone of an erasure has none.
+// no header to delete those bytes, and the tombstone of an erasure can lack it.
 func (k *Resolver) Owns(r *client.Record) bool {
 	return k.matches(r) || (r.Tombstone && !HasEncodedKey(r))
 }
@@ -242,16 +246,20 @@ func (k *Resolver) scanForms(ctx context.Context, onlyNewest bool) (forms []Form
 }
 
 func (k *Resolver) addRecord(f *Form, r *client.Record) {
-	f.HasValue = f.HasValue || !r.Tombstone
-	if r.AppendTime.After(f.Last.AppendTime) {
+	isNewest := r.AppendTime.After(f.Last.AppendTime)
+	if isNewest {
 		f.Last = *r
-		f.Headers = copyKeyHeaders(r)
+	}
+	if isNewest || (!f.HasValue && f.Headers == nil) { // a tombstone can lack the header of its values
+		f.Headers = CopyKeyHeaders(r)
 		_, s, _ := k.findSchema(r)
 		f.typeName = s.TypeName
 	}
+	f.HasValue = f.HasValue || !r.Tombstone
 }
 
-func copyKeyHeaders(r *client.Record) (headers []client.Header) {
+// CopyKeyHeaders returns the headers that name the schema of a record's key.
+func CopyKeyHeaders(r *client.Record) (headers []client.Header) {
 	for _, h := range r.Headers {
 		if h.Key == schema.KeyHeader {
 			headers = append(headers, client.Header{Key: h.Key, Value: bytes.Clone(h.Value)})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json/jsontext"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -57,9 +58,9 @@ func listNames(text []byte) (names []string) {
 }
 
 // LookUpForms is FindForms without a scan. It tries each version of the key subject, with a prefix
-// and as the sampled keys are framed. If that finds no value, it tries a header and the plain key
-// too. It fails if a token that is limited to some keys covers no form.
-func (k *Resolver) LookUpForms(ctx context.Context, p *Probe) (forms []Form, _ error) {
+// and with a header, and the plain key. It fails if a token that is limited to some keys covers no
+// form.
+func (k *Resolver) LookUpForms(ctx context.Context, p *Probe, onlyNewest bool) (forms []Form, _ error) {
 	if err := k.loadVersions(ctx); err != nil {
 		return nil, err
 	}
@@ -70,11 +71,13 @@ func (k *Resolver) LookUpForms(ctx context.Context, p *Probe) (forms []Form, _ e
 	var denial error
 	isCovered := false
 	for i, f := range slices.Concat(likely, rest) {
-		// Without an index, each form that has no record costs a scan of its range.
-		if i == len(likely) && len(forms) > 0 && forms[0].HasValue && !p.IsLimited {
-			break
+		// Without an index, each form that has no record costs a scan of its range, so the unlikely
+		// forms are sought only where they could replace the value.
+		var from time.Time
+		if onlyNewest && i >= len(likely) && len(forms) > 0 && forms[0].HasValue && !p.IsLimited {
+			from = forms[0].Last.AppendTime
 		}
-		last, found, err := k.readLast(ctx, f.Key)
+		last, found, err := k.readLast(ctx, f.Key, from)
 		if exit.Code(err) == exit.Denied {
 			denial = err
 			continue
@@ -94,9 +97,9 @@ func (k *Resolver) LookUpForms(ctx context.Context, p *Probe) (forms []Form, _ e
 	return k.dropForeignTombstone(forms), k.decoder.Err()
 }
 
-func (k *Resolver) readLast(ctx context.Context, key []byte) (r client.Record, found bool, err error) {
+func (k *Resolver) readLast(ctx context.Context, key []byte, from time.Time) (r client.Record, found bool, err error) {
 	cfg := k.Search
-	cfg.Filter, cfg.Limit = client.Filter{Key: key}, 1
+	cfg.Filter, cfg.From, cfg.Limit = client.Filter{Key: key}, from, 1
 	for r, err = range k.session.Search(ctx, k.key.Topic, cfg) {
 		found = err == nil
 	}

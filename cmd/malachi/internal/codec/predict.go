@@ -74,11 +74,11 @@ func (k *Resolver) findLatestName(name string) string {
 }
 
 // listEncodings returns the distinct encodings of some keys. It skips plain tombstones, because an
-// erase marker has no header, and would pass for a plain key.
+// erase marker can lack its header, and would pass for a plain key.
 func (k *Resolver) listEncodings(records []client.Record) (all []encoding) {
 	for _, r := range records {
 		_, s, err := k.findSchema(&r)
-		e := encoding{s, err == nil && copyKeyHeaders(&r) != nil}
+		e := encoding{s, err == nil && CopyKeyHeaders(&r) != nil}
 		isKnown := slices.ContainsFunc(all, func(other encoding) bool {
 			return other.ID == e.ID && other.TypeName == e.TypeName && other.inHeader == e.inHeader
 		})
@@ -167,14 +167,16 @@ func (e *encoding) frame(payload []byte, typeName string) Form {
 	return f
 }
 
-func hasForm(forms []Form, key []byte) bool {
-	return slices.ContainsFunc(forms, func(f Form) bool { return bytes.Equal(f.Key, key) })
+func hasForm(forms []Form, key []byte) bool { return findForm(forms, key) >= 0 }
+
+func findForm(forms []Form, key []byte) int {
+	return slices.IndexFunc(forms, func(f Form) bool { return bytes.Equal(f.Key, key) })
 }
 
 // AddHiddenForms adds the forms that trimmed or expired records can have to the result of
 // FindForms: those of every version of the key subject, and of the encodings that other keys use.
-// A key without any record may be plain too. It invents no others, because a consumer can fail on
-// the marker of an encoding that it does not expect. The notes say what can remain.
+// It invents no others, not even the plain key, because a consumer can fail on the marker of an
+// encoding that it does not expect. The notes say what can remain.
 func (k *Resolver) AddHiddenForms(ctx context.Context, forms []Form) (_ []Form, notes []string, _ error) {
 	sample, err := sampleKeys(ctx, k.session, k.key.Topic)
 	if err != nil {
@@ -183,20 +185,20 @@ func (k *Resolver) AddHiddenForms(ctx context.Context, forms []Form) (_ []Form, 
 	if err := k.loadVersions(ctx); err != nil {
 		k.addUndecoded(1, exit.Message(err))
 	}
+	k.NoteDeletedTypes(forms)
 	for _, f := range forms {
-		k.noteType(f.typeName) // a tombstone can hide trimmed values
 		sample = append(sample, client.Record{Key: f.Key, Headers: f.Headers, Tombstone: true})
 	}
 	known := k.listEncodings(sample)
 	mayBePlain := !slices.ContainsFunc(sample, func(r client.Record) bool {
 		return k.isTextAnotherKey(r.Headers)
 	})
-	if len(forms) == 0 && k.Type == "" && mayBePlain {
-		known = append(known, encoding{})
-	}
 	predicted, misfits := k.predictForms(k.addVersions(known, hasHeaders(known)))
 	for _, f := range predicted {
-		if hasForm(forms, f.Key) {
+		if i := findForm(forms, f.Key); i >= 0 {
+			if !forms[i].HasValue && forms[i].Headers == nil { // replaces a marker that lacks its header
+				forms[i].Headers = f.Headers
+			}
 			continue
 		}
 		if err := k.checkBytes(ctx, &f); err == nil {
@@ -206,10 +208,14 @@ func (k *Resolver) AddHiddenForms(ctx context.Context, forms []Form) (_ []Form, 
 			return nil, nil, err
 		}
 	}
+	if len(forms) == 0 && len(misfits) > 0 && k.Type == "" {
+		return nil, nil, exit.Usage("the key has no record, and does not fit schema %d", misfits[0])
+	}
 	notes = k.warnOfSpellings(misfits)
-	if mayBePlain && !hasForm(forms, k.key.Text) {
+	if mayBePlain && len(forms) > 0 && !hasForm(forms, k.key.Text) {
 		notes = append(notes, "if trimmed or expired records have this key as plain text, erase those with "+
-			"--key-base64="+base64.StdEncoding.EncodeToString(k.key.Text))
+			"--key-base64="+base64.StdEncoding.EncodeToString(k.key.Text)+
+			", but consumers that deserialize keys fail on its tombstone")
 	}
 	return forms, notes, k.decoder.Err()
 }

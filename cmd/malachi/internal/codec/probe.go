@@ -88,7 +88,7 @@ func sampleKeys(ctx context.Context, s *session.Session, topic string) (all []cl
 			return all, err
 		} else if r.Key != nil {
 			key := bytes.Clone(r.Key)
-			all = append(all, client.Record{Key: key, Headers: copyKeyHeaders(&r), Tombstone: r.Tombstone})
+			all = append(all, client.Record{Key: key, Headers: CopyKeyHeaders(&r), Tombstone: r.Tombstone})
 		}
 	}
 	return all, ctx.Err()

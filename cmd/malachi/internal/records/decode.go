@@ -148,7 +148,7 @@ func (l *lookup) findForms(
 	if scans {
 		forms, err = resolver.FindForms(ctx, !l.history)
 	} else {
-		forms, err = resolver.LookUpForms(ctx, probe)
+		forms, err = resolver.LookUpForms(ctx, probe, !l.history)
 	}
 	if err != nil {
 		return nil, err
@@ -161,7 +161,7 @@ func (l *lookup) findForms(
 		terminal.Say(l.std.Err, "malachi: only the usual encodings of the key were looked up: --scan finds all")
 	}
 	if !l.history {
-		forms, _ = resolver.DropDeletedTypes(forms)
+		forms = resolver.DropDeletedTypes(forms)
 	}
 	if err := resolver.CheckComplete(); err != nil && len(forms) == 0 { // the key must not seem absent
 		return nil, fmt.Errorf("the lookup is incomplete: %w", err)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -67,7 +68,22 @@ func (e *schemaEncoder) load(ctx context.Context, s *session.Session, stderr io.
 	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage, e.rawBytes); err == nil {
 		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message, e.rawBytes)
 	}
+	warn := sync.OnceFunc(e.warnOfLength)
+	for _, part := range []*codec.Encoder{e.key, e.value} {
+		if part != nil {
+			part.OnLength = warn
+		}
+	}
 	return err
+}
+
+func (e *schemaEncoder) warnOfLength() {
+	advice := "--raw-bytes omits it"
+	if e.rawBytes {
+		advice = "--raw-bytes keeps it for bytes that start with the length of their rest, so put those in a record"
+	}
+	terminal.Say(e.stderr, "malachi: warning: Avro bytes are written with a length, which Confluent's deserializers "+
+		"take for data: %s", advice)
 }
 
 // openEncoder takes SUBJECT[@VERSION], and returns nil for "".

@@ -31,9 +31,8 @@ func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
 	} else if err != nil {
 		return fmt.Errorf("find the encodings of the key (a tombstone in --input json needs no scan): %w", err)
 	}
-	forms, taken := resolver.DropDeletedTypes(forms)
-	if taken != "" {
-		terminal.Say(j.stderr, "malachi: deleting the key of the type %.200s: other types have only tombstones", taken)
+	if slices.ContainsFunc(forms, func(f codec.Form) bool { return f.HasValue }) {
+		resolver.NoteDeletedTypes(forms)
 	}
 	// A form whose newest record is a tombstone can still have a value in another partition.
 	forms = slices.DeleteFunc(forms, func(f codec.Form) bool { return !f.HasValue })

@@ -64,8 +64,9 @@ func (w *World) AppendMarker(
 	t *metadata.Topic,
 	r *metadata.Range,
 	key []byte,
+	headers ...batch.RecordHeader,
 ) (storage.RangeID, storage.Offset, error) {
-	marker := batch.Record{Key: key, Tombstone: true, Erase: true}
+	marker := batch.Record{Key: key, Headers: headers, Tombstone: true, Erase: len(headers) == 0}
 	at, o := storage.PositionOfKey(key), batch.Options{}
 	if r.Partition.Pinned {
 		at, o = r.Slice.First(), batch.Options{Pinned: true, Slice: r.Slice}
