@@ -159,6 +159,7 @@ func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
 				tier.Trim{Topic: name, KafkaOffsets: map[int32]int64{partition: offset}})
 			f.must(err)
 		}
+		f.dateDeletions()
 		f.StartAll()
 		f.write("old")
 		Pass(time.Millisecond)
@@ -186,6 +187,9 @@ func findKey(layout partition.Topic, homes ...int32) string {
 		}
 	}
 }
+
+// dateDeletions raises the shard's level, as a broker does before its next command.
+func (f *fixture) dateDeletions() { f.MustApply(&metadata.AdoptLevel{Level: partition.LevelChoice}) }
 
 func (f *fixture) trimPartition(number int32) {
 	_, err := f.Brokers[BrokerA].Service.Trim(f.T.Context(),
@@ -245,6 +249,7 @@ func TestKeyThatMovedAtAnUnknownTimeStaysDeleted(t *testing.T) {
 func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
 		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
+		f.dateDeletions()
 		f.StartAll()
 		f.trimPartition(2)
 		f.expectLast(stays, "stays")
@@ -252,12 +257,25 @@ func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
 	})
 }
 
+func TestMovedKeyHasAGapAfterAnUndatedDeletion(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
+		f.MustApply(&metadata.AdvanceStart{
+			TopicName: name, Topic: f.uid, Range: f.topic().Partition(2).Head().ID, Start: 1, Time: 1,
+		})
+		f.StartAll()
+		f.expectLast(stays, "stays")
+		f.expectLast(moved, "old TRIMMED")
+	})
+}
+
 func TestEarlierDeletionRefusesNoLookupAfterARestore(t *testing.T) {
-	for want, isDated := range map[string]bool{"v": true, "v TRIMMED": false} {
-		t.Run(want, func(t *testing.T) {
+	for growth, isDated := range map[string]bool{"dated": true, "undated": false} {
+		t.Run(growth, func(t *testing.T) {
 			bubble(t, func(_ *testing.T, f *fixture) {
 				f.Policy.Compaction = false
 				f.recreate(2)
+				f.dateDeletions()
 				f.StartAll()
 				f.put(1, "gone", "v")
 				f.trimPartition(1)
@@ -270,7 +288,7 @@ func TestEarlierDeletionRefusesNoLookupAfterARestore(t *testing.T) {
 				Pass(10 * time.Minute)
 				f.KillAll()
 				f.restoreWith(func() { f.StartAll() })
-				f.expectLast("k", want)
+				f.expectLast("k", "v")
 			})
 		})
 	}
