@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -121,6 +122,8 @@ func (c *call) startProbe(ctx context.Context, w *write) {
 		res, err := c.s.deps.AppendIf(ctx, segment, req)
 		if err == nil && res.GetAppended() == nil {
 			err = errNotStored
+		} else if errors.Is(err, storage.ErrOutcomeUnknown) { // a probe appends nothing
+			err = fmt.Errorf("look for an earlier attempt: %s: %w", storage.Text(err), storage.ErrUnavailable)
 		}
 		c.postResult(appendResult{w: w, err: err})
 	})
