@@ -21,8 +21,9 @@ const lengthWarning =
 
 /** Stores records, and returns the confirmation. */
 async function produce(topic: string, records: ProducerRecord[], warning?: string): Promise<ReactNode> {
+  const warnings = new Set(warning ? [warning] : []);
   const producer = new Producer(
-    createReportingClient((text) => (warning = text)),
+    createReportingClient((text) => warnings.add(text)),
     topic,
   );
   for (const record of records) await producer.enqueue(record);
@@ -33,7 +34,11 @@ async function produce(topic: string, records: ProducerRecord[], warning?: strin
       <Notice tone="good">
         {records.length === 1 ? "The record was" : `${records.length} records were`} stored in {topic}.
       </Notice>
-      {warning && <Notice tone="warn">Warning: {warning}</Notice>}
+      {[...warnings].map((text) => (
+        <Notice key={text} tone="warn">
+          Warning: {text}
+        </Notice>
+      ))}
     </>
   );
 }

@@ -253,7 +253,10 @@ export async function resolveErasures(topic: string, text: string, scans: boolea
   if (isHexKey(text) || (!scans && !(await hasEncodedKeys(topic, warn)))) {
     const filter = { key: { form: { case: "data", value: plain.key } } } as const;
     const request = { topic, filter, count: 1, maxValueBytes: 1, decode: !isHexKey(text), encoding: Encoding.DATA };
-    const last = await fetcher.readLast(request, { timeoutMs: lookupMs }).catch(() => undefined);
+    const last = await fetcher.readLast(request, { timeoutMs: lookupMs }).catch(() => {
+      if (!isHexKey(text)) warn(partialWarning);
+      return undefined;
+    });
     const headers = last?.records.map(convertRecord).flatMap(selectHeaders) ?? [];
     if (isHexKey(text)) return [{ ...plain, headers }];
     if (!last?.records[0]?.keySchema) return [plain];
