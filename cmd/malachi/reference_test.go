@@ -169,7 +169,7 @@ func metricsPage(t *testing.T) string {
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
 		Topics: none, Leaderless: none, Offline: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
-		Short: func() (int, int64) { return 0, 0 }, Blocked: none, HeldTopics: none,
+		Short: func() (int, int64) { return 0, 0 }, Blocked: none, HeldTopics: none, SchemaBytes: none,
 		Lags:            func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
 		Groups:          func() []telemetry.GroupLag { return make([]telemetry.GroupLag, 1) },
 		TopicName:       func(storage.TopicUID) (string, bool) { return "", true },
@@ -184,6 +184,8 @@ func metricsPage(t *testing.T) string {
 	m.Produced(storage.TopicUID{1}, 1, 1, "ok", 0)
 	m.ProducedIf("ok", false)
 	m.Fetched(storage.TopicUID{1}, 1, 1, 0, nil)
+	m.Decoded(1, 0)
+	m.Validated(1, 0)
 	m.Committed(0)
 	m.Barrier(0)
 	m.Transferred("read", "a", "b", 1)
