@@ -46,11 +46,12 @@ var limitChoices = map[string]string{
 	"keys.leaf-bytes":          "32",
 	"keys.due-segments":        "1 2",
 
-	"compaction.batch-bytes":   "1 200",
-	"compaction.keys":          "8 24",
-	"compaction.segment-bytes": "1000 4000",
-	"compaction.scan-bytes":    "2000",
-	"compaction.dirty-bytes":   "1",
+	"compaction.batch-bytes":    "1 200",
+	"compaction.keys":           "8 24",
+	"compaction.segment-bytes":  "1000 4000",
+	"compaction.scan-bytes":     "2000",
+	"compaction.marker-seconds": "20 40",
+	"compaction.dirty-bytes":    "1",
 
 	"bucket.part-bytes":    "4096 16384",
 	"bucket.chunk-bytes":   "1024 4096",

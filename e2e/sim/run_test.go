@@ -90,6 +90,9 @@ func runScript(t *testing.T, w *world.World, s script) {
 		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{}, outOfReach: []string{salvageDir},
 		limits: s.limits, writers: map[string]*writer{}, finalSubjects: map[string]subjectState{},
 	}
+	if seconds := s.limits["compaction.marker-seconds"]; seconds > 0 {
+		r.model.MarkerAge = time.Duration(seconds) * time.Second / 2 // it dates a marker by the response
+	}
 	defer r.printLogs()
 	defer r.faults.Wait()
 	r.startCluster(s.brokers)

@@ -322,7 +322,22 @@ func (r *run) compact(s step) string {
 func (r *run) checkRewritten(s step) string {
 	r.heal(nil)
 	r.awaitRewrites(r.model.Topic(s[1]))
+	if r.limits["compaction.marker-seconds"] > 0 {
+		r.awaitMarkers(s[1])
+	}
 	return r.checkStep(s)
+}
+
+// awaitMarkers waits until a topic's erase markers have expired, or a group holds them back.
+func (r *run) awaitMarkers(topic string) {
+	r.await("the expiry of the erase markers of "+topic, func(ctx context.Context) error {
+		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: topic})
+		isLeft := func(e *v1.Erasure) bool { return e.Marker == v1.Erasure_EXPIRING }
+		if slices.ContainsFunc(state.GetErasures(), isLeft) && !strings.Contains(state.GetWaitsFor(), "group") {
+			return fmt.Errorf("%v", state)
+		}
+		return err
+	})
 }
 
 // awaitRewrites waits for the requested passes of a topic, and completes and checks its erasures.

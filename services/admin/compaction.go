@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -26,6 +27,7 @@ type Compactor interface {
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)
 	Erase(ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader) (id uint64, err error)
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
+	MarkerRetention(*metadata.Topic) time.Duration
 }
 
 // readTopicWithUID reads a topic, which must have the UID unless that is empty.
@@ -108,7 +110,7 @@ func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionReques
 	if at := t.Compaction.FinishTime; at != 0 {
 		out.LastPassTime = rpc.Timestamp(at)
 	}
-	if out.Erasures, err = selectErasures(t, req.GetErasureId()); err != nil {
+	if out.Erasures, err = selectErasures(t, req.GetErasureId(), s.deps.Compactor.MarkerRetention(t)); err != nil {
 		return nil, err
 	}
 	if len(out.Erasures) > 0 {
@@ -136,11 +138,15 @@ func (s *Service) addCompactionActivity(ctx context.Context, t *metadata.Topic, 
 }
 
 // selectErasures returns the erasure with an ID, or all that are remembered if it is 0.
-func selectErasures(t *metadata.Topic, id uint64) (out []*v1.Erasure, _ error) {
+func selectErasures(t *metadata.Topic, id uint64, markerRetention time.Duration) (out []*v1.Erasure, _ error) {
 	all := t.Compaction.Erasures
 	for _, e := range all {
 		if id == 0 || id == e.ID {
-			out = append(out, erasureToProto(e))
+			listed := erasureToProto(e)
+			if set := t.Compaction.FindMarkerSet(&e); set != nil {
+				listed.MarkerExpireTime = rpc.Timestamp(set.Time.Add(storage.Time(markerRetention)))
+			}
+			out = append(out, listed)
 		}
 	}
 	switch {
@@ -156,6 +162,10 @@ func selectErasures(t *metadata.Topic, id uint64) (out []*v1.Erasure, _ error) {
 func erasureToProto(e compaction.Erasure) *v1.Erasure {
 	out := &v1.Erasure{
 		Id: e.ID, State: v1.Erasure_REWRITING, RequestTime: rpc.Timestamp(e.RequestTime), KeptObjects: e.KeptObjects,
+		Marker: map[compaction.MarkerState]v1.Erasure_Marker{
+			compaction.MarkerKept: v1.Erasure_KEPT, compaction.MarkerNone: v1.Erasure_NONE,
+			compaction.MarkerExpiring: v1.Erasure_EXPIRING, compaction.MarkerRemoved: v1.Erasure_REMOVED,
+		}[e.MarkerState],
 	}
 	if e.CompleteTime != 0 {
 		out.State, out.CompleteTime = v1.Erasure_COMPLETE, rpc.Timestamp(e.CompleteTime)

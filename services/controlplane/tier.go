@@ -26,6 +26,24 @@ func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.
 	return res.Segment, nil
 }
 
+// ScrubRaftLogs removes all earlier commands and snapshots of the metadata shards from this
+// broker's files. It covers every shard, because a split leaves a topic's commands in the source.
+// ctx needs a deadline, and calls must not overlap.
+func (c Tiering) ScrubRaftLogs(ctx context.Context) error {
+	for _, vnode := range c.core.Vnodes() {
+		r := c.core.replicaOf(vnode)
+		// This changes nothing. It brings the replica up to date, and is the entry that stays.
+		_, err := c.core.proposeVnode(ctx, r, &metadata.AdoptLevel{Level: metadata.LevelAdopt}, storage.RangeID{})
+		if err == nil {
+			err = c.core.host.TruncateLog(ctx, r.shard)
+		}
+		if err != nil {
+			return fmt.Errorf("truncate the Raft log of metadata shard %d: %w", vnode, err)
+		}
+	}
+	return c.core.host.ReplaceLogFiles(ctx)
+}
+
 // ObsoleteReason returns why and since when the metadata marks a name for deletion, or "". A stale
 // cache can miss a mark, but never invents one.
 func (c Tiering) ObsoleteReason(n metadata.Name) (why string, since storage.Time) {

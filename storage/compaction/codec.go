@@ -17,6 +17,9 @@ func (t *Topic) ToProto() *intrav1.TopicCompaction {
 	for i := range t.Erasures {
 		p.Erasures = append(p.Erasures, t.Erasures[i].ToProto())
 	}
+	for i := range t.Markers {
+		p.Markers = append(p.Markers, t.Markers[i].toProto())
+	}
 	return p
 }
 
@@ -26,7 +29,37 @@ func TopicFromProto(p *intrav1.TopicCompaction) Topic {
 	for _, e := range p.GetErasures() {
 		t.Erasures = append(t.Erasures, ErasureFromProto(e))
 	}
+	for _, s := range p.GetMarkers() {
+		t.Markers = append(t.Markers, markerSetFromProto(s))
+	}
 	return t
+}
+
+func (s *MarkerSet) toProto() *intrav1.MarkerSet {
+	p := &intrav1.MarkerSet{Through: s.Through, RequestTime: int64(s.RequestTime), Pass: s.Pass, Time: int64(s.Time)}
+	for _, r := range s.Ranges {
+		out := &intrav1.RangeMarkers{Timeline: uint64(r.Timeline), RangeSeq: r.RangeSeq}
+		for _, o := range r.Offsets {
+			out.Offsets = append(out.Offsets, uint64(o))
+		}
+		p.Ranges = append(p.Ranges, out)
+	}
+	return p
+}
+
+func markerSetFromProto(p *intrav1.MarkerSet) MarkerSet {
+	s := MarkerSet{
+		Through: p.GetThrough(), RequestTime: storage.Time(p.GetRequestTime()),
+		Pass: p.GetPass(), Time: storage.Time(p.GetTime()),
+	}
+	for _, r := range p.GetRanges() {
+		out := RangeMarkers{Timeline: storage.Timeline(r.GetTimeline()), RangeSeq: r.GetRangeSeq()}
+		for _, o := range r.GetOffsets() {
+			out.Offsets = append(out.Offsets, storage.Offset(o))
+		}
+		s.Ranges = append(s.Ranges, out)
+	}
+	return s
 }
 
 // ToProto encodes e.
@@ -35,6 +68,7 @@ func (e *Erasure) ToProto() *intrav1.ErasureRecord {
 		Id: e.ID, Digest: e.Key.Sum[:], Position: uint64(e.Key.Position), Timeline: uint64(e.Timeline),
 		RangeSeq: e.RangeSeq, Marker: uint64(e.Marker), RequestTime: int64(e.RequestTime), Rewritten: e.Rewritten,
 		CompleteTime: int64(e.CompleteTime), KeptObjects: e.KeptObjects, UnreachedBuckets: e.UnreachedBuckets,
+		MarkerState: uint32(e.MarkerState),
 	}
 }
 
@@ -45,6 +79,7 @@ func ErasureFromProto(p *intrav1.ErasureRecord) Erasure {
 		Timeline: storage.Timeline(p.GetTimeline()), RangeSeq: p.GetRangeSeq(), Marker: storage.Offset(p.GetMarker()),
 		RequestTime: storage.Time(p.GetRequestTime()), Rewritten: p.GetRewritten(),
 		CompleteTime: storage.Time(p.GetCompleteTime()), Remains: Remains{p.GetKeptObjects(), p.GetUnreachedBuckets()},
+		MarkerState: MarkerState(p.GetMarkerState()),
 	}
 	copy(e.Key.Sum[:], p.GetDigest())
 	return e

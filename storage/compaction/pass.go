@@ -98,6 +98,7 @@ type RangePass struct {
 	purgeBefore storage.Offset
 	shadowsOnly bool
 	valued      *Valued // may be nil
+	expired     []storage.Offset
 }
 
 // AddRange adds a range whose scan begins at an offset. The caller may scan it only if all of its
@@ -177,6 +178,14 @@ func (r *RangePass) Erase(key KeyDigest, before storage.Offset) {
 	r.pass.erased[key], r.pass.positions[key.Position] = append(r.pass.erased[key], marker{r, before}), true
 }
 
+// RemoveMarkers removes the erase markers at some ascending offsets of the range.
+func (r *RangePass) RemoveMarkers(offsets []storage.Offset) { r.expired = offsets }
+
+func (r *RangePass) isExpired(o storage.Offset) bool {
+	_, found := slices.BinarySearch(r.expired, o)
+	return found
+}
+
 func (r *RangePass) precedes(o storage.Offset, m marker) bool {
 	return r.index < m.in.index && r.branch.isRelated(m.in.branch) || r == m.in && o < m.offset
 }
@@ -189,7 +198,8 @@ const (
 	Keep       Verdict = iota
 	Superseded         // its key has a later record
 	Erased
-	Purged // it is a tombstone whose retention has passed
+	Purged  // it is a tombstone whose retention has passed
+	Expired // it is an erase marker whose retention has passed
 )
 
 // Judge returns the verdict on a record of the range. All ranges must be scanned first.
@@ -199,6 +209,8 @@ func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) 
 		return Keep
 	case r.isErased(rec.Key, o):
 		return Erased
+	case rec.Tombstone && r.isExpired(o): // a marker with headers lacks the flag Erase
+		return Expired
 	case o >= r.to:
 		return Keep
 	case h.IsShadow() && r.hasValueElsewhere(rec.Key): // a Kafka consumer could read it last, and lose the row

@@ -38,6 +38,8 @@ type Topic struct {
 	FinishTime storage.Time
 	// Erasures have consecutive IDs, and are rewritten and completed in that order.
 	Erasures []Erasure
+	// Markers has the expiring markers of the rewritten erasures, oldest first.
+	Markers []MarkerSet
 }
 
 // NextAttempt returns the number that follows Attempt.
@@ -79,6 +81,7 @@ type Erasure struct {
 	Timeline    storage.Timeline
 	RangeSeq    uint32
 	Marker      storage.Offset
+	MarkerState MarkerState
 	RequestTime storage.Time
 	// Rewritten means that no segment of the topic holds the records. Replaced files and objects do
 	// until CompleteTime is set.

@@ -67,6 +67,12 @@ func (t *Topic) checkCompaction() error {
 		slices.ContainsFunc(c.Erasures, func(e compaction.Erasure) bool { return t.Range(e.Range(t.UID)) == nil }) {
 		return invalid("malformed compaction state")
 	}
+	isUnsorted := func(r compaction.RangeMarkers) bool { return !slices.IsSorted(r.Offsets) }
+	for _, s := range c.Markers {
+		if s.Pass < compaction.FirstAttempt || s.Pass > c.Finished || slices.ContainsFunc(s.Ranges, isUnsorted) {
+			return invalid("malformed erase markers")
+		}
+	}
 	malformed := func(s Segment) bool {
 		return s.Compacted != nil && (s.State != SegmentSealed || s.Compacted.Last < s.Seq ||
 			s.Compacted.Pass < compaction.FirstAttempt || s.Compacted.Pass > c.Attempt)

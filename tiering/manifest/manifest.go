@@ -245,7 +245,8 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
 	version := max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
-	if slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 || r.ExpiredUntil != 0 }) {
+	if t.Compaction.NeedsLevelMarkers() ||
+		slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 || r.ExpiredUntil != 0 }) {
 		return max(version, level21Version)
 	}
 	return version

@@ -1,4 +1,4 @@
-import { Erasure_State, type GetCompactionResponse } from "@malachilog/client/v1/compaction_pb";
+import { Erasure_Marker, Erasure_State, type GetCompactionResponse } from "@malachilog/client/v1/compaction_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { compaction } from "../api/client";
@@ -61,6 +61,8 @@ function Erasures({ status }: { status: GetCompactionResponse }): ReactNode {
           },
           { header: "Requested", cell: (e) => e.requestTime && formatTime(e.requestTime) },
           { header: "Completed", cell: (e) => e.completeTime && formatTime(e.completeTime) },
+          { header: "Marker", cell: (e) => Erasure_Marker[e.marker || Erasure_Marker.KEPT].toLowerCase() },
+          { header: "Marker expires", cell: (e) => e.markerExpireTime && formatTime(e.markerExpireTime) },
         ]}
       />
       <Facts rows={[["Copies can remain in", status.outOfReach.map((place) => <div key={place}>{place}</div>)]]} />

@@ -127,6 +127,8 @@ func (t *Topic) Check(read Read) error {
 		r.visible = r.visible || read.Reader == Consumer && returned[r.ID]
 		mayComeLater := r.pending && !(r.visible && read.Reader == Consumer)
 		switch r.atRisk, keys[r.Key] = false, true; {
+		case r.marker && t.owesMarker(read, r):
+			return Violate("lost", "the %s of %s lacks the erase marker of key %s", read.Reader, t.Name, r.Key)
 		case returned[r.ID] || earlier || r.marker || mayComeLater || !read.covers(r.Key, r.ID):
 		case r.fate == must:
 			return Violate("lost", "the %s of %s lacks record %d (key %s), and nothing permits that: it keeps %+v",
@@ -146,6 +148,16 @@ func (t *Topic) Check(read Read) error {
 	return nil
 }
 
+func (read Read) hasMarker(key string) bool {
+	return slices.ContainsFunc(read.Records, func(s Seen) bool { return s.ID == 0 && s.Key == key })
+}
+
+// owesMarker reports whether a consumer lacks an erase marker although nothing permits that.
+func (t *Topic) owesMarker(read Read, r *Record) bool {
+	isKept := !r.expires && !r.cleaned && !t.damaged && t.HasOnePlace(r.Key, Kafka)
+	return isKept && read.Reader == Consumer && read.covers(r.Key, r.ID) && !read.hasMarker(r.Key)
+}
+
 // checkGaps requires a reason for a gap, and a gap where a cursor skips an expired record.
 func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
 	if !t.damaged && (read.Loss || read.Gap && !t.MayShrink()) {
@@ -159,9 +171,10 @@ func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
 	}
 	for _, r := range t.records {
 		r.reported = r.reported || r.fate != must && (read.Gap || t.positions[Cursor] == nil)
+		r.reported = r.reported || (r.marker && read.hasMarker(r.Key))
 		_, earlier := t.positions[Cursor][r.ID]
 		isSkipped := !earlier && !returned[r.ID] && !read.Partial && !r.pending
-		if isSkipped && !r.marker && !r.reported && (r.expires && !r.cleaned || t.deletesCursorRow(r)) {
+		if isSkipped && !r.reported && ((r.expires && !r.cleaned && !r.marker) || t.deletesCursorRow(r)) {
 			return Violate("gap", "the cursor of %s skips record %d without a gap", t.Name, r.ID)
 		}
 	}

@@ -30,6 +30,8 @@ type Cluster struct {
 	Policies map[string]Policy
 	Topics   []*Topic
 	Registry Registry
+	// MarkerAge is the age from which an erase marker can expire.
+	MarkerAge time.Duration
 
 	now     func() time.Time
 	written int
@@ -37,7 +39,7 @@ type Cluster struct {
 
 // New returns an empty cluster.
 func New(now func() time.Time) *Cluster {
-	return &Cluster{Policies: map[string]Policy{"default": {}}, now: now}
+	return &Cluster{Policies: map[string]Policy{"default": {}}, MarkerAge: 7 * 24 * time.Hour, now: now}
 }
 
 // Topic is one topic, from its creation to its deletion.
@@ -114,7 +116,7 @@ type Record struct {
 	// outdated means that nothing but a later record of its key permits its removal.
 	outdated bool
 	trimmed  bool // a trim has reported its removal
-	reported bool // the cursor has had a gap for it, or began after its expiry
+	reported bool // the cursor has had a gap for it, began after its expiry, or has read the marker
 	shadow   bool // Kafka consumers can also get shadow tombstones for it
 	lasting  bool // as a tombstone, it can hide a value in another partition
 	flushed  bool

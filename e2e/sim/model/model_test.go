@@ -155,6 +155,17 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.consume(1)
 			return f.consume(1)
 		}},
+		"a missing marker": {"lost", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2) }},
+		"an expired marker": {"", func(f *fixture) error {
+			f.Erase("b")
+			f.now = f.now.Add(f.cluster.MarkerAge)
+			return f.consume(1, 2)
+		}},
+		"a marker that a cursor misses": {"gap", func(f *fixture) error {
+			f.Commit(f.read(Cursor, 1, 2, 3, 4), true)
+			f.Erase("a")
+			return f.Check(f.read(Cursor))
+		}},
 		"a purged tombstone of a moved key": {"table", func(f *fixture) error {
 			f.SetLayout(2, false)
 			old := f.Write("c", "old", 0)

@@ -165,7 +165,8 @@ func (t *Topic) permitRemovals() {
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		if keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r) {
+		isOldMarker := r.marker && age >= t.cluster.MarkerAge
+		if isOldMarker || (keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r)) {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {
 			r.supersede()
@@ -178,6 +179,7 @@ func (t *Topic) permitRemovals() {
 func (t *Topic) mayPurge(r *Record) bool {
 	holdsBack := func(group Reader) bool {
 		_, received := t.positions[group][r.ID]
+		received = received || r.marker // positions cannot tell
 		return !received && slices.Contains(slices.Collect(maps.Values(t.positions[group])), true)
 	}
 	if r.lasting && t.cluster.now().Sub(r.written) < 24*time.Hour { // CheckLookup can require more

@@ -2,11 +2,13 @@ package scenarios
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"iter"
 	"maps"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -26,7 +28,7 @@ func (f *fixture) compact() *v1.GetCompactionResponse {
 	return f.getCompaction()
 }
 
-// searchFiles returns the files that hold a text, as it is or in a value of a compressed batch.
+// searchFiles returns the files that hold a text, as it is or in a record of a compressed batch.
 func searchFiles(files iter.Seq2[string, []byte], text string) (found []string) {
 	var d batch.Decoder
 	for name, data := range files {
@@ -35,7 +37,7 @@ func searchFiles(files iter.Seq2[string, []byte], text string) (found []string) 
 			h, _ := batch.ParseHeader(data[at:])
 			_, _ = d.Open(data[at:min(at+h.Size(), len(data))]) // anything else has no records
 			for r := new(batch.Record); d.Next(r); {
-				holds = holds || bytes.Contains(r.Value, []byte(text))
+				holds = holds || bytes.Contains(r.Value, []byte(text)) || bytes.Contains(r.Key, []byte(text))
 			}
 			data = data[at+1:]
 		}
@@ -97,6 +99,62 @@ func TestErasedValuesLeaveEveryFile(t *testing.T) {
 		if records, gaps := f.readAll(topic); len(records) < 5 || len(gaps) > 0 ||
 			len(slices.DeleteFunc(records, func(r client.Record) bool { return r.Tombstone })) != 4 {
 			f.t.Errorf("want four records and the marker: %v, %v", records, gaps)
+		}
+	})
+}
+
+func TestErasedKeyAndItsDigestLeaveEveryFile(t *testing.T) {
+	inv.Covers(t, "INV-K4")
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		const key, day = "anna@example.com", 24 * time.Hour
+		digest := sha256.Sum256([]byte(key))
+		searchBrokers := func(text string) (found []string) {
+			for _, b := range f.Brokers() {
+				found = slices.Concat(found, searchFiles(b.Data.Files(), text), searchFiles(b.Raft.Files(), text))
+			}
+			return found
+		}
+		skip := func(d time.Duration) {
+			f.PowerLoss(f.Brokers()...)
+			f.Sleep(d)
+			f.start(f.Brokers()...)
+		}
+		erasure := func() *v1.Erasure { return f.getCompaction().GetErasures()[0] }
+		f.createTopic(topic, 1, "")
+		for _, k := range []string{key, "ben"} {
+			f.must(f.Client.Produce(f.ctx, topic, client.Record{Key: []byte(k), Value: []byte("v")}))
+		}
+		f.setRanges(topic, 2)
+		call(f, f.Client.Compaction().EraseKey, &v1.EraseKeyRequest{Topic: topic, Key: text(key)})
+		if len(searchBrokers(string(digest[:]))) == 0 {
+			f.t.Fatal("the search does not find the digest of a pending erasure")
+		}
+		f.until("the erasure is complete", func() bool { return erasure().GetState() == v1.Erasure_COMPLETE })
+		if found := searchBrokers(string(digest[:])); len(found) > 0 {
+			f.t.Fatalf("the digest is in %v", found)
+		}
+
+		skip(6 * day)
+		f.Sleep(10 * time.Second)
+		left := time.Until(erasure().GetMarkerExpireTime().AsTime())
+		if records, _ := f.readAll(topic); len(records) != 2 || left.Round(time.Hour) != day {
+			f.t.Fatalf("want a record and the marker for another day: %v, %v", records, erasure())
+		}
+		skip(day)
+		f.until("the marker is removed", func() bool { return erasure().GetMarker() == v1.Erasure_REMOVED })
+		if records, gaps := f.readAll(topic); len(records) != 1 || string(records[0].Key) != "ben" || len(gaps) > 0 {
+			f.t.Fatalf("want only the other key: %v, %v", records, gaps)
+		}
+		f.until("the brokers have deleted the key", func() bool { return len(searchBrokers(key)) == 0 })
+		skip(2 * day) // more than delete_grace
+		f.Sleep(10 * time.Second)
+		f.run("sweep")
+		objects, err := f.Cluster.Bucket.Objects(f.ctx)
+		f.must(err)
+		for _, trace := range []string{key, string(digest[:])} {
+			if found := append(searchBrokers(trace), searchFiles(maps.All(objects), trace)...); len(found) > 0 {
+				f.t.Errorf("%q is in %v", trace, found)
+			}
 		}
 	})
 }

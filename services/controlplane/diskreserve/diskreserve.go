@@ -18,6 +18,7 @@ import (
 	"log/slog"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -40,6 +41,8 @@ type Reserve struct {
 	path  string
 	spare datadir.Spare
 	log   *slog.Logger
+
+	discards atomic.Bool // see SetDiscarding
 
 	mu      sync.Mutex
 	left    int64 // size of the reserve file

@@ -70,6 +70,29 @@ func open[F any](r *Reserve, call func() (F, error)) (F, error) {
 	return f, nil
 }
 
+// SetDiscarding decides whether a file that the log store wants to reuse is replaced by an empty
+// one. The store allows that. It removes the old content, but makes syncs of that file slower.
+func (r *Reserve) SetDiscarding(on bool) { r.discards.Store(on) }
+
+// recycler is the part of both file systems that reuse needs.
+type recycler[F any] interface {
+	Create(name string) (F, error)
+	Remove(name string) error
+	ReuseForWrite(from, to string) (F, error)
+}
+
+// reuse is ReuseForWrite with the reserve, which may be nil.
+func reuse[F any](r *Reserve, files recycler[F], from, to string) (none F, _ error) {
+	if r == nil || !r.discards.Load() {
+		return open(r, func() (F, error) { return files.ReuseForWrite(from, to) })
+	}
+	// The file is obsolete, so a crash between the two steps loses nothing.
+	if err := withReserve(r, func() error { return files.Remove(from) }); err != nil {
+		return none, err
+	}
+	return open(r, func() (F, error) { return files.Create(to) })
+}
+
 // file is a writable file. It exposes its descriptor, which the log store uses to sync.
 type file struct {
 	*os.File
@@ -160,7 +183,7 @@ func (s raftFiles) OpenForAppend(name string) (raftfs.File, error) {
 
 // ReuseForWrite implements raftfs.FS.
 func (s raftFiles) ReuseForWrite(from, to string) (raftfs.File, error) {
-	return open(s.reserveFor(to), func() (raftfs.File, error) { return s.FS.ReuseForWrite(from, to) })
+	return reuse[raftfs.File](s.reserveFor(to), s.FS, from, to)
 }
 
 // Link implements raftfs.FS.
@@ -215,7 +238,7 @@ func (s logFiles) Create(name string) (logfs.File, error) {
 
 // ReuseForWrite implements logfs.FS.
 func (s logFiles) ReuseForWrite(from, to string) (logfs.File, error) {
-	return open(reserveFor(to), func() (logfs.File, error) { return s.FS.ReuseForWrite(from, to) })
+	return reuse[logfs.File](reserveFor(to), s.FS, from, to)
 }
 
 // Link implements logfs.FS.

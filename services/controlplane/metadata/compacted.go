@@ -44,6 +44,8 @@ type ReplaceSegments struct {
 	Entry *Segment
 	// Purged means that Entry lacks some of the range's aging tombstones.
 	Purged bool
+	// RemovedMarkers means that it lacks some markers of the topic's oldest set.
+	RemovedMarkers bool
 }
 
 // compactedVersion is above the replica version of any other segment, so that no delayed command
@@ -88,10 +90,32 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	entry.ReplicaVersion = max(first.ReplicaVersion+1, compactedVersion)
 	r.Closed = slices.Concat(r.Closed[:from], []*Segment{entry.With(d)}, r.Closed[to:])
 	t.segments -= to - from - 1
-	if state := &r.Compaction; c.Purged {
-		state.Purged.Before, state.Purged.Pass = max(state.Purged.Before, state.Aging.Before), state.Aging.Pass
+	if c.Purged {
+		r.notePurge(r.Compaction.Aging.Before, r.Compaction.Aging.Pass)
+	}
+	if c.RemovedMarkers {
+		return t.noteRemovedMarkers(r, &entry)
 	}
 	return Result{Outcome: OutcomeOK}
+}
+
+// noteRemovedMarkers is notePurge for the markers that an entry lacks. Only FinishPass changes the
+// sets, so the oldest is still the one that the pass has planned with.
+func (t *Topic) noteRemovedMarkers(r *Range, entry *Segment) Result {
+	if sets := t.Compaction.Markers; len(sets) > 0 {
+		if removed := sets[0].Between(r.ID, entry.Base, entry.End.Next()); len(removed) > 0 {
+			r.notePurge(slices.Max(removed)+1, sets[0].Pass)
+			return Result{Outcome: OutcomeOK}
+		}
+	}
+	return reject(OutcomeInvalid, noMarkers)
+}
+
+// notePurge gives a gap to the cursors that began before a pass and have not reached an offset.
+// Tombstones and markers expire independently, so neither may lower the other's mark.
+func (r *Range) notePurge(before storage.Offset, pass uint32) {
+	purged := &r.Compaction.Purged
+	purged.Before, purged.Pass = max(purged.Before, before), max(purged.Pass, pass)
 }
 
 // LostTail returns the number of offsets at the end of a closed entry that were declared lost.

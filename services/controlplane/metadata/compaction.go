@@ -32,7 +32,7 @@ type CompactStep interface {
 // RequestPass asks for a pass over all sealed segments.
 type RequestPass struct{}
 
-// RequestErasure adds an erasure. Only its key and the location of its marker are used.
+// RequestErasure adds an erasure. Only its key and the location and state of its marker are used.
 type RequestErasure struct{ compaction.Erasure }
 
 // BeginPass gives out the number Pass, which fences all earlier passes. A retry conflicts, so no
@@ -48,6 +48,10 @@ type FinishPass struct {
 	Pass   uint32
 	Ranges []FinishedRange
 	Erased uint64 // the ID of the last erasure that the pass has applied, or 0
+	// RemovedMarkers means that the pass has removed the oldest set of markers, except those that
+	// may hide a value. KeptMarkers has the IDs of their erasures, if the topic still lists them.
+	RemovedMarkers bool
+	KeptMarkers    []uint64
 }
 
 // FinishedRange is a range that a pass has compacted up to Clean.
@@ -131,6 +135,9 @@ func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	e := compaction.Erasure{
 		ID: 1, Key: c.Key, Timeline: c.Timeline, RangeSeq: c.RangeSeq, Marker: c.Marker, RequestTime: now,
 	}
+	if t.Compaction.CountMarkers()+len(t.Compaction.Pending()) < compaction.MaxMarkers {
+		e.MarkerState = c.MarkerState
+	}
 	if len(all) > 0 {
 		e.ID = all[len(all)-1].ID + 1
 	}
@@ -148,7 +155,10 @@ func (t *Topic) FindErasure(r storage.RangeID, marker storage.Offset) *compactio
 	return nil
 }
 
-const passFenced = "a newer compaction pass has started"
+const (
+	passFenced = "a newer compaction pass has started"
+	noMarkers  = "the topic has no such erase markers"
+)
 
 func (c BeginPass) applyTo(t *Topic, _ storage.Time) Result {
 	switch {
@@ -180,14 +190,27 @@ func (c FinishPass) applyTo(t *Topic, now storage.Time) Result {
 		}
 		done.applyTo(r, c.Pass, now)
 	}
+	if c.RemovedMarkers {
+		if len(t.Compaction.Markers) == 0 {
+			return reject(OutcomeInvalid, noMarkers)
+		}
+		t.Compaction = t.Compaction.WithoutOldestMarkers(c.KeptMarkers)
+	}
+	var expiring []compaction.Erasure
 	erasures := slices.Clone(t.Compaction.Erasures)
 	for i := range erasures {
 		if e := &erasures[i]; e.ID <= c.Erased {
+			if !e.Rewritten && e.MarkerState == compaction.MarkerExpiring {
+				expiring = append(expiring, *e)
+			}
 			e.Rewritten, e.Key = true, compaction.KeyDigest{}
 		}
 	}
 	// The next attempt makes the unrecorded objects of this pass obsolete.
-	t.Compaction = compaction.Topic{Attempt: c.Pass + 1, Finished: c.Pass, FinishTime: now, Erasures: erasures}
+	finished := compaction.Topic{
+		Attempt: c.Pass + 1, Finished: c.Pass, FinishTime: now, Erasures: erasures, Markers: t.Compaction.Markers,
+	}
+	t.Compaction = finished.WithMarkers(expiring)
 	return Result{Outcome: OutcomeOK}
 }
 

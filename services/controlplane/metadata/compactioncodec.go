@@ -27,11 +27,14 @@ func (c BeginPass) encodeTo(p *intrav1.Compact) {
 func (c ReplaceSegments) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_ReplaceSegments{ReplaceSegments: &intrav1.ReplaceSegments{
 		Range: rangeKey(c.Entry.ID.Range), Entry: segmentToProto(c.Entry), Purged: c.Purged,
+		RemovedMarkers: c.RemovedMarkers,
 	}}
 }
 
 func (c FinishPass) encodeTo(p *intrav1.Compact) {
-	step := &intrav1.FinishPass{Pass: c.Pass, Erased: c.Erased}
+	step := &intrav1.FinishPass{
+		Pass: c.Pass, Erased: c.Erased, RemovedMarkers: c.RemovedMarkers, KeptMarkers: c.KeptMarkers,
+	}
 	for _, r := range c.Ranges {
 		step.Ranges = append(step.Ranges, &intrav1.FinishedRange{
 			Range: rangeKey(r.Range), Clean: uint64(r.Clean), Tombstones: uint64(r.Tombstones), Purged: r.Purged,
@@ -57,10 +60,13 @@ func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
 		c.Step = BeginPass{s.BeginPass.Pass, storage.Time(s.BeginPass.GraceEnded)}
 	case *intrav1.Compact_ReplaceSegments:
 		if entry := d.decodeSegment(s.ReplaceSegments.Entry, d.rangeID(s.ReplaceSegments.Range)); entry != nil {
-			c.Step = ReplaceSegments{entry, s.ReplaceSegments.Purged}
+			c.Step = ReplaceSegments{entry, s.ReplaceSegments.Purged, s.ReplaceSegments.RemovedMarkers}
 		}
 	case *intrav1.Compact_FinishPass:
-		step := FinishPass{Pass: s.FinishPass.Pass, Erased: s.FinishPass.Erased}
+		step := FinishPass{
+			Pass: s.FinishPass.Pass, Erased: s.FinishPass.Erased,
+			RemovedMarkers: s.FinishPass.RemovedMarkers, KeptMarkers: s.FinishPass.KeptMarkers,
+		}
 		for _, r := range s.FinishPass.Ranges {
 			step.Ranges = append(step.Ranges,
 				FinishedRange{d.rangeID(r.Range), storage.Offset(r.Clean), storage.Offset(r.Tombstones), r.Purged})

@@ -27,7 +27,28 @@ const LevelAdopt storage.Level = 2
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
 func LevelOf(cmd Command) storage.Level {
-	return max(settingsLevel(cmd), groupsLevel(cmd), conditionLevel(cmd), commandLevel(cmd))
+	return max(settingsLevel(cmd), groupsLevel(cmd), conditionLevel(cmd), markersLevel(cmd), commandLevel(cmd))
+}
+
+func markersLevel(cmd Command) storage.Level {
+	isNeeded := false
+	switch c := cmd.(type) {
+	case *ImportTopic:
+		isNeeded = c.Topic != nil && c.Topic.Compaction.NeedsLevelMarkers()
+	case *Compact:
+		switch step := c.Step.(type) {
+		case RequestErasure:
+			isNeeded = step.MarkerState != compaction.MarkerKept
+		case ReplaceSegments:
+			isNeeded = step.RemovedMarkers
+		case FinishPass:
+			isNeeded = step.RemovedMarkers
+		}
+	}
+	if isNeeded {
+		return compaction.LevelMarkers
+	}
+	return storage.FirstLevel
 }
 
 func conditionLevel(cmd Command) storage.Level {

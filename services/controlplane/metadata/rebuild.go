@@ -94,6 +94,9 @@ func (b *Rebuild) Put(t *Topic) {
 	if t.Partitions.UsesPartitioner() {
 		b.st.level = max(b.st.level, partition.LevelPartitioner)
 	}
+	if t.Compaction.NeedsLevelMarkers() {
+		b.st.level = max(b.st.level, compaction.LevelMarkers)
+	}
 	if t.Compaction.Attempt > 0 {
 		b.st.level = max(b.st.level, compaction.Level)
 	}

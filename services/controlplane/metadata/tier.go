@@ -249,6 +249,12 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_
 	next.MetaVersion++
 	next.RestoreTime = right(t.RestoreTime)
 	changed = next.RestoreTime != t.RestoreTime
+	next.Compaction.Markers = slices.Clone(t.Compaction.Markers)
+	for i, was := range t.Compaction.Markers {
+		s := &next.Compaction.Markers[i]
+		s.RequestTime, s.Time = right(s.RequestTime), right(s.Time)
+		changed = changed || s.Time != was.Time
+	}
 	next.ranges = slices.Clone(t.ranges)
 	for i, r := range t.ranges {
 		other := *r

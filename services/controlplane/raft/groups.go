@@ -4,8 +4,9 @@ import "strconv"
 
 // Raft group IDs. They are stored on disk and must not change.
 const (
-	RootShard  uint64 = 1
-	VnodeShard uint64 = 16 // + vnode
+	RootShard   uint64 = 1
+	unusedShard uint64 = 15 // ReplaceLogFiles deletes its data
+	VnodeShard  uint64 = 16 // + vnode
 )
 
 // GroupName returns a group's display name: "root" or its vnode number.

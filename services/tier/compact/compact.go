@@ -95,6 +95,8 @@ type Broker struct {
 	Store Store
 	// FinishReplicas seals the local replicas of sealed segments.
 	FinishReplicas func(context.Context)
+	// ScrubRaftLogs is controlplane.Tiering.ScrubRaftLogs.
+	ScrubRaftLogs func(context.Context) error
 	// DrainStaging is transactions.Service.Drain.
 	DrainStaging func(context.Context, storage.TopicUID) (await func(context.Context) error, _ error)
 	// Rest pauses after a step that started at began, if clients are active.
@@ -136,6 +138,8 @@ type Service struct {
 	deps   Deps
 	topics *topics.View
 
+	scrubSlot chan struct{} // full during ScrubRaftLogs
+
 	scrubbed sync.Map // by topic UID, the last erasure for which the journal was scrubbed
 	drains   sync.Map // by topic UID, the drain that its erasures wait for
 	running  atomic.Pointer[pass]
@@ -164,7 +168,7 @@ func New(cfg Config, deps Deps) *Service {
 	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, sizes.Get[uint64]("compaction.segment-bytes", 64<<20))
 	cfg.ScanBytes = cmp.Or(cfg.ScanBytes, sizes.Get[uint64]("compaction.scan-bytes", 1<<30))
 	return &Service{
-		cfg: cfg, deps: deps, topics: deps.Topics,
+		cfg: cfg, deps: deps, topics: deps.Topics, scrubSlot: make(chan struct{}, 1),
 		failures: map[task]*pause.Breaker{}, outages: map[task][]outage{},
 	}
 }
@@ -328,6 +332,17 @@ func (s *Service) inputOf(t *metadata.Topic) planInput {
 	}
 }
 
+// readInput is inputOf with the positions of the consumer groups.
+func (s *Service) readInput(ctx context.Context, t *metadata.Topic) (planInput, error) {
+	in := s.inputOf(t)
+	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
+	for _, g := range groups {
+		in.topic = g.Topic // it has all ranges that the positions name
+		in.groups = append(in.groups, manifests.PositionOf(t.UID, g.Name, g.Group))
+	}
+	return in, err
+}
+
 // runPass runs a pass if one is due according to linearizable reads (INV-C15).
 func (s *Service) runPass(ctx context.Context, cached *metadata.Topic) error {
 	if !makePlan(s.inputOf(cached)).isDue() {
@@ -337,14 +352,9 @@ func (s *Service) runPass(ctx context.Context, cached *metadata.Topic) error {
 	if err != nil {
 		return err
 	}
-	in := s.inputOf(t)
-	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
+	in, err := s.readInput(ctx, t)
 	if err != nil {
 		return err
-	}
-	for _, g := range groups {
-		in.topic = g.Topic // it has all ranges that the positions name
-		in.groups = append(in.groups, manifests.PositionOf(t.UID, g.Name, g.Group))
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

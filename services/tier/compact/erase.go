@@ -91,19 +91,23 @@ func (s *Service) appendMarkers(
 ) ([]compaction.Erasure, error) {
 	ranges := listCandidates(t, key)
 	erasures := make([]compaction.Erasure, len(ranges))
-	endAt := func(i int, r storage.RangeID, o storage.Offset) {
+	expires := s.topics.CachedState().Level >= compaction.LevelMarkers
+	endAt := func(i int, r storage.RangeID, o storage.Offset, state compaction.MarkerState) {
 		erasures[i] = compaction.Erasure{
 			Key:      compaction.DigestOf(key),
 			Timeline: r.Timeline,
 			RangeSeq: r.Seq,
 			Marker:   o,
 		}
+		if expires {
+			erasures[i].MarkerState = state
+		}
 	}
 	var marked []int32 // the partitions that get a tombstone; nil for all ranges
 	if t.Partitions.Count > 1 {
 		if err := runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
 			r, o, err := s.Broker.Checkpoint(ctx, t, ranges[i])
-			endAt(i, r, o)
+			endAt(i, r, o, compaction.MarkerNone)
 			return err
 		}); err != nil {
 			return nil, err
@@ -126,7 +130,7 @@ func (s *Service) appendMarkers(
 			return nil
 		}
 		r, o, err := s.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
-		endAt(i, r, o)
+		endAt(i, r, o, compaction.MarkerExpiring)
 		return err
 	})
 }
@@ -235,10 +239,29 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 		if err := s.Broker.Store.ScrubJournal(ctx); err != nil {
 			return nil, err
 		}
+		if err := s.scrubRaftLogs(ctx); err != nil {
+			return nil, err
+		}
 		s.deps.Buckets.DropCache()
 		s.scrubbed.Store(t.UID, id)
 	}
 	return &intrav1.PurgeResponse{}, nil
+}
+
+// scrubRaftLogs removes the digests of the erased keys, which only old commands and snapshots have.
+func (s *Service) scrubRaftLogs(ctx context.Context) error {
+	if s.topics.CachedState().Level < compaction.LevelMarkers {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
+	defer cancel()
+	select {
+	case s.scrubSlot <- struct{}{}:
+		defer func() { <-s.scrubSlot }()
+		return s.Broker.ScrubRaftLogs(ctx)
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 func (s *Service) purgeStaging(ctx context.Context, t *metadata.Topic) error {

@@ -72,7 +72,12 @@ func (p *pass) run(ctx context.Context) (err error) {
 		return err
 	}
 	p.limitWork(work)
-	finish := metadata.FinishPass{Pass: p.number}
+	finish := metadata.FinishPass{Pass: p.number, RemovedMarkers: p.plan.removesMarkers}
+	if p.plan.removesMarkers {
+		if finish.KeptMarkers, err = p.expireMarkers(ctx, work); err != nil {
+			return err
+		}
+	}
 	for _, e := range p.plan.erasures {
 		work[e.Range(t.UID)].rules.Erase(e.Key, e.Marker)
 		finish.Erased = e.ID

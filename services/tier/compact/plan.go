@@ -57,6 +57,10 @@ type plan struct {
 	roll     []*metadata.Range    // active ranges that need one more sealed segment first
 	waiting  string               // why some requested work cannot start
 
+	markersDue     bool // the oldest set of erase markers has had its retention
+	removesMarkers bool // and a pass can remove it
+	searchesValues bool // it may hide values in other partitions
+
 	cleanBytes, dirtyBytes uint64
 	oldestDirty            storage.Time
 	// next is the earliest time at which the same input could give another plan.
@@ -79,6 +83,9 @@ type rangePlan struct {
 	purge   storage.Offset // tombstones before it are due for removal
 	// repair is the end of the segments that hold erased records, or have an outdated object.
 	repair storage.Offset
+	// markers are the due erase markers. Removing the topic's set reads the range up to searchEnd.
+	markers   []storage.Offset
+	searchEnd storage.Offset
 }
 
 func makePlan(in planInput) *plan {
@@ -92,6 +99,7 @@ func makePlan(in planInput) *plan {
 	}) {
 		p.addRange(r)
 	}
+	p.findDueMarkers()
 	p.markWanted()
 	for _, r := range p.ranges {
 		if !slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return !p.byID[from.Range].whole }) {
@@ -103,6 +111,7 @@ func makePlan(in planInput) *plan {
 	if in.policy.Compaction {
 		p.planCompaction()
 	}
+	p.planMarkers()
 	return p
 }
 
@@ -150,6 +159,9 @@ func (p *plan) markWanted() {
 	for _, r := range slices.Backward(p.ranges) {
 		if p.policy.Compaction && r.Compaction.Wanted > r.FirstDirty() {
 			r.wanted, needed[r] = max(r.wanted, r.Compaction.Wanted), true
+		}
+		if r.searchEnd > r.Start {
+			r.wanted, needed[r] = max(r.wanted, r.searchEnd), true
 		}
 		if r.wanted > r.SealedEnd.Next() {
 			p.addRolls(r.Range)
@@ -347,6 +359,6 @@ func (p *plan) hasGroupBefore(r *rangePlan, o storage.Offset) bool {
 
 // isDue reports whether a pass has anything to do.
 func (p *plan) isDue() bool {
-	return p.compacts || len(p.erasures) > 0 ||
+	return p.compacts || len(p.erasures) > 0 || p.removesMarkers ||
 		slices.ContainsFunc(p.ranges, func(r *rangePlan) bool { return r.purge > 0 || r.repair > 0 })
 }

@@ -163,7 +163,7 @@ func uidOf(req *intrav1.CompactedTopic) (uid storage.TopicUID) {
 }
 
 // GetActivity implements Peer.
-func (s *Service) GetActivity(_ context.Context, req *intrav1.CompactedTopic) (*intrav1.CompactionActivity, error) {
+func (s *Service) GetActivity(ctx context.Context, req *intrav1.CompactedTopic) (*intrav1.CompactionActivity, error) {
 	t, err := s.topics.CachedActiveTopic(uidOf(req))
 	if err != nil {
 		return nil, err
@@ -175,13 +175,20 @@ func (s *Service) GetActivity(_ context.Context, req *intrav1.CompactedTopic) (*
 		}
 	}
 	running, due := s.running.Load(), makePlan(s.inputOf(t))
+	if due.removesMarkers { // unless a group holds them back
+		in, err := s.readInput(ctx, t)
+		if err != nil {
+			return nil, err
+		}
+		due = makePlan(in)
+	}
 	switch {
 	case running != nil && running.plan.topic.UID == t.UID:
 		out.Running, out.TotalBytes = true, running.totalBytes.Load()
 		out.DoneBytes = min(running.doneBytes.Load(), out.TotalBytes)
 	case running != nil && due.isDue():
 		out.Waiting = "the broker is compacting another topic"
-	case due.policy.Compaction || len(t.Compaction.Incomplete()) > 0:
+	case due.policy.Compaction || due.markersDue || len(t.Compaction.Incomplete()) > 0:
 		out.Waiting = cmp.Or(s.findObstacle(t), due.waiting)
 	default:
 		out.Waiting = s.describeHold(t)

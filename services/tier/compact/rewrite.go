@@ -35,10 +35,11 @@ const (
 
 // run is a sequence of adjacent segments that can become one compacted segment.
 type run struct {
-	segments  []*metadata.Segment
-	keptBytes float64 // an estimate
-	removed   int64
-	purged    bool
+	segments       []*metadata.Segment
+	keptBytes      float64 // an estimate
+	removed        int64
+	purged         bool
+	removedMarkers bool
 	// changed is the number of segments up to the last one that loses a record or is outdated.
 	changed int
 	// See tally.
@@ -52,6 +53,7 @@ func (r *run) add(next *run) {
 	r.firstAppend, r.lastAppend = cmp.Or(r.firstAppend, next.firstAppend), cmp.Or(next.lastAppend, r.lastAppend)
 	r.segments = append(r.segments, next.segments...)
 	r.keptBytes, r.removed, r.purged = r.keptBytes+next.keptBytes, r.removed+next.removed, r.purged || next.purged
+	r.removedMarkers = r.removedMarkers || next.removedMarkers
 }
 
 // rewriteRange rewrites a range from its oldest segment on. If retention overtakes it, it continues
@@ -81,7 +83,7 @@ func (p *pass) rewriteRest(ctx context.Context, w *rangeWork) error {
 		w.tombstones = max(w.tombstones, t.tombstones)
 		next := run{
 			segments: []*metadata.Segment{seg.Segment}, keptBytes: t.keptBytes, removed: t.removed, purged: t.purged,
-			firstAppend: t.firstAppend, lastAppend: t.lastAppend,
+			firstAppend: t.firstAppend, lastAppend: t.lastAppend, removedMarkers: t.removedMarkers,
 		}
 		if t.removed > 0 || seg.Outdated() {
 			next.changed = 1
@@ -147,7 +149,7 @@ func (p *pass) replace(ctx context.Context, w *rangeWork, r *run) error {
 	if err := b.Cold.Check(ctx, p.deps.Buckets.Object(entry)); err != nil {
 		return err
 	}
-	step := metadata.ReplaceSegments{Entry: entry, Purged: r.purged}
+	step := metadata.ReplaceSegments{Entry: entry, Purged: r.purged, RemovedMarkers: r.removedMarkers}
 	if err = p.record(ctx, b, step); errors.Is(err, storage.ErrConflict) {
 		err = p.record(ctx, b, step) // the segments may have been folded in between
 	}

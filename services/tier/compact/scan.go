@@ -14,11 +14,12 @@ import (
 
 // tally is what a pass keeps of one segment.
 type tally struct {
-	base, end  storage.Offset
-	removed    int64
-	keptBytes  float64        // an estimate
-	tombstones storage.Offset // see metadata.FinishedRange
-	purged     bool
+	base, end      storage.Offset
+	removed        int64
+	keptBytes      float64        // an estimate
+	tombstones     storage.Offset // see metadata.FinishedRange
+	purged         bool
+	removedMarkers bool
 	// The append times of the first and the last record, or 0 if there is none.
 	firstAppend, lastAppend storage.Time
 }
@@ -148,7 +149,7 @@ func (p *pass) scanSegment(ctx context.Context, rules *compaction.Pass, w *range
 	if err != nil {
 		return err
 	}
-	if !needsSurvey {
+	if !needsSurvey && !p.plan.removesMarkers {
 		w.tallies = append(w.tallies, t)
 	}
 	if p.doneBytes.Load() < p.plan.scanLimit() {
@@ -174,6 +175,7 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 		if verdict := w.rules.Judge(h, rec, at); verdict != compaction.Keep {
 			t.removed++
 			t.purged = t.purged || verdict == compaction.Purged && !h.IsShadow()
+			t.removedMarkers = t.removedMarkers || verdict == compaction.Expired
 			return nil
 		}
 		t.keptBytes += estimateKept(h, rec)

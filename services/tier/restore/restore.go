@@ -269,6 +269,8 @@ func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
 	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):
 		return max(metadata.LevelExactTrim, m.Overrides.Declared.Level())
+	case m.Compaction.NeedsLevelMarkers():
+		return max(compaction.LevelMarkers, m.Overrides.Declared.Level())
 	case m.Partitions.NeedsLevelChoice():
 		return max(partition.LevelChoice, m.Overrides.Declared.Level())
 	case m.Overrides.Declared.Level() >= schema.Level:

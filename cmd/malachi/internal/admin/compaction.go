@@ -133,9 +133,10 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 		return
 	}
 	row()
-	row("ERASURE", "STATE", "REQUESTED", "COMPLETED")
+	row("ERASURE", "STATE", "REQUESTED", "COMPLETED", "MARKER", "EXPIRES")
 	for _, e := range st.GetErasures() {
-		row(e.GetId(), e.GetState(), e.GetRequestTime(), e.GetCompleteTime())
+		marker := cmp.Or(e.GetMarker(), v1.Erasure_KEPT) // older brokers keep it
+		row(e.GetId(), e.GetState(), e.GetRequestTime(), e.GetCompleteTime(), marker, e.GetMarkerExpireTime())
 	}
 	row()
 	for line := range strings.SplitSeq(describeOutOfReach(st.GetOutOfReach()), "\n") {

@@ -30,8 +30,8 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 		Use: "erase TOPIC", SuggestFor: []string{"forget", "delete-key"},
 		Short: "Erase all records of a key",
 		Long: `Remove all records of a key from the brokers and the bucket, and leave a
-tombstone, which holds the key. This cannot be undone, and needs confirmation or
---yes. The topic needs a bucket, but not compaction.
+tombstone, which holds the key for a week or more. This cannot be undone, and
+needs confirmation or --yes. The topic needs a bucket, but not compaction.
 
 --key takes the key as consume --decode shows it, and a string needs no quotes.
 If the topic's keys have schemas, or with --scan, the command scans the topic,
@@ -39,7 +39,8 @@ and starts an erasure for each encoding of the key.
 --key-base64 erases exactly the given bytes, without a scan.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
-shows when it is complete, and which copies it cannot reach.`,
+shows when it is complete, when the tombstone expires, and which copies it
+cannot reach.`,
 		Example:           "  malachi topic erase profiles --key user-42 --wait",
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
@@ -260,7 +261,14 @@ func (e *eraser) await(
 		terminal.Say(e.std.Err, "the records are not erased yet: see `malachi topic describe %s`", e.topic)
 	}
 	terminal.Say(e.std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
-	terminal.Say(e.std.Err, "The key itself stays in a tombstone, until retention or tombstone_retention removes that.")
+	until := "until that expires: `malachi topic describe " + e.topic + "` shows when"
+	for _, one := range all {
+		isFromOlderBroker := one.GetMarker() == v1.Erasure_MARKER_UNSPECIFIED && one.GetRequestTime() != nil
+		if isFromOlderBroker || one.GetMarker() == v1.Erasure_KEPT {
+			until = "until retention or tombstone_retention removes that"
+		}
+	}
+	terminal.Say(e.std.Err, "The key itself stays in a tombstone, %s.", until)
 	st.Erasures = all
 	return st, nil
 }

@@ -77,6 +77,66 @@ func (Erasure_State) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_compaction_proto_rawDescGZIP(), []int{7, 0}
 }
 
+type Erasure_Marker int32
+
+const (
+	// The broker is older than 0.6.0, or no longer lists the erasure.
+	Erasure_MARKER_UNSPECIFIED Erasure_Marker = 0
+	// It stays like any other tombstone. Erase the key again at feature level 21 to remove it.
+	Erasure_KEPT Erasure_Marker = 1
+	// The erasure is for a partition that needed no tombstone.
+	Erasure_NONE Erasure_Marker = 2
+	// It is removed after `marker_expire_time`, once every consumer group has committed it.
+	Erasure_EXPIRING Erasure_Marker = 3
+	// The topic no longer has it. Replaced objects do until `delete_grace` has passed.
+	Erasure_REMOVED Erasure_Marker = 4
+)
+
+// Enum value maps for Erasure_Marker.
+var (
+	Erasure_Marker_name = map[int32]string{
+		0: "MARKER_UNSPECIFIED",
+		1: "KEPT",
+		2: "NONE",
+		3: "EXPIRING",
+		4: "REMOVED",
+	}
+	Erasure_Marker_value = map[string]int32{
+		"MARKER_UNSPECIFIED": 0,
+		"KEPT":               1,
+		"NONE":               2,
+		"EXPIRING":           3,
+		"REMOVED":            4,
+	}
+)
+
+func (x Erasure_Marker) Enum() *Erasure_Marker {
+	p := new(Erasure_Marker)
+	*p = x
+	return p
+}
+
+func (x Erasure_Marker) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Erasure_Marker) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_compaction_proto_enumTypes[1].Descriptor()
+}
+
+func (Erasure_Marker) Type() protoreflect.EnumType {
+	return &file_malachi_v1_compaction_proto_enumTypes[1]
+}
+
+func (x Erasure_Marker) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Erasure_Marker.Descriptor instead.
+func (Erasure_Marker) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_compaction_proto_rawDescGZIP(), []int{7, 1}
+}
+
 type CompactTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -173,7 +233,7 @@ type EraseKeyRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// If set, erase only if the topic has this UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
-	// The key, which is never logged. It stays in the tombstone.
+	// The key, which is never logged. It stays in the tombstone: see `Erasure.marker`.
 	Key *Payload `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// Check the request without changing anything.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -575,9 +635,13 @@ type Erasure struct {
 	CompleteTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=complete_time,json=completeTime,proto3" json:"complete_time,omitempty"`
 	// Number of objects that may hold the records but were kept, because a restored topic reads them
 	// or the metadata does not list them.
-	KeptObjects   uint32 `protobuf:"varint,5,opt,name=kept_objects,json=keptObjects,proto3" json:"kept_objects,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	KeptObjects uint32 `protobuf:"varint,5,opt,name=kept_objects,json=keptObjects,proto3" json:"kept_objects,omitempty"`
+	// The state of the erasure's tombstone, which holds the key.
+	Marker Erasure_Marker `protobuf:"varint,6,opt,name=marker,proto3,enum=malachi.v1.Erasure_Marker" json:"marker,omitempty"`
+	// The earliest removal of an EXPIRING marker; unset while REWRITING. Later erasures can delay it.
+	MarkerExpireTime *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=marker_expire_time,json=markerExpireTime,proto3" json:"marker_expire_time,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Erasure) Reset() {
@@ -645,6 +709,20 @@ func (x *Erasure) GetKeptObjects() uint32 {
 	return 0
 }
 
+func (x *Erasure) GetMarker() Erasure_Marker {
+	if x != nil {
+		return x.Marker
+	}
+	return Erasure_MARKER_UNSPECIFIED
+}
+
+func (x *Erasure) GetMarkerExpireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.MarkerExpireTime
+	}
+	return nil
+}
+
 var File_malachi_v1_compaction_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_compaction_proto_rawDesc = "" +
@@ -691,18 +769,26 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\n" +
 	"done_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n" +
 	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
-	"totalBytes\"\xb7\x02\n" +
+	"totalBytes\"\x86\x04\n" +
 	"\aErasure\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.malachi.v1.Erasure.StateR\x05state\x12=\n" +
 	"\frequest_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vrequestTime\x12?\n" +
 	"\rcomplete_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x12!\n" +
-	"\fkept_objects\x18\x05 \x01(\rR\vkeptObjects\"H\n" +
+	"\fkept_objects\x18\x05 \x01(\rR\vkeptObjects\x122\n" +
+	"\x06marker\x18\x06 \x01(\x0e2\x1a.malachi.v1.Erasure.MarkerR\x06marker\x12H\n" +
+	"\x12marker_expire_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x10markerExpireTime\"H\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tREWRITING\x10\x01\x12\v\n" +
 	"\aPURGING\x10\x02\x12\f\n" +
-	"\bCOMPLETE\x10\x032\x88\x02\n" +
+	"\bCOMPLETE\x10\x03\"O\n" +
+	"\x06Marker\x12\x16\n" +
+	"\x12MARKER_UNSPECIFIED\x10\x00\x12\b\n" +
+	"\x04KEPT\x10\x01\x12\b\n" +
+	"\x04NONE\x10\x02\x12\f\n" +
+	"\bEXPIRING\x10\x03\x12\v\n" +
+	"\aREMOVED\x10\x042\x88\x02\n" +
 	"\x11CompactionService\x12Q\n" +
 	"\fCompactTopic\x12\x1f.malachi.v1.CompactTopicRequest\x1a .malachi.v1.CompactTopicResponse\x12E\n" +
 	"\bEraseKey\x12\x1b.malachi.v1.EraseKeyRequest\x1a\x1c.malachi.v1.EraseKeyResponse\x12Y\n" +
@@ -720,40 +806,43 @@ func file_malachi_v1_compaction_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_compaction_proto_rawDescData
 }
 
-var file_malachi_v1_compaction_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_malachi_v1_compaction_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_malachi_v1_compaction_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_malachi_v1_compaction_proto_goTypes = []any{
 	(Erasure_State)(0),            // 0: malachi.v1.Erasure.State
-	(*CompactTopicRequest)(nil),   // 1: malachi.v1.CompactTopicRequest
-	(*CompactTopicResponse)(nil),  // 2: malachi.v1.CompactTopicResponse
-	(*EraseKeyRequest)(nil),       // 3: malachi.v1.EraseKeyRequest
-	(*EraseKeyResponse)(nil),      // 4: malachi.v1.EraseKeyResponse
-	(*GetCompactionRequest)(nil),  // 5: malachi.v1.GetCompactionRequest
-	(*GetCompactionResponse)(nil), // 6: malachi.v1.GetCompactionResponse
-	(*CompactionProgress)(nil),    // 7: malachi.v1.CompactionProgress
-	(*Erasure)(nil),               // 8: malachi.v1.Erasure
-	(*Payload)(nil),               // 9: malachi.v1.Payload
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
+	(Erasure_Marker)(0),           // 1: malachi.v1.Erasure.Marker
+	(*CompactTopicRequest)(nil),   // 2: malachi.v1.CompactTopicRequest
+	(*CompactTopicResponse)(nil),  // 3: malachi.v1.CompactTopicResponse
+	(*EraseKeyRequest)(nil),       // 4: malachi.v1.EraseKeyRequest
+	(*EraseKeyResponse)(nil),      // 5: malachi.v1.EraseKeyResponse
+	(*GetCompactionRequest)(nil),  // 6: malachi.v1.GetCompactionRequest
+	(*GetCompactionResponse)(nil), // 7: malachi.v1.GetCompactionResponse
+	(*CompactionProgress)(nil),    // 8: malachi.v1.CompactionProgress
+	(*Erasure)(nil),               // 9: malachi.v1.Erasure
+	(*Payload)(nil),               // 10: malachi.v1.Payload
+	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
 }
 var file_malachi_v1_compaction_proto_depIdxs = []int32{
-	9,  // 0: malachi.v1.EraseKeyRequest.key:type_name -> malachi.v1.Payload
-	10, // 1: malachi.v1.GetCompactionResponse.last_pass_time:type_name -> google.protobuf.Timestamp
-	7,  // 2: malachi.v1.GetCompactionResponse.progress:type_name -> malachi.v1.CompactionProgress
-	8,  // 3: malachi.v1.GetCompactionResponse.erasures:type_name -> malachi.v1.Erasure
+	10, // 0: malachi.v1.EraseKeyRequest.key:type_name -> malachi.v1.Payload
+	11, // 1: malachi.v1.GetCompactionResponse.last_pass_time:type_name -> google.protobuf.Timestamp
+	8,  // 2: malachi.v1.GetCompactionResponse.progress:type_name -> malachi.v1.CompactionProgress
+	9,  // 3: malachi.v1.GetCompactionResponse.erasures:type_name -> malachi.v1.Erasure
 	0,  // 4: malachi.v1.Erasure.state:type_name -> malachi.v1.Erasure.State
-	10, // 5: malachi.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
-	10, // 6: malachi.v1.Erasure.complete_time:type_name -> google.protobuf.Timestamp
-	1,  // 7: malachi.v1.CompactionService.CompactTopic:input_type -> malachi.v1.CompactTopicRequest
-	3,  // 8: malachi.v1.CompactionService.EraseKey:input_type -> malachi.v1.EraseKeyRequest
-	5,  // 9: malachi.v1.CompactionService.GetCompaction:input_type -> malachi.v1.GetCompactionRequest
-	2,  // 10: malachi.v1.CompactionService.CompactTopic:output_type -> malachi.v1.CompactTopicResponse
-	4,  // 11: malachi.v1.CompactionService.EraseKey:output_type -> malachi.v1.EraseKeyResponse
-	6,  // 12: malachi.v1.CompactionService.GetCompaction:output_type -> malachi.v1.GetCompactionResponse
-	10, // [10:13] is the sub-list for method output_type
-	7,  // [7:10] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	11, // 5: malachi.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
+	11, // 6: malachi.v1.Erasure.complete_time:type_name -> google.protobuf.Timestamp
+	1,  // 7: malachi.v1.Erasure.marker:type_name -> malachi.v1.Erasure.Marker
+	11, // 8: malachi.v1.Erasure.marker_expire_time:type_name -> google.protobuf.Timestamp
+	2,  // 9: malachi.v1.CompactionService.CompactTopic:input_type -> malachi.v1.CompactTopicRequest
+	4,  // 10: malachi.v1.CompactionService.EraseKey:input_type -> malachi.v1.EraseKeyRequest
+	6,  // 11: malachi.v1.CompactionService.GetCompaction:input_type -> malachi.v1.GetCompactionRequest
+	3,  // 12: malachi.v1.CompactionService.CompactTopic:output_type -> malachi.v1.CompactTopicResponse
+	5,  // 13: malachi.v1.CompactionService.EraseKey:output_type -> malachi.v1.EraseKeyResponse
+	7,  // 14: malachi.v1.CompactionService.GetCompaction:output_type -> malachi.v1.GetCompactionResponse
+	12, // [12:15] is the sub-list for method output_type
+	9,  // [9:12] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_compaction_proto_init() }
@@ -767,7 +856,7 @@ func file_malachi_v1_compaction_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_compaction_proto_rawDesc), len(file_malachi_v1_compaction_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      2,
 			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/compaction.proto.
  */
 export const file_malachi_v1_compaction: GenFile = /*@__PURE__*/
-  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkiewoPRXJhc2VLZXlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRIgCgNrZXkYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSDwoHZHJ5X3J1bhgEIAEoCBIZChFrZXlfc2NoZW1hX2hlYWRlchgFIAEoDCJoChBFcmFzZUtleVJlc3BvbnNlEgsKA3VpZBgBIAEoCRISCgplcmFzdXJlX2lkGAIgASgEEhQKDG91dF9vZl9yZWFjaBgDIAMoCRIdChVoYXNfa2V5X3NjaGVtYV9oZWFkZXIYBCABKAgiRgoUR2V0Q29tcGFjdGlvblJlcXVlc3QSDQoFdG9waWMYASABKAkSCwoDdWlkGAIgASgJEhIKCmVyYXN1cmVfaWQYAyABKAQiswIKFUdldENvbXBhY3Rpb25SZXNwb25zZRIPCgdlbmFibGVkGAEgASgIEhYKDnBhc3NfcmVxdWVzdGVkGAIgASgIEhcKD2NvbXBhY3RlZF9ieXRlcxgDIAEoBBITCgtkaXJ0eV9ieXRlcxgEIAEoBBIyCg5sYXN0X3Bhc3NfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMAoIcHJvZ3Jlc3MYBiABKAsyHi5tYWxhY2hpLnYxLkNvbXBhY3Rpb25Qcm9ncmVzcxIRCgl3YWl0c19mb3IYByABKAkSDQoFZXJyb3IYCCABKAkSJQoIZXJhc3VyZXMYCSADKAsyEy5tYWxhY2hpLnYxLkVyYXN1cmUSFAoMb3V0X29mX3JlYWNoGAogAygJIj0KEkNvbXBhY3Rpb25Qcm9ncmVzcxISCgpkb25lX2J5dGVzGAEgASgEEhMKC3RvdGFsX2J5dGVzGAIgASgEIoQCCgdFcmFzdXJlEgoKAmlkGAEgASgEEigKBXN0YXRlGAIgASgOMhkubWFsYWNoaS52MS5FcmFzdXJlLlN0YXRlEjAKDHJlcXVlc3RfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMQoNY29tcGxldGVfdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMa2VwdF9vYmplY3RzGAUgASgNIkgKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASDQoJUkVXUklUSU5HEAESCwoHUFVSR0lORxACEgwKCENPTVBMRVRFEAMyiAIKEUNvbXBhY3Rpb25TZXJ2aWNlElEKDENvbXBhY3RUb3BpYxIfLm1hbGFjaGkudjEuQ29tcGFjdFRvcGljUmVxdWVzdBogLm1hbGFjaGkudjEuQ29tcGFjdFRvcGljUmVzcG9uc2USRQoIRXJhc2VLZXkSGy5tYWxhY2hpLnYxLkVyYXNlS2V5UmVxdWVzdBocLm1hbGFjaGkudjEuRXJhc2VLZXlSZXNwb25zZRJZCg1HZXRDb21wYWN0aW9uEiAubWFsYWNoaS52MS5HZXRDb21wYWN0aW9uUmVxdWVzdBohLm1hbGFjaGkudjEuR2V0Q29tcGFjdGlvblJlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkiewoPRXJhc2VLZXlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRIgCgNrZXkYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSDwoHZHJ5X3J1bhgEIAEoCBIZChFrZXlfc2NoZW1hX2hlYWRlchgFIAEoDCJoChBFcmFzZUtleVJlc3BvbnNlEgsKA3VpZBgBIAEoCRISCgplcmFzdXJlX2lkGAIgASgEEhQKDG91dF9vZl9yZWFjaBgDIAMoCRIdChVoYXNfa2V5X3NjaGVtYV9oZWFkZXIYBCABKAgiRgoUR2V0Q29tcGFjdGlvblJlcXVlc3QSDQoFdG9waWMYASABKAkSCwoDdWlkGAIgASgJEhIKCmVyYXN1cmVfaWQYAyABKAQiswIKFUdldENvbXBhY3Rpb25SZXNwb25zZRIPCgdlbmFibGVkGAEgASgIEhYKDnBhc3NfcmVxdWVzdGVkGAIgASgIEhcKD2NvbXBhY3RlZF9ieXRlcxgDIAEoBBITCgtkaXJ0eV9ieXRlcxgEIAEoBBIyCg5sYXN0X3Bhc3NfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMAoIcHJvZ3Jlc3MYBiABKAsyHi5tYWxhY2hpLnYxLkNvbXBhY3Rpb25Qcm9ncmVzcxIRCgl3YWl0c19mb3IYByABKAkSDQoFZXJyb3IYCCABKAkSJQoIZXJhc3VyZXMYCSADKAsyEy5tYWxhY2hpLnYxLkVyYXN1cmUSFAoMb3V0X29mX3JlYWNoGAogAygJIj0KEkNvbXBhY3Rpb25Qcm9ncmVzcxISCgpkb25lX2J5dGVzGAEgASgEEhMKC3RvdGFsX2J5dGVzGAIgASgEIrkDCgdFcmFzdXJlEgoKAmlkGAEgASgEEigKBXN0YXRlGAIgASgOMhkubWFsYWNoaS52MS5FcmFzdXJlLlN0YXRlEjAKDHJlcXVlc3RfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMQoNY29tcGxldGVfdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMa2VwdF9vYmplY3RzGAUgASgNEioKBm1hcmtlchgGIAEoDjIaLm1hbGFjaGkudjEuRXJhc3VyZS5NYXJrZXISNgoSbWFya2VyX2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJICgVTdGF0ZRIVChFTVEFURV9VTlNQRUNJRklFRBAAEg0KCVJFV1JJVElORxABEgsKB1BVUkdJTkcQAhIMCghDT01QTEVURRADIk8KBk1hcmtlchIWChJNQVJLRVJfVU5TUEVDSUZJRUQQABIICgRLRVBUEAESCAoETk9ORRACEgwKCEVYUElSSU5HEAMSCwoHUkVNT1ZFRBAEMogCChFDb21wYWN0aW9uU2VydmljZRJRCgxDb21wYWN0VG9waWMSHy5tYWxhY2hpLnYxLkNvbXBhY3RUb3BpY1JlcXVlc3QaIC5tYWxhY2hpLnYxLkNvbXBhY3RUb3BpY1Jlc3BvbnNlEkUKCEVyYXNlS2V5EhsubWFsYWNoaS52MS5FcmFzZUtleVJlcXVlc3QaHC5tYWxhY2hpLnYxLkVyYXNlS2V5UmVzcG9uc2USWQoNR2V0Q29tcGFjdGlvbhIgLm1hbGFjaGkudjEuR2V0Q29tcGFjdGlvblJlcXVlc3QaIS5tYWxhY2hpLnYxLkdldENvbXBhY3Rpb25SZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.CompactTopicRequest
@@ -73,7 +73,7 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
   uid: string;
 
   /**
-   * The key, which is never logged. It stays in the tombstone.
+   * The key, which is never logged. It stays in the tombstone: see `Erasure.marker`.
    *
    * @generated from field: malachi.v1.Payload key = 3;
    */
@@ -319,6 +319,20 @@ export type Erasure = Message<"malachi.v1.Erasure"> & {
    * @generated from field: uint32 kept_objects = 5;
    */
   keptObjects: number;
+
+  /**
+   * The state of the erasure's tombstone, which holds the key.
+   *
+   * @generated from field: malachi.v1.Erasure.Marker marker = 6;
+   */
+  marker: Erasure_Marker;
+
+  /**
+   * The earliest removal of an EXPIRING marker; unset while REWRITING. Later erasures can delay it.
+   *
+   * @generated from field: google.protobuf.Timestamp marker_expire_time = 7;
+   */
+  markerExpireTime?: Timestamp | undefined;
 };
 
 /**
@@ -364,6 +378,52 @@ export enum Erasure_State {
  */
 export const Erasure_StateSchema: GenEnum<Erasure_State> = /*@__PURE__*/
   enumDesc(file_malachi_v1_compaction, 7, 0);
+
+/**
+ * @generated from enum malachi.v1.Erasure.Marker
+ */
+export enum Erasure_Marker {
+  /**
+   * The broker is older than 0.6.0, or no longer lists the erasure.
+   *
+   * @generated from enum value: MARKER_UNSPECIFIED = 0;
+   */
+  MARKER_UNSPECIFIED = 0,
+
+  /**
+   * It stays like any other tombstone. Erase the key again at feature level 21 to remove it.
+   *
+   * @generated from enum value: KEPT = 1;
+   */
+  KEPT = 1,
+
+  /**
+   * The erasure is for a partition that needed no tombstone.
+   *
+   * @generated from enum value: NONE = 2;
+   */
+  NONE = 2,
+
+  /**
+   * It is removed after `marker_expire_time`, once every consumer group has committed it.
+   *
+   * @generated from enum value: EXPIRING = 3;
+   */
+  EXPIRING = 3,
+
+  /**
+   * The topic no longer has it. Replaced objects do until `delete_grace` has passed.
+   *
+   * @generated from enum value: REMOVED = 4;
+   */
+  REMOVED = 4,
+}
+
+/**
+ * Describes the enum malachi.v1.Erasure.Marker.
+ */
+export const Erasure_MarkerSchema: GenEnum<Erasure_Marker> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_compaction, 7, 1);
 
 /**
  * CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and

@@ -186,7 +186,7 @@ func (b *Broker) Start() {
 	})
 	service.Compact.Broker = compact.Broker{
 		Appender: b, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
-		Rest: func(context.Context, time.Time) {},
+		Rest: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	b.stop, b.done = stop, make(chan struct{})

@@ -189,11 +189,13 @@ func (*PurgeResponse) Descriptor() ([]byte, []int) {
 }
 
 type TopicCompaction struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Attempt       uint32                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	Finished      uint32                 `protobuf:"varint,2,opt,name=finished,proto3" json:"finished,omitempty"`
-	FinishTime    int64                  `protobuf:"fixed64,3,opt,name=finish_time,json=finishTime,proto3" json:"finish_time,omitempty"`
-	Erasures      []*ErasureRecord       `protobuf:"bytes,4,rep,name=erasures,proto3" json:"erasures,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Attempt    uint32                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Finished   uint32                 `protobuf:"varint,2,opt,name=finished,proto3" json:"finished,omitempty"`
+	FinishTime int64                  `protobuf:"fixed64,3,opt,name=finish_time,json=finishTime,proto3" json:"finish_time,omitempty"`
+	Erasures   []*ErasureRecord       `protobuf:"bytes,4,rep,name=erasures,proto3" json:"erasures,omitempty"`
+	// From level 21.
+	Markers       []*MarkerSet `protobuf:"bytes,5,rep,name=markers,proto3" json:"markers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -256,6 +258,149 @@ func (x *TopicCompaction) GetErasures() []*ErasureRecord {
 	return nil
 }
 
+func (x *TopicCompaction) GetMarkers() []*MarkerSet {
+	if x != nil {
+		return x.Markers
+	}
+	return nil
+}
+
+type MarkerSet struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Through       uint64                 `protobuf:"varint,1,opt,name=through,proto3" json:"through,omitempty"`
+	RequestTime   int64                  `protobuf:"fixed64,2,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
+	Pass          uint32                 `protobuf:"varint,3,opt,name=pass,proto3" json:"pass,omitempty"`
+	Time          int64                  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
+	Ranges        []*RangeMarkers        `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MarkerSet) Reset() {
+	*x = MarkerSet{}
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MarkerSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MarkerSet) ProtoMessage() {}
+
+func (x *MarkerSet) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MarkerSet.ProtoReflect.Descriptor instead.
+func (*MarkerSet) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *MarkerSet) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
+func (x *MarkerSet) GetRequestTime() int64 {
+	if x != nil {
+		return x.RequestTime
+	}
+	return 0
+}
+
+func (x *MarkerSet) GetPass() uint32 {
+	if x != nil {
+		return x.Pass
+	}
+	return 0
+}
+
+func (x *MarkerSet) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *MarkerSet) GetRanges() []*RangeMarkers {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+type RangeMarkers struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Timeline      uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	RangeSeq      uint32                 `protobuf:"varint,2,opt,name=range_seq,json=rangeSeq,proto3" json:"range_seq,omitempty"`
+	Offsets       []uint64               `protobuf:"varint,3,rep,packed,name=offsets,proto3" json:"offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeMarkers) Reset() {
+	*x = RangeMarkers{}
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeMarkers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeMarkers) ProtoMessage() {}
+
+func (x *RangeMarkers) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeMarkers.ProtoReflect.Descriptor instead.
+func (*RangeMarkers) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RangeMarkers) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *RangeMarkers) GetRangeSeq() uint32 {
+	if x != nil {
+		return x.RangeSeq
+	}
+	return 0
+}
+
+func (x *RangeMarkers) GetOffsets() []uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
 type ErasureRecord struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	Id               uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -269,13 +414,15 @@ type ErasureRecord struct {
 	CompleteTime     int64                  `protobuf:"fixed64,9,opt,name=complete_time,json=completeTime,proto3" json:"complete_time,omitempty"`
 	KeptObjects      uint32                 `protobuf:"varint,10,opt,name=kept_objects,json=keptObjects,proto3" json:"kept_objects,omitempty"`
 	UnreachedBuckets uint32                 `protobuf:"varint,11,opt,name=unreached_buckets,json=unreachedBuckets,proto3" json:"unreached_buckets,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// From level 21.
+	MarkerState   uint32 `protobuf:"varint,12,opt,name=marker_state,json=markerState,proto3" json:"marker_state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ErasureRecord) Reset() {
 	*x = ErasureRecord{}
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -287,7 +434,7 @@ func (x *ErasureRecord) String() string {
 func (*ErasureRecord) ProtoMessage() {}
 
 func (x *ErasureRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -300,7 +447,7 @@ func (x *ErasureRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErasureRecord.ProtoReflect.Descriptor instead.
 func (*ErasureRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{4}
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ErasureRecord) GetId() uint64 {
@@ -380,6 +527,13 @@ func (x *ErasureRecord) GetUnreachedBuckets() uint32 {
 	return 0
 }
 
+func (x *ErasureRecord) GetMarkerState() uint32 {
+	if x != nil {
+		return x.MarkerState
+	}
+	return 0
+}
+
 type RangeCompaction struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Clean         uint64                 `protobuf:"varint,1,opt,name=clean,proto3" json:"clean,omitempty"`
@@ -392,7 +546,7 @@ type RangeCompaction struct {
 
 func (x *RangeCompaction) Reset() {
 	*x = RangeCompaction{}
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -404,7 +558,7 @@ func (x *RangeCompaction) String() string {
 func (*RangeCompaction) ProtoMessage() {}
 
 func (x *RangeCompaction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -417,7 +571,7 @@ func (x *RangeCompaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCompaction.ProtoReflect.Descriptor instead.
 func (*RangeCompaction) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RangeCompaction) GetClean() uint64 {
@@ -459,7 +613,7 @@ type TombstoneMark struct {
 
 func (x *TombstoneMark) Reset() {
 	*x = TombstoneMark{}
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -471,7 +625,7 @@ func (x *TombstoneMark) String() string {
 func (*TombstoneMark) ProtoMessage() {}
 
 func (x *TombstoneMark) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -484,7 +638,7 @@ func (x *TombstoneMark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneMark.ProtoReflect.Descriptor instead.
 func (*TombstoneMark) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TombstoneMark) GetBefore() uint64 {
@@ -521,7 +675,7 @@ type CompactedSegment struct {
 
 func (x *CompactedSegment) Reset() {
 	*x = CompactedSegment{}
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -533,7 +687,7 @@ func (x *CompactedSegment) String() string {
 func (*CompactedSegment) ProtoMessage() {}
 
 func (x *CompactedSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -546,7 +700,7 @@ func (x *CompactedSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactedSegment.ProtoReflect.Descriptor instead.
 func (*CompactedSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CompactedSegment) GetLast() uint32 {
@@ -590,7 +744,7 @@ type RetiredObjects struct {
 
 func (x *RetiredObjects) Reset() {
 	*x = RetiredObjects{}
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -602,7 +756,7 @@ func (x *RetiredObjects) String() string {
 func (*RetiredObjects) ProtoMessage() {}
 
 func (x *RetiredObjects) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_compaction_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -615,7 +769,7 @@ func (x *RetiredObjects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetiredObjects.ProtoReflect.Descriptor instead.
 func (*RetiredObjects) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_compaction_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RetiredObjects) GetFirst() uint32 {
@@ -669,13 +823,24 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"totalBytes\x12\x18\n" +
 	"\awaiting\x18\x04 \x01(\tR\awaiting\x12\x14\n" +
 	"\x05error\x18\x05 \x01(\tR\x05error\"\x0f\n" +
-	"\rPurgeResponse\"\xa8\x01\n" +
+	"\rPurgeResponse\"\xe2\x01\n" +
 	"\x0fTopicCompaction\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x1a\n" +
 	"\bfinished\x18\x02 \x01(\rR\bfinished\x12\x1f\n" +
 	"\vfinish_time\x18\x03 \x01(\x10R\n" +
 	"finishTime\x12>\n" +
-	"\berasures\x18\x04 \x03(\v2\".malachi.internal.v1.ErasureRecordR\berasures\"\xda\x02\n" +
+	"\berasures\x18\x04 \x03(\v2\".malachi.internal.v1.ErasureRecordR\berasures\x128\n" +
+	"\amarkers\x18\x05 \x03(\v2\x1e.malachi.internal.v1.MarkerSetR\amarkers\"\xab\x01\n" +
+	"\tMarkerSet\x12\x18\n" +
+	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
+	"\frequest_time\x18\x02 \x01(\x10R\vrequestTime\x12\x12\n" +
+	"\x04pass\x18\x03 \x01(\rR\x04pass\x12\x12\n" +
+	"\x04time\x18\x04 \x01(\x10R\x04time\x129\n" +
+	"\x06ranges\x18\x05 \x03(\v2!.malachi.internal.v1.RangeMarkersR\x06ranges\"a\n" +
+	"\fRangeMarkers\x12\x1a\n" +
+	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1b\n" +
+	"\trange_seq\x18\x02 \x01(\rR\brangeSeq\x12\x18\n" +
+	"\aoffsets\x18\x03 \x03(\x04R\aoffsets\"\xfd\x02\n" +
 	"\rErasureRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x1a\n" +
@@ -688,7 +853,8 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\rcomplete_time\x18\t \x01(\x10R\fcompleteTime\x12!\n" +
 	"\fkept_objects\x18\n" +
 	" \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\v \x01(\rR\x10unreachedBuckets\"\xb5\x01\n" +
+	"\x11unreached_buckets\x18\v \x01(\rR\x10unreachedBuckets\x12!\n" +
+	"\fmarker_state\x18\f \x01(\rR\vmarkerState\"\xb5\x01\n" +
 	"\x0fRangeCompaction\x12\x14\n" +
 	"\x05clean\x18\x01 \x01(\x04R\x05clean\x12\x16\n" +
 	"\x06wanted\x18\x02 \x01(\x04R\x06wanted\x128\n" +
@@ -727,31 +893,35 @@ func file_malachi_internal_v1_compaction_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_compaction_proto_rawDescData
 }
 
-var file_malachi_internal_v1_compaction_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_malachi_internal_v1_compaction_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_malachi_internal_v1_compaction_proto_goTypes = []any{
 	(*CompactedTopic)(nil),     // 0: malachi.internal.v1.CompactedTopic
 	(*CompactionActivity)(nil), // 1: malachi.internal.v1.CompactionActivity
 	(*PurgeResponse)(nil),      // 2: malachi.internal.v1.PurgeResponse
 	(*TopicCompaction)(nil),    // 3: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),      // 4: malachi.internal.v1.ErasureRecord
-	(*RangeCompaction)(nil),    // 5: malachi.internal.v1.RangeCompaction
-	(*TombstoneMark)(nil),      // 6: malachi.internal.v1.TombstoneMark
-	(*CompactedSegment)(nil),   // 7: malachi.internal.v1.CompactedSegment
-	(*RetiredObjects)(nil),     // 8: malachi.internal.v1.RetiredObjects
+	(*MarkerSet)(nil),          // 4: malachi.internal.v1.MarkerSet
+	(*RangeMarkers)(nil),       // 5: malachi.internal.v1.RangeMarkers
+	(*ErasureRecord)(nil),      // 6: malachi.internal.v1.ErasureRecord
+	(*RangeCompaction)(nil),    // 7: malachi.internal.v1.RangeCompaction
+	(*TombstoneMark)(nil),      // 8: malachi.internal.v1.TombstoneMark
+	(*CompactedSegment)(nil),   // 9: malachi.internal.v1.CompactedSegment
+	(*RetiredObjects)(nil),     // 10: malachi.internal.v1.RetiredObjects
 }
 var file_malachi_internal_v1_compaction_proto_depIdxs = []int32{
-	4, // 0: malachi.internal.v1.TopicCompaction.erasures:type_name -> malachi.internal.v1.ErasureRecord
-	6, // 1: malachi.internal.v1.RangeCompaction.aging:type_name -> malachi.internal.v1.TombstoneMark
-	6, // 2: malachi.internal.v1.RangeCompaction.purged:type_name -> malachi.internal.v1.TombstoneMark
-	0, // 3: malachi.internal.v1.CompactionService.GetActivity:input_type -> malachi.internal.v1.CompactedTopic
-	0, // 4: malachi.internal.v1.CompactionService.Purge:input_type -> malachi.internal.v1.CompactedTopic
-	1, // 5: malachi.internal.v1.CompactionService.GetActivity:output_type -> malachi.internal.v1.CompactionActivity
-	2, // 6: malachi.internal.v1.CompactionService.Purge:output_type -> malachi.internal.v1.PurgeResponse
-	5, // [5:7] is the sub-list for method output_type
-	3, // [3:5] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 0: malachi.internal.v1.TopicCompaction.erasures:type_name -> malachi.internal.v1.ErasureRecord
+	4, // 1: malachi.internal.v1.TopicCompaction.markers:type_name -> malachi.internal.v1.MarkerSet
+	5, // 2: malachi.internal.v1.MarkerSet.ranges:type_name -> malachi.internal.v1.RangeMarkers
+	8, // 3: malachi.internal.v1.RangeCompaction.aging:type_name -> malachi.internal.v1.TombstoneMark
+	8, // 4: malachi.internal.v1.RangeCompaction.purged:type_name -> malachi.internal.v1.TombstoneMark
+	0, // 5: malachi.internal.v1.CompactionService.GetActivity:input_type -> malachi.internal.v1.CompactedTopic
+	0, // 6: malachi.internal.v1.CompactionService.Purge:input_type -> malachi.internal.v1.CompactedTopic
+	1, // 7: malachi.internal.v1.CompactionService.GetActivity:output_type -> malachi.internal.v1.CompactionActivity
+	2, // 8: malachi.internal.v1.CompactionService.Purge:output_type -> malachi.internal.v1.PurgeResponse
+	7, // [7:9] is the sub-list for method output_type
+	5, // [5:7] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_compaction_proto_init() }
@@ -765,7 +935,7 @@ func file_malachi_internal_v1_compaction_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_compaction_proto_rawDesc), len(file_malachi_internal_v1_compaction_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

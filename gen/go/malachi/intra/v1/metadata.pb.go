@@ -6711,12 +6711,14 @@ func (x *BeginPass) GetGraceEnded() int64 {
 }
 
 type ReplaceSegments struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
-	Entry         *SegmentRecord         `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	Purged        bool                   `protobuf:"varint,3,opt,name=purged,proto3" json:"purged,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Range  *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	Entry  *SegmentRecord         `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	Purged bool                   `protobuf:"varint,3,opt,name=purged,proto3" json:"purged,omitempty"`
+	// From level 21.
+	RemovedMarkers bool `protobuf:"varint,4,opt,name=removed_markers,json=removedMarkers,proto3" json:"removed_markers,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReplaceSegments) Reset() {
@@ -6770,13 +6772,23 @@ func (x *ReplaceSegments) GetPurged() bool {
 	return false
 }
 
+func (x *ReplaceSegments) GetRemovedMarkers() bool {
+	if x != nil {
+		return x.RemovedMarkers
+	}
+	return false
+}
+
 type FinishPass struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Pass          uint32                 `protobuf:"varint,1,opt,name=pass,proto3" json:"pass,omitempty"`
-	Ranges        []*FinishedRange       `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	Erased        uint64                 `protobuf:"varint,3,opt,name=erased,proto3" json:"erased,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Pass   uint32                 `protobuf:"varint,1,opt,name=pass,proto3" json:"pass,omitempty"`
+	Ranges []*FinishedRange       `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	Erased uint64                 `protobuf:"varint,3,opt,name=erased,proto3" json:"erased,omitempty"`
+	// From level 21.
+	RemovedMarkers bool     `protobuf:"varint,4,opt,name=removed_markers,json=removedMarkers,proto3" json:"removed_markers,omitempty"`
+	KeptMarkers    []uint64 `protobuf:"varint,5,rep,packed,name=kept_markers,json=keptMarkers,proto3" json:"kept_markers,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *FinishPass) Reset() {
@@ -6828,6 +6840,20 @@ func (x *FinishPass) GetErased() uint64 {
 		return x.Erased
 	}
 	return 0
+}
+
+func (x *FinishPass) GetRemovedMarkers() bool {
+	if x != nil {
+		return x.RemovedMarkers
+	}
+	return false
+}
+
+func (x *FinishPass) GetKeptMarkers() []uint64 {
+	if x != nil {
+		return x.KeptMarkers
+	}
+	return nil
 }
 
 type FinishedRange struct {
@@ -7883,16 +7909,19 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\tBeginPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12\x1f\n" +
 	"\vgrace_ended\x18\x02 \x01(\x10R\n" +
-	"graceEnded\"\x98\x01\n" +
+	"graceEnded\"\xc1\x01\n" +
 	"\x0fReplaceSegments\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x128\n" +
 	"\x05entry\x18\x02 \x01(\v2\".malachi.internal.v1.SegmentRecordR\x05entry\x12\x16\n" +
-	"\x06purged\x18\x03 \x01(\bR\x06purged\"t\n" +
+	"\x06purged\x18\x03 \x01(\bR\x06purged\x12'\n" +
+	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\"\xc0\x01\n" +
 	"\n" +
 	"FinishPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12:\n" +
 	"\x06ranges\x18\x02 \x03(\v2\".malachi.internal.v1.FinishedRangeR\x06ranges\x12\x16\n" +
-	"\x06erased\x18\x03 \x01(\x04R\x06erased\"\x92\x01\n" +
+	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12'\n" +
+	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\x12!\n" +
+	"\fkept_markers\x18\x05 \x03(\x04R\vkeptMarkers\"\x92\x01\n" +
 	"\rFinishedRange\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x14\n" +
 	"\x05clean\x18\x02 \x01(\x04R\x05clean\x12\x1e\n" +

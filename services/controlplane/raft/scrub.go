@@ -1,0 +1,53 @@
+package raft
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/lni/dragonboat/v4"
+)
+
+// TruncateLog snapshots the local replica of a group, and drops the entries before the last applied
+// one. It fails unless an entry was applied since the previous snapshot. ctx needs a deadline.
+func (h *Host) TruncateLog(ctx context.Context, shard uint64) error {
+	index, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{OverrideCompactionOverhead: true})
+	if err != nil {
+		return requestError(ctx, err, false)
+	}
+	log, err := h.nh.GetLogReader(shard)
+	if err != nil {
+		return requestError(ctx, err, false)
+	}
+	for { // the library drops them after it has reported the snapshot
+		if first, _ := log.GetRange(); first > index {
+			return nil
+		}
+		if !Pause(ctx, nil) {
+			return requestError(ctx, ctx.Err(), false)
+		}
+	}
+}
+
+// ReplaceLogFiles replaces the log store's write-ahead files, which still hold dropped entries. The
+// store keeps old files for reuse, and takes one for each flush. Calls must not overlap.
+func (h *Host) ReplaceLogFiles(ctx context.Context) error {
+	h.Reserve.SetDiscarding(true)
+	defer h.Reserve.SetDiscarding(false)
+	// It keeps one more file than it has write buffers, and each buffer can have a file in use.
+	for range 2*logDBConfig().KVMaxWriteBufferNumber + 1 {
+		// The library has no call for a flush, but compacting a recent deletion needs one.
+		if err := h.nh.RemoveData(unusedShard, 1); err != nil {
+			return fmt.Errorf("flush the Raft log: %w", err)
+		}
+		compaction, err := h.nh.RequestCompaction(unusedShard, 1)
+		if err != nil {
+			return fmt.Errorf("flush the Raft log: %w", err)
+		}
+		select {
+		case <-compaction.ResultC():
+		case <-ctx.Done():
+			return requestError(ctx, ctx.Err(), false)
+		}
+	}
+	return nil
+}

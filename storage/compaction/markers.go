@@ -1,0 +1,137 @@
+package compaction
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// LevelMarkers is the feature level from which the markers of new erasures expire.
+	LevelMarkers storage.Level = 21
+	// MaxMarkers limits the expiring markers of a topic. Further ones are kept.
+	MaxMarkers = 1 << 16
+	// MaxMarkerSets allows one set that ages and one that grows. Frequent erasures therefore cost
+	// one more pass per retention period, and a marker stays for up to two periods.
+	MaxMarkerSets = 2
+)
+
+// MarkerState says what becomes of an erasure's marker. The numbers are stored.
+type MarkerState uint32
+
+// All states but MarkerKept need LevelMarkers.
+const (
+	MarkerKept MarkerState = iota // like any other tombstone
+	MarkerNone                    // the erasure ends at a batch without a key
+	MarkerExpiring
+	MarkerRemoved
+)
+
+// MarkerSet holds markers that expire together. It names each one, because the marker of a failed
+// or lost request can lie between them, and still has values to delete. It is immutable.
+type MarkerSet struct {
+	// Through is the ID of its last erasure, and RequestTime the latest of its requests.
+	Through     uint64
+	RequestTime storage.Time
+	// The erased records were gone when Pass finished, at Time.
+	Pass   uint32
+	Time   storage.Time
+	Ranges []RangeMarkers
+}
+
+// RangeMarkers is the part of a MarkerSet in one range.
+type RangeMarkers struct {
+	Timeline storage.Timeline
+	RangeSeq uint32
+	Offsets  []storage.Offset // ascending
+}
+
+func (s *MarkerSet) findRange(timeline storage.Timeline, seq uint32) int {
+	return slices.IndexFunc(s.Ranges, func(m RangeMarkers) bool { return m.Timeline == timeline && m.RangeSeq == seq })
+}
+
+// Between returns the ascending offsets of a range's markers in [from, to). They must not be
+// modified.
+func (s *MarkerSet) Between(r storage.RangeID, from, to storage.Offset) []storage.Offset {
+	i := s.findRange(r.Timeline, r.Seq)
+	if i < 0 {
+		return nil
+	}
+	all := s.Ranges[i].Offsets
+	end, _ := slices.BinarySearch(all, to)
+	first, _ := slices.BinarySearch(all[:end], from)
+	return all[first:end]
+}
+
+// CountMarkers returns the number of markers in all sets.
+func (t *Topic) CountMarkers() (n int) {
+	for _, s := range t.Markers {
+		for _, r := range s.Ranges {
+			n += len(r.Offsets)
+		}
+	}
+	return n
+}
+
+// NeedsLevelMarkers reports whether t has any state of LevelMarkers.
+func (t *Topic) NeedsLevelMarkers() bool {
+	return len(t.Markers) > 0 ||
+		slices.ContainsFunc(t.Erasures, func(e Erasure) bool { return e.MarkerState != MarkerKept })
+}
+
+// FindMarkerSet returns the set that has an erasure's marker, or nil.
+func (t *Topic) FindMarkerSet(e *Erasure) *MarkerSet {
+	for i := range t.Markers {
+		if e.MarkerState == MarkerExpiring && e.ID <= t.Markers[i].Through {
+			return &t.Markers[i]
+		}
+	}
+	return nil
+}
+
+// WithMarkers returns t with the markers of some erasures that its last pass has applied.
+func (t *Topic) WithMarkers(expiring []Erasure) Topic {
+	next := *t
+	if len(expiring) == 0 {
+		return next
+	}
+	next.Markers = slices.Clone(t.Markers)
+	if len(next.Markers) < MaxMarkerSets {
+		next.Markers = append(next.Markers, MarkerSet{})
+	}
+	s := &next.Markers[len(next.Markers)-1]
+	s.Pass, s.Time = t.Finished, max(s.Time, t.FinishTime)
+	s.Ranges = slices.Clone(s.Ranges)
+	for i := range s.Ranges {
+		s.Ranges[i].Offsets = slices.Clone(s.Ranges[i].Offsets)
+	}
+	for _, e := range expiring {
+		s.Through, s.RequestTime = e.ID, max(s.RequestTime, e.RequestTime)
+		i := s.findRange(e.Timeline, e.RangeSeq)
+		if i < 0 {
+			i = len(s.Ranges)
+			s.Ranges = append(s.Ranges, RangeMarkers{Timeline: e.Timeline, RangeSeq: e.RangeSeq})
+		}
+		at, _ := slices.BinarySearch(s.Ranges[i].Offsets, e.Marker)
+		s.Ranges[i].Offsets = slices.Insert(s.Ranges[i].Offsets, at, e.Marker)
+	}
+	return next
+}
+
+// WithoutOldestMarkers returns t without its first set, which a pass has removed, except for the
+// markers of the erasures with some IDs.
+func (t *Topic) WithoutOldestMarkers(kept []uint64) Topic {
+	next := *t
+	next.Markers = append([]MarkerSet(nil), t.Markers[1:]...)
+	next.Erasures = slices.Clone(t.Erasures)
+	for i := range next.Erasures {
+		switch e := &next.Erasures[i]; {
+		case t.FindMarkerSet(e) != &t.Markers[0]:
+		case slices.Contains(kept, e.ID):
+			e.MarkerState = MarkerKept
+		default:
+			e.MarkerState = MarkerRemoved
+		}
+	}
+	return next
+}
