@@ -63,7 +63,10 @@ func (c *Comparer) checkPart(ctx context.Context, data []byte, r *client.Record,
 			c.warn("%d schema IDs are unknown in both clusters, so further ones are not compared", maxUnknownNames)
 		}
 	case fromErr != nil:
-		c.warn("%s is not available in the source, so the destination may have another schema under that ID", frame.Name)
+		c.warn(
+			"%s is not available in the source, so the destination may have another schema under that ID",
+			frame.Name,
+		)
 	case toErr != nil:
 		c.warn("%s is missing in the destination, or needs a grant there: run `malachi schema import`, "+
 			"so that its records can be decoded", frame.Name)
