@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -204,26 +205,43 @@ func (s segmentFile) scan(yield func(storage.Offset, *batch.Record) error) error
 	})
 }
 
-// erasures has the keys that the saved records erase. True means that it was written again.
-type erasures map[string]bool
+// erasures collects what the saved records erase.
+type erasures struct {
+	keys     map[string]bool // true means that the key was written again
+	possible int             // see mayBeEraseMarker
+}
 
-func (e erasures) observe(r *batch.Record) {
-	if _, erased := e[string(r.Key)]; r.Erase || erased && r.Key != nil {
-		e[string(r.Key)] = !r.Tombstone
+func newErasures() *erasures { return &erasures{keys: map[string]bool{}} }
+
+func (e *erasures) observe(r *batch.Record) {
+	if _, erased := e.keys[string(r.Key)]; r.Erase || erased && r.Key != nil {
+		e.keys[string(r.Key)] = !r.Tombstone
+	} else if mayBeEraseMarker(r) {
+		e.possible++
 	}
+}
+
+// mayBeEraseMarker reports whether r looks like the marker of a key whose schema is in a header.
+// Such a marker lacks the flag Erase, so it cannot be told from a producer's tombstone.
+func mayBeEraseMarker(r *batch.Record) bool {
+	return r.Tombstone && len(r.Headers) == 1 && string(r.Headers[0].Key) == schema.KeyHeader
 }
 
 // advise returns the commands that repeat the erasures after a copy to topic. It only warns of a
 // key that was written again, because its new records would be erased too.
-func (e erasures) advise(topic string) (commands, warnings []string) {
-	for _, key := range slices.Sorted(maps.Keys(e)) {
+func (e *erasures) advise(topic string) (commands, warnings []string) {
+	for _, key := range slices.Sorted(maps.Keys(e.keys)) {
 		flag := "--key-base64=" + base64.StdEncoding.EncodeToString([]byte(key))
-		if e[key] {
+		if e.keys[key] {
 			warnings = append(warnings, fmt.Sprintf("topic %s: a key was erased and written again before the "+
 				"recovery, and its erased records may be back (%s)", topic, flag))
 		} else {
 			commands = append(commands, "malachi topic erase "+topic+" "+flag)
 		}
+	}
+	if e.possible > 0 {
+		warnings = append(warnings, fmt.Sprintf("topic %s: %d of its tombstones may belong to erasures that the "+
+			"recovery has lost: repeat the recent erasures of keys whose schema is in a header", topic, e.possible))
 	}
 	return commands, warnings
 }

@@ -9,7 +9,7 @@ import (
 )
 
 func TestOnlyKeysThatStayDeletedAreErasedAgain(t *testing.T) {
-	e := erasures{}
+	e := newErasures()
 	for _, r := range []batch.Record{
 		{Key: []byte("a")},
 		{Key: []byte("a"), Tombstone: true, Erase: true},
@@ -23,6 +23,14 @@ func TestOnlyKeysThatStayDeletedAreErasedAgain(t *testing.T) {
 	commands, warnings := e.advise("t")
 	if !slices.Equal(commands, []string{"malachi topic erase t --key-base64=YQ=="}) ||
 		len(warnings) != 1 || !strings.Contains(warnings[0], "Yg==") {
+		t.Errorf("commands %q, warnings %q", commands, warnings)
+	}
+}
+
+func TestTombstoneWithASchemaHeaderGetsAWarning(t *testing.T) {
+	e, header := newErasures(), batch.RecordHeader{Key: []byte("__key_schema_id")}
+	e.observe(&batch.Record{Key: []byte("a"), Tombstone: true, Headers: []batch.RecordHeader{header}})
+	if commands, warnings := e.advise("t"); len(commands) != 0 || len(warnings) != 1 {
 		t.Errorf("commands %q, warnings %q", commands, warnings)
 	}
 }

@@ -255,7 +255,7 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	count, erased := 0, erasures{}
+	count, erased := 0, newErasures()
 	var failed atomic.Pointer[error]
 	damage, err := readRecords(j.segments[name], func(from segmentFile, saved *batch.Record) error {
 		erased.observe(saved)
@@ -297,7 +297,7 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 		for _, w := range warnings {
 			terminal.Say(j.std.Out, "%s", w)
 		}
-		if len(erased) > 0 {
+		if len(commands)+len(warnings) > 0 {
 			terminal.Say(j.std.Out, "topic %s can hold erased records: delete it after the copy", req.Name)
 		}
 	}
