@@ -332,7 +332,9 @@ func (r *run) checkRewritten(s step) string {
 func (r *run) awaitMarkers(topic string) {
 	r.await("the expiry of the erase markers of "+topic, func(ctx context.Context) error {
 		state, err := r.client.Compaction().GetCompaction(ctx, &v1.GetCompactionRequest{Topic: topic})
-		isLeft := func(e *v1.Erasure) bool { return e.Marker == v1.Erasure_EXPIRING }
+		isLeft := func(e *v1.Erasure) bool {
+			return e.Marker == v1.Erasure_EXPIRING && time.Until(e.MarkerExpireTime.AsTime()) < time.Minute
+		}
 		if slices.ContainsFunc(state.GetErasures(), isLeft) && !strings.Contains(state.GetWaitsFor(), "group") {
 			return fmt.Errorf("%v", state)
 		}

@@ -143,8 +143,11 @@ func selectErasures(t *metadata.Topic, id uint64, markerRetention time.Duration)
 	for _, e := range all {
 		if id == 0 || id == e.ID {
 			listed := erasureToProto(e)
-			if set := t.Compaction.FindMarkerSet(&e); set != nil {
-				listed.MarkerExpireTime = rpc.Timestamp(set.Time.Add(storage.Time(markerRetention)))
+			set := t.Compaction.FindMarkerSet(&e)
+			if e.MarkerState == compaction.MarkerExpiring && markerRetention == 0 {
+				listed.Marker = v1.Erasure_KEPT
+			} else if set != nil {
+				listed.MarkerExpireTime = rpc.Timestamp(max(set.Time, t.RestoreTime).Add(storage.Time(markerRetention)))
 			}
 			out = append(out, listed)
 		}

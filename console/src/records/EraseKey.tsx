@@ -69,7 +69,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
     >
       <p>
         This removes all records of a key from the brokers and the bucket, and cannot be undone. It leaves a tombstone,
-        which holds the key for a week or more.
+        which holds the key until tombstone_retention removes it.
       </p>
       <TextField
         label="Key"

@@ -30,7 +30,7 @@ type Cluster struct {
 	Policies map[string]Policy
 	Topics   []*Topic
 	Registry Registry
-	// MarkerAge is the age from which an erase marker can expire.
+	// MarkerAge is the age from which an erase marker can expire, if its policy has a TombstoneAge.
 	MarkerAge time.Duration
 
 	now     func() time.Time

@@ -157,6 +157,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		}},
 		"a missing marker": {"lost", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2) }},
 		"an expired marker": {"", func(f *fixture) error {
+			f.cluster.Policies["default"] = Policy{TombstoneAge: time.Second}
 			f.Erase("b")
 			f.now = f.now.Add(f.cluster.MarkerAge)
 			return f.consume(1, 2)

@@ -99,6 +99,15 @@ func (t *Topic) Effective() Keeps {
 	return k
 }
 
+// markerAge returns the age from which the topic's erase markers can expire.
+func (t *Topic) markerAge() time.Duration {
+	own, base := t.cluster.Policies[t.Policy], t.cluster.Policies["default"]
+	if cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited) == Unlimited {
+		return Unlimited
+	}
+	return t.cluster.MarkerAge
+}
+
 // Keeps returns what the topic keeps now.
 func (t *Topic) Keeps() Keeps {
 	k := t.Effective()
@@ -165,7 +174,7 @@ func (t *Topic) permitRemovals() {
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		isOldMarker := r.marker && age >= t.cluster.MarkerAge
+		isOldMarker := r.marker && age >= t.markerAge()
 		if isOldMarker || (keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r)) {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {

@@ -121,6 +121,7 @@ func TestErasedKeyAndItsDigestLeaveEveryFile(t *testing.T) {
 		}
 		erasure := func() *v1.Erasure { return f.getCompaction().GetErasures()[0] }
 		f.createTopic(topic, 1, "")
+		f.run("policy", "update", "default", "--tombstone-retention", "7d")
 		for _, k := range []string{key, "ben"} {
 			f.must(f.Client.Produce(f.ctx, topic, client.Record{Key: []byte(k), Value: []byte("v")}))
 		}

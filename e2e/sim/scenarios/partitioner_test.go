@@ -29,7 +29,7 @@ func TestEveryBrokerRefusesToSeparateAKeyFromItsValue(t *testing.T) {
 		}
 		call(f, produce, misplaced)
 		call(f, f.admin().RollTopic, &v1.RollTopicRequest{Topic: topic})
-		time.Sleep(5 * time.Second)
+		f.Sleep(5 * time.Second) // until the next sample is due
 
 		var updates sync.WaitGroup
 		for _, b := range f.Running() {

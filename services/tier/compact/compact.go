@@ -138,7 +138,8 @@ type Service struct {
 	deps   Deps
 	topics *topics.View
 
-	scrubSlot chan struct{} // full during ScrubRaftLogs
+	scrubSlot    chan struct{}    // full during ScrubRaftLogs; guards raftScrubbed
+	raftScrubbed map[purgeID]bool // what the last ScrubRaftLogs has covered
 
 	scrubbed sync.Map // by topic UID, the last erasure for which the journal was scrubbed
 	drains   sync.Map // by topic UID, the drain that its erasures wait for

@@ -239,17 +239,17 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 		if err := s.Broker.Store.ScrubJournal(ctx); err != nil {
 			return nil, err
 		}
-		if err := s.scrubRaftLogs(ctx); err != nil {
-			return nil, err
-		}
 		s.deps.Buckets.DropCache()
 		s.scrubbed.Store(t.UID, id)
+	}
+	if err := s.scrubRaftLogs(ctx, t); err != nil {
+		return nil, err
 	}
 	return &intrav1.PurgeResponse{}, nil
 }
 
 // scrubRaftLogs removes the digests of the erased keys, which only old commands and snapshots have.
-func (s *Service) scrubRaftLogs(ctx context.Context) error {
+func (s *Service) scrubRaftLogs(ctx context.Context, t *metadata.Topic) error {
 	if s.topics.CachedState().Level < compaction.LevelMarkers {
 		return nil
 	}
@@ -258,10 +258,35 @@ func (s *Service) scrubRaftLogs(ctx context.Context) error {
 	select {
 	case s.scrubSlot <- struct{}{}:
 		defer func() { <-s.scrubSlot }()
-		return s.Broker.ScrubRaftLogs(ctx)
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+	if s.raftScrubbed[identifyPurge(t)] {
+		return nil
+	}
+	// One scrub serves every topic whose pass this broker has applied before it begins.
+	covered := map[purgeID]bool{identifyPurge(t): true}
+	for other := range s.topics.All() {
+		if other.Compaction.LastPurgeable() > 0 {
+			covered[identifyPurge(other)] = true
+		}
+	}
+	if err := s.Broker.ScrubRaftLogs(ctx); err != nil {
+		return err
+	}
+	s.raftScrubbed = covered
+	return nil
+}
+
+// purgeID names the erasures that a topic is purging. A restore can reuse their IDs.
+type purgeID struct {
+	topic    storage.TopicUID
+	restored storage.Time
+	through  uint64
+}
+
+func identifyPurge(t *metadata.Topic) purgeID {
+	return purgeID{t.UID, t.RestoreTime, t.Compaction.LastPurgeable()}
 }
 
 func (s *Service) purgeStaging(ctx context.Context, t *metadata.Topic) error {

@@ -13,29 +13,36 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// An erase marker holds its key, so a later pass removes it. Its erasure has left no earlier value
-// in its range or an ancestor. Another partition can still have one, if the request failed halfway,
-// overlapped a write, or was partly lost in a restore. The pass therefore searches for such values.
+// An erase marker holds its key, so a later pass removes it, even without compaction. That needs
+// tombstone_retention, because a Kafka consumer cannot be told that it has missed a deletion.
+//
+// The erasure has left no earlier value in the marker's range or an ancestor. Another partition can
+// still have one, if the request failed halfway, overlapped a write, or was partly lost in a
+// restore. The pass therefore searches for such values.
 
-// minMarkerRetention is the least time that consumers have to read an erase marker.
+// minMarkerRetention limits how often markers cause a pass, which can read the whole topic.
 var minMarkerRetention = time.Duration(sizes.Get("compaction.marker-seconds", 7*24*60*60)) * time.Second
 
-// MarkerRetention returns how long a topic's set of erase markers ages.
+// MarkerRetention returns how long a topic's set of erase markers ages, or 0 if they stay.
 func (s *Service) MarkerRetention(t *metadata.Topic) time.Duration {
 	return markerRetention(s.topics.Policy(t))
 }
 
 func markerRetention(p tiering.Policy) time.Duration {
-	if p.Compaction && p.TombstoneRetention.On {
+	if p.TombstoneRetention.On {
 		return max(minMarkerRetention, p.TombstoneRetention.Value)
 	}
-	return minMarkerRetention
+	return 0
 }
 
 // findDueMarkers notes the oldest set of markers if its time has come, and what its removal reads.
 func (p *plan) findDueMarkers() {
-	sets := p.topic.Compaction.Markers
-	if len(sets) == 0 || !p.hasElapsed(sets[0].Time, markerRetention(p.policy)) {
+	sets, retention := p.topic.Compaction.Markers, markerRetention(p.policy)
+	if len(sets) == 0 || retention == 0 {
+		return
+	}
+	// Consumers could not read the topic while it was lost, so a restore restarts the time.
+	if !p.hasElapsed(max(sets[0].Time, p.topic.RestoreTime), retention) {
 		return
 	}
 	p.markersDue = true

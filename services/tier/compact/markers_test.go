@@ -26,10 +26,30 @@ func (f *fixture) skipDays(n int) {
 	Pass(2 * time.Minute)
 }
 
+// expireMarkersAfter sets a tombstone retention without compaction.
+func (f *fixture) expireMarkersAfter(days int) {
+	f.Do(func() {
+		f.expires, f.Policy.Compaction = true, false
+		f.Policy.TombstoneRetention = tiering.Max(time.Duration(days) * 24 * time.Hour)
+	})
+}
+
+func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.StartAll()
+		f.erase("a")
+		f.skipDays(30)
+		f.expect("-a")
+		f.expireMarkersAfter(1)
+		f.skipDays(0)
+		f.expect()
+	})
+}
+
 func TestSlowConsumerLearnsOfRemovedMarkers(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(t *testing.T, f *fixture) {
-		f.expires, f.Policy.Compaction = true, false
+		f.expireMarkersAfter(1)
 		f.StartAll()
 		f.write("other", "a", "-deleted")
 		slow := f.drain(&consumer{})
@@ -52,7 +72,7 @@ func TestSlowConsumerLearnsOfRemovedMarkers(t *testing.T) {
 
 func TestLaterErasuresDoNotDelayTheOldestMarkers(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
-		f.expires = true
+		f.expireMarkersAfter(1)
 		f.StartAll()
 		for _, key := range []string{"a", "b", "c"} {
 			f.erase(key)
@@ -68,7 +88,7 @@ func TestLaterErasuresDoNotDelayTheOldestMarkers(t *testing.T) {
 
 func TestMarkerStaysForALongerTombstoneRetention(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
-		f.Policy.TombstoneRetention = tiering.Max(30 * 24 * time.Hour)
+		f.expireMarkersAfter(30)
 		f.StartAll()
 		f.erase("a")
 		f.skipDays(29)
@@ -79,7 +99,8 @@ func TestMarkerStaysForALongerTombstoneRetention(t *testing.T) {
 func TestOnlyMarkersOfRecordedErasuresAtTheLevelExpire(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(t *testing.T, f *fixture) {
-		f.expires, f.Policy.Compaction, f.Root.Level = true, false, compaction.LevelMarkers-1
+		f.expireMarkersAfter(1)
+		f.Root.Level = compaction.LevelMarkers - 1
 		f.StartAll()
 		f.write("old", "a", "failed", "b")
 		f.erase("old")
@@ -92,7 +113,9 @@ func TestOnlyMarkersOfRecordedErasuresAtTheLevelExpire(t *testing.T) {
 		f.skipDays(1)
 		f.KillAll()
 		f.restoreWith(func() { f.StartAll() })
-		f.skipDays(7)
+		f.skipDays(6) // the restore has restarted the week
+		f.expect("failed", "-old", "-a", "-failed", "-b")
+		f.skipDays(1)
 		f.expect("failed", "-old", "-failed")
 	})
 }
@@ -106,7 +129,7 @@ func TestConsumerGroupHoldsMarkersBack(t *testing.T) {
 				{TopicName: name, Topic: f.uid, Group: "g", Change: group.Change{Kind: group.Reset, Start: at}},
 			}})
 		}
-		f.expires, f.Policy.Compaction = true, false
+		f.expireMarkersAfter(1)
 		f.StartAll()
 		f.write("a")
 		moveGroup(1)
@@ -123,7 +146,7 @@ func TestConsumerGroupHoldsMarkersBack(t *testing.T) {
 func TestMarkerStaysWhileItHidesAValueInAnotherPartition(t *testing.T) {
 	inv.Covers(t, "INV-F5")
 	bubble(t, func(t *testing.T, f *fixture) {
-		f.Policy.Compaction = false
+		f.expireMarkersAfter(1)
 		holder := f.putAwayFromHome("k", "hidden")
 		f.put(holder, "erased", "v")
 		// This request has reached only one partition.

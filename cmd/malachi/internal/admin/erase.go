@@ -30,8 +30,9 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 		Use: "erase TOPIC", SuggestFor: []string{"forget", "delete-key"},
 		Short: "Erase all records of a key",
 		Long: `Remove all records of a key from the brokers and the bucket, and leave a
-tombstone, which holds the key for a week or more. This cannot be undone, and
-needs confirmation or --yes. The topic needs a bucket, but not compaction.
+tombstone, which holds the key until the policy's tombstone_retention removes
+it. This cannot be undone, and needs confirmation or --yes. The topic needs a
+bucket, but not compaction.
 
 --key takes the key as consume --decode shows it, and a string needs no quotes.
 If the topic's keys have schemas, or with --scan, the command scans the topic,
@@ -265,7 +266,7 @@ func (e *eraser) await(
 	for _, one := range all {
 		isFromOlderBroker := one.GetMarker() == v1.Erasure_MARKER_UNSPECIFIED && one.GetRequestTime() != nil
 		if isFromOlderBroker || one.GetMarker() == v1.Erasure_KEPT {
-			until = "until retention or tombstone_retention removes that"
+			until = "until retention or the policy's --tombstone-retention removes that"
 		}
 	}
 	terminal.Say(e.std.Err, "The key itself stays in a tombstone, %s.", until)

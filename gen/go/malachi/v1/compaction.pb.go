@@ -82,7 +82,7 @@ type Erasure_Marker int32
 const (
 	// The broker is older than 0.6.0, or no longer lists the erasure.
 	Erasure_MARKER_UNSPECIFIED Erasure_Marker = 0
-	// It stays like any other tombstone. Erase the key again at feature level 21 to remove it.
+	// It stays like any other tombstone, usually because the policy has no `tombstone_retention`.
 	Erasure_KEPT Erasure_Marker = 1
 	// The erasure is for a partition that needed no tombstone.
 	Erasure_NONE Erasure_Marker = 2

@@ -513,7 +513,7 @@ class Erasure(Message[_ErasureFields]):
                 MARKER_UNSPECIFIED = 0
                 ```
             KEPT:
-                It stays like any other tombstone. Erase the key again at feature level 21 to remove it.
+                It stays like any other tombstone, usually because the policy has no `tombstone_retention`.
 
                 ```proto
                 KEPT = 1

@@ -391,7 +391,7 @@ export enum Erasure_Marker {
   MARKER_UNSPECIFIED = 0,
 
   /**
-   * It stays like any other tombstone. Erase the key again at feature level 21 to remove it.
+   * It stays like any other tombstone, usually because the policy has no `tombstone_retention`.
    *
    * @generated from enum value: KEPT = 1;
    */
