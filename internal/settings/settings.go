@@ -164,7 +164,7 @@ var All = []Setting{
 	},
 	{Name: "key_index", Usage: "index keys, so that reads by key need no scan: on or off"},
 	{Name: "compaction", Usage: "delete all but the last record of each key; needs a bucket: on or off"},
-	{Name: "tombstone_retention", Usage: "let compaction delete a tombstone after this long, such as 7d, or off"},
+	{Name: "tombstone_retention", Usage: "delete compacted tombstones and erase markers after this long, or off"},
 	{Name: "validate_keys", Usage: "refuse keys that fit no schema of the subject TOPIC-key: on or off"},
 	{Name: "validate_values", Usage: "refuse values that fit no schema of the subject TOPIC-value: on or off"},
 }

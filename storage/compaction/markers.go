@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// LevelMarkers is the feature level from which the markers of new erasures expire.
+	// LevelMarkers is the feature level from which the markers of new erasures can expire.
 	LevelMarkers storage.Level = 21
 	// MaxMarkers limits the expiring markers of a topic. Further ones are kept.
 	MaxMarkers = 1 << 16

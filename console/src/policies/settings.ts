@@ -65,7 +65,7 @@ export const sections: Record<string, Setting[]> = {
   Keys: [
     setting(field.keyIndex, toggle, "Index keys, so that reads by key need no scan"),
     setting(field.compaction, toggle, "Delete all but the last record of each key; needs a bucket"),
-    setting(field.tombstoneRetention, orOff(duration), "Let compaction delete tombstones after this time"),
+    setting(field.tombstoneRetention, orOff(duration), "Delete compacted tombstones and erase markers after this time"),
   ],
   Schemas: [
     setting(field.validateKeys, toggle, "Refuse keys that fit no schema of the subject TOPIC-key"),

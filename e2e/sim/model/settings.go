@@ -101,11 +101,11 @@ func (t *Topic) Effective() Keeps {
 
 // markerAge returns the age from which the topic's erase markers can expire.
 func (t *Topic) markerAge() time.Duration {
-	own, base := t.cluster.Policies[t.Policy], t.cluster.Policies["default"]
-	if cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited) == Unlimited {
+	if !t.HasPolicy() {
 		return Unlimited
 	}
-	return t.cluster.MarkerAge
+	own, base := t.cluster.Policies[t.Policy], t.cluster.Policies["default"]
+	return max(t.cluster.MarkerAge, cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited))
 }
 
 // Keeps returns what the topic keeps now.

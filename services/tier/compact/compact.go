@@ -141,7 +141,7 @@ type Service struct {
 	scrubSlot    chan struct{}    // full during ScrubRaftLogs; guards raftScrubbed
 	raftScrubbed map[purgeID]bool // what the last ScrubRaftLogs has covered
 
-	scrubbed sync.Map // by topic UID, the last erasure for which the journal was scrubbed
+	scrubbed sync.Map // by topic UID, the last purgeID for which the journal was scrubbed
 	drains   sync.Map // by topic UID, the drain that its erasures wait for
 	running  atomic.Pointer[pass]
 	mu       sync.Mutex

@@ -234,7 +234,7 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 		return nil, err
 	}
 	// The coordinator repeats this call for as long as any other broker is offline.
-	id := t.Compaction.LastPurgeable()
+	id := identifyPurge(t)
 	if scrubbed, _ := s.scrubbed.Load(t.UID); scrubbed != id {
 		if err := s.Broker.Store.ScrubJournal(ctx); err != nil {
 			return nil, err

@@ -35,14 +35,23 @@ func markerRetention(p tiering.Policy) time.Duration {
 	return 0
 }
 
-// findDueMarkers notes the oldest set of markers if its time has come, and what its removal reads.
-func (p *plan) findDueMarkers() {
-	sets, retention := p.topic.Compaction.Markers, markerRetention(p.policy)
-	if len(sets) == 0 || retention == 0 {
-		return
+func (p *plan) isMarkerSetDue(set *compaction.MarkerSet) bool {
+	hasMarker := func(r *metadata.Range) bool { return len(set.Between(r.ID, r.Start, storage.MaxOffset)) > 0 }
+	if !slices.ContainsFunc(p.topic.Ranges(), hasMarker) {
+		return true // retention has deleted them, so the pass only forgets the set
+	}
+	retention := markerRetention(p.policy)
+	if retention == 0 {
+		return false
 	}
 	// Consumers could not read the topic while it was lost, so a restore restarts the time.
-	if !p.hasElapsed(max(sets[0].Time, p.topic.RestoreTime), retention) {
+	return p.hasElapsed(max(set.Time, p.topic.RestoreTime), retention)
+}
+
+// findDueMarkers notes the oldest set of markers if its time has come, and what its removal reads.
+func (p *plan) findDueMarkers() {
+	sets := p.topic.Compaction.Markers
+	if len(sets) == 0 || !p.isMarkerSetDue(&sets[0]) {
 		return
 	}
 	p.markersDue = true

@@ -46,6 +46,19 @@ func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
 	})
 }
 
+func TestMarkerThatRetentionHasDeletedIsForgotten(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.expires, f.Policy.Compaction, f.Policy.RetentionAge = true, false, tiering.Max(24*time.Hour)
+		f.StartAll()
+		f.erase("a")
+		f.skipDays(2)
+		if sets := f.topic().Compaction.Markers; len(sets) > 0 ||
+			f.findErasure(1).MarkerState != compaction.MarkerRemoved {
+			t.Errorf("sets %+v, erasure %+v", sets, f.findErasure(1))
+		}
+	})
+}
+
 func TestSlowConsumerLearnsOfRemovedMarkers(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(t *testing.T, f *fixture) {
