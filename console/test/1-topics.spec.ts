@@ -112,7 +112,6 @@ test("turning compaction on turns off only an inherited retention", async ({ ui,
   await expect(page.getByRole("textbox", { name: "retention_max_age", exact: true })).toHaveValue("off");
   await expect(page.getByRole("textbox", { name: "retention_max_bytes", exact: true })).toHaveValue("0B");
   await ui.button("Discard").click();
-  await ui.open("/policies");
   await cluster.admin.deletePolicy({ name });
 });
 
