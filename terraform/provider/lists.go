@@ -54,6 +54,8 @@ var lists = []list{
 			"keeps":               "Which records the topic's policy and overrides keep.",
 			"hold_end_time":       "When the hold on an unconfirmed change ends; null without a hold.",
 			"warnings":            "Settings that may not do what their author expects.",
+
+			"partitioner_provisional": "Whether the first native record with a key will still choose the partitioner.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
