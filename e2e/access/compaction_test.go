@@ -47,8 +47,8 @@ func TestErasureIsAuditedWithoutItsKey(t *testing.T) {
 			audited++
 		}
 	}
-	if audited != 4 {
-		t.Errorf("%d of 4 calls are audited", audited)
+	if audited != 5 {
+		t.Errorf("%d of 5 calls are audited", audited)
 	}
 }
 
