@@ -124,7 +124,7 @@ type Config struct {
 	// keep their order until the range is merged.
 	KeylessInOrder bool
 	// FailWholeBatch makes a record that the topic's validation refuses fail all records of its
-	// batch, as it does with brokers before 0.6.0. By default, the records of other calls are resent.
+	// batch, as with brokers before 0.6.0. By default, the records of other calls are resent.
 	FailWholeBatch bool
 	// Linger is how long a batch waits for more records after its first. With 0, a batch is sent as
 	// soon as its lane has none in flight.

@@ -72,8 +72,8 @@ func (c *call) holdsFirst(ctx context.Context, ids []string) (bool, error) {
 }
 
 // findRecord returns the key's newest committed record whose ID is wanted. It returns nil only
-// after it has searched all that the topic retains. It ignores gaps: ReadLast reports one only for a
-// declared loss or a trim, which are final, and fails on any other unreadable data.
+// after it has searched all that the topic retains. It ignores gaps: ReadLast reports one only for
+// a declared loss or a trim, which are final, and fails on any other unreadable data.
 func (c *call) findRecord(
 	ctx context.Context, pageSize int32, isWanted func(id string) bool,
 ) (*v1.FetchedRecord, error) {

@@ -165,8 +165,8 @@ func (w *write) checkRecords(d *batch.Decoder, check recordCheck) error {
 }
 
 const (
-	// invalidRecordsKey names the metadata that lets an SDK resend the rest of a batch. The list can
-	// be incomplete, which only costs another refusal.
+	// invalidRecordsKey names the metadata that lets an SDK resend the rest of a batch. The list
+	// can be incomplete, which only costs another refusal.
 	invalidRecordsKey = "invalid_records"
 	// maxRuns keeps that list small enough for a gRPC trailer.
 	maxRuns = 128

@@ -41,8 +41,8 @@ const (
 	// NameKeyIndex replaces the policy's key_index. Kafka has no such setting.
 	NameKeyIndex = "key.index"
 
-	// NameChangelog says whether applications restore exactly-once state from the topic, so that its
-	// end offsets must wait for transactions. Kafka has no such setting.
+	// NameChangelog says whether applications restore exactly-once state from the topic, so that
+	// its end offsets must wait for transactions. Kafka has no such setting.
 	NameChangelog = "transaction.changelog"
 
 	// NameCleanupText is a tool's own spelling of NameCleanup, such as "delete,compact".
