@@ -76,7 +76,13 @@ func TestStagingIsReplicatedAlthoughTheDefaultPolicyIsNot(t *testing.T) {
 		call(f, f.admin().UpdatePolicy, &v1.UpdatePolicyRequest{Name: "default", Settings: copies(1)})
 		k := f.newKafkaProducer(1, "safe", kgo.TransactionalID("k"), kgo.TransactionTimeout(time.Hour))
 		f.must(f.stageKafka(k, 0, "a"))
-		f.blankDisks(f.findPrimary(staging))
+		primary := f.findPrimary(staging)
+		for _, s := range f.listSegments(staging, v1.Segment_OPEN) {
+			if len(s.GetReplicas()) != 3 {
+				f.t.Fatalf("the staged records are on %v, want three brokers", s.GetReplicas())
+			}
+		}
+		f.blankDisks(primary)
 		f.must(k.EndTransaction(f.within(time.Minute), kgo.TryCommit))
 		f.requireValues(topic, "a")
 	})
