@@ -17,6 +17,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/azidentity"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
+	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -48,8 +49,9 @@ func newClient(cfg Config, deps Deps, opts policy.ClientOptions) (*container.Cli
 		return nil, err
 	}
 	address := u.JoinPath(cfg.Container).String()
-	key := readVariable(keyVariable)
-	useKey := key != "" && cmp.Or(readVariable(accountVariable), cfg.Account) == cfg.Account
+	key := secretfile.FromEnv(keyVariable)
+	key.Value = readVariable(keyVariable)
+	useKey := key.Path+key.Value != "" && cmp.Or(readVariable(accountVariable), cfg.Account) == cfg.Account
 	// API callers can choose the endpoint. Whoever receives an access token can reuse it, and can
 	// replay a signed request, because the signature covers the account but not the host.
 	loopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
@@ -58,16 +60,7 @@ func newClient(cfg Config, deps Deps, opts policy.ClientOptions) (*container.Cli
 			"loopback: correct the endpoint, or use account=%s and %s for an emulator", emulatorAccount, keyVariable)
 	}
 	if useKey {
-		shared, err := container.NewSharedKeyCredential(cfg.Account, key)
-		if err != nil {
-			return nil, fmt.Errorf("%s is not base64: set it to an account key, not a connection string or SAS token",
-				keyVariable)
-		}
-		return container.NewClientWithSharedKeyCredential(
-			address,
-			shared,
-			&container.ClientOptions{ClientOptions: opts},
-		)
+		return newKeyClient(address, cfg.Account, key, opts)
 	}
 	opts.InsecureAllowCredentialWithHTTP = loopback
 	identity := &credential{transport: deps.Identity}
@@ -75,6 +68,44 @@ func newClient(cfg Config, deps Deps, opts policy.ClientOptions) (*container.Cli
 		return nil, err
 	}
 	return container.NewClient(address, identity, &container.ClientOptions{ClientOptions: opts})
+}
+
+func newKeyClient(address, account string, key secretfile.Source, o policy.ClientOptions) (*container.Client, error) {
+	shared, err := container.NewSharedKeyCredential(account, "")
+	if err != nil {
+		return nil, err
+	}
+	p := keyPolicy{key, shared}
+	if err := p.loadKey(); err != nil {
+		return nil, err
+	}
+	o.PerCallPolicies = append(o.PerCallPolicies, p)
+	return container.NewClientWithSharedKeyCredential(address, shared, &container.ClientOptions{ClientOptions: o})
+}
+
+// keyPolicy loads the current account key before a request is signed.
+type keyPolicy struct {
+	key    secretfile.Source
+	shared *container.SharedKeyCredential
+}
+
+func (p keyPolicy) Do(req *policy.Request) (*http.Response, error) {
+	if err := p.loadKey(); err != nil {
+		return nil, err
+	}
+	return req.Next()
+}
+
+func (p keyPolicy) loadKey() error {
+	key, err := p.key.Read()
+	if err != nil {
+		return err
+	}
+	if p.shared.SetAccountKey(key) != nil {
+		return fmt.Errorf("%s is not base64: set it to an account key, not a connection string or SAS token",
+			cmp.Or(p.key.Path, keyVariable))
+	}
+	return nil
 }
 
 // credential replaces the chain's errors, which span many lines and quote whole responses. It

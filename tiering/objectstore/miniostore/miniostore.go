@@ -66,12 +66,9 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	}
 	creds := deps.Credentials
 	if creds == nil {
-		creds = credentials.NewChainCredentials([]credentials.Provider{
-			&credentials.EnvAWS{}, &credentials.EnvMinio{}, &credentials.FileAWSCredentials{},
-		})
-		if v, err := creds.GetWithContext(nil); err != nil || v.AccessKeyID == "" {
-			return nil, fmt.Errorf("open bucket %s at %s: %w: no credentials: "+
-				"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", cfg.Bucket, cfg.Endpoint, objectstore.ErrDenied)
+		var err error
+		if creds, err = findCredentials(); err != nil {
+			return nil, fmt.Errorf("open bucket %s at %s: %w", cfg.Bucket, cfg.Endpoint, err)
 		}
 	}
 	tr := &http.Transport{

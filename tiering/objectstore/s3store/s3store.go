@@ -25,6 +25,7 @@ import (
 	"github.com/aws/smithy-go"
 	"github.com/aws/smithy-go/middleware"
 
+	"github.com/malachilog/malachi/internal/secretfile"
 	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
@@ -97,8 +98,8 @@ func (c Config) Validate() error {
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {
-	// Credentials; nil is the SDK's chain: environment, shared files, web identity, container,
-	// instance.
+	// Credentials; nil is the files of secretfile.AWSKeys, or else the SDK's chain: environment,
+	// shared files, web identity, container, instance.
 	Credentials aws.CredentialsProvider
 }
 
@@ -128,6 +129,15 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	if cfg.Region != "" {
 		opts = append(opts, config.WithRegion(cfg.Region))
 	}
+	if deps.Credentials == nil {
+		keys, err := secretfile.AWSKeys()
+		if err != nil {
+			return nil, fmt.Errorf("open s3 bucket: %w: %w", objectstore.ErrInvalid, err)
+		}
+		if keys.HasFile() {
+			deps.Credentials = fileProvider{keys}
+		}
+	}
 	if deps.Credentials != nil {
 		opts = append(opts, config.WithCredentialsProvider(deps.Credentials))
 	}
@@ -148,6 +158,7 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		o.HTTPClient = limitingClient{o.HTTPClient}
 		o.APIOptions = append(o.APIOptions, unsignAcceptEncoding)
 		o.Credentials = s.creds
+		o.HTTPSignerV4 = uncachedSigner{}
 		if cfg.Endpoint != "" {
 			o.BaseEndpoint = aws.String(cfg.Endpoint)
 		}

@@ -1,0 +1,86 @@
+package bucketurl_test
+
+import (
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+)
+
+// mountSecret moves a variable into a file, and returns a function that replaces its value.
+func mountSecret(t *testing.T, variable string) func(string) {
+	path := filepath.Join(t.TempDir(), "secret")
+	t.Setenv(variable+"_FILE", path)
+	write := func(value string) {
+		if err := os.WriteFile(path, []byte(value+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write(os.Getenv(variable))
+	t.Setenv(variable, "")
+	return write
+}
+
+// checkRotation checks that each request uses the secret that is in the file at that time.
+func checkRotation(t *testing.T, url, variable string) {
+	right := os.Getenv(variable)
+	write := mountSecret(t, variable)
+	b, err := bucketurl.Open(t.Context(), url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	for _, step := range []struct {
+		secret string
+		want   error
+	}{{right, nil}, {"wrongkey", objectstore.ErrDenied}, {right, nil}} {
+		write(step.secret)
+		if _, err := b.List(t.Context(), "", "", 0); !errors.Is(err, step.want) {
+			t.Errorf("got %v, want %v", err, step.want)
+		}
+	}
+	write("")
+	if _, err := bucketurl.Open(t.Context(), url); !errors.Is(err, objectstore.ErrInvalid) ||
+		!strings.Contains(err.Error(), variable+"_FILE") {
+		t.Errorf("with an empty file: %v", err)
+	}
+}
+
+func TestAccessKeyRotatesInItsFiles(t *testing.T) {
+	g := objecttest.StartGateway(t)
+	t.Setenv("AWS_ACCESS_KEY_ID", g.Access)
+	t.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)
+	for driver, url := range map[string]string{
+		"s3":    "s3://" + g.Bucket(t) + "?path_style=true&endpoint=" + g.URL,
+		"minio": "minio://" + strings.TrimPrefix(g.URL, "http://") + "/" + g.Bucket(t) + "?tls=false",
+	} {
+		for _, variable := range []string{"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"} {
+			t.Run(driver+"/"+variable, func(t *testing.T) { checkRotation(t, url, variable) })
+		}
+	}
+}
+
+func TestAzureKeyRotatesInItsFile(t *testing.T) {
+	a := objecttest.StartAzure(t)
+	t.Setenv("AZURE_STORAGE_ACCOUNT", "")
+	t.Setenv("AZURE_STORAGE_KEY", a.Key)
+	const account = objecttest.AzureAccount
+	checkRotation(t, "az://"+a.Bucket(t)+"?account="+account+"&endpoint="+a.URL+"/"+account, "AZURE_STORAGE_KEY")
+}
+
+func TestHalfAnAccessKeyIsRefused(t *testing.T) {
+	server := httptest.NewServer(http.NotFoundHandler())
+	defer server.Close()
+	t.Setenv("AWS_ACCESS_KEY_ID", "")
+	mountSecret(t, "AWS_SECRET_ACCESS_KEY")("dummy")
+	if _, err := bucketurl.Open(t.Context(), "s3://bkt?endpoint="+server.URL); !errors.Is(err, objectstore.ErrInvalid) {
+		t.Error(err)
+	}
+}
