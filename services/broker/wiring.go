@@ -185,7 +185,7 @@ func (b *Broker) wireAPI() {
 	})
 	b.slot = decommission.NewSlot(decommission.SlotDeps{
 		Self: b.self, State: b.cp.CachedState, SetState: b.cp.SetBrokerState, Brokers: b.history.Brokers,
-		Probe: b.node.ProbeBroker, ReadSurvey: b.surveyor().Read, Logger: b.log,
+		Probe: b.node.ProbeBroker, ReadSurvey: b.surveyor().Read, Logger: b.log, IsNew: b.joined.At != "",
 	})
 	view := b.newClusterView()
 	b.examiner = b.newExaminer(view)

@@ -25,6 +25,8 @@ const (
 // SlotDeps are the collaborators of a Slot.
 type SlotDeps struct {
 	Self storage.BrokerID
+	// IsNew means that this start has joined the cluster.
+	IsNew bool
 	// State returns the cached root state, which includes this start's registration.
 	State    func() *root.State
 	SetState func(context.Context, storage.BrokerID, root.BrokerState) error
@@ -41,13 +43,22 @@ type SlotDeps struct {
 // tells when they have been replaced. It is safe for concurrent use.
 type Slot struct {
 	deps SlotDeps
-	last atomic.Pointer[succession.Decision] // nil before the first step
+	last atomic.Pointer[succession.Decision] // can be nil before the first step
 
 	machine succession.Machine // owned by Run
 }
 
 // NewSlot returns the service. It does no I/O.
-func NewSlot(deps SlotDeps) *Slot { return &Slot{deps: deps} }
+func NewSlot(deps SlotDeps) *Slot {
+	s, st := &Slot{deps: deps}, deps.State()
+	// The metadata does not keep the slots of lost brokers, so any new broker may be replacing one.
+	// The survivors do not wait, because they must serve the clients meanwhile.
+	if self, _ := st.Broker(deps.Self); deps.IsNew && self.Slot() != "" && len(st.GivenUp) > 0 {
+		s.machine.AwaitRedundancy()
+		s.last.Store(&succession.Decision{Waits: "checking the redundancy after a cluster recovery"})
+	}
+	return s
+}
 
 // Waits returns why the next broker must not be replaced yet, or "".
 func (s *Slot) Waits() string {
@@ -105,7 +116,7 @@ func (s *Slot) apply(ctx context.Context, c succession.Change) {
 	}
 }
 
-// observe collects the input of a step. It does no I/O if no other broker has this slot.
+// observe collects the input of a step. Once ready, a broker alone in its slot does no I/O.
 func (s *Slot) observe(ctx context.Context) (o succession.Observation) {
 	_, peers := listSlotPeers(s.deps.State(), s.deps.Self)
 	for _, b := range peers {

@@ -31,6 +31,7 @@ type world struct {
 
 	// Since the successor last started:
 	overlapped, proposed, ready bool
+	recovered                   bool // a recovery had removed the other broker
 }
 
 func (w *world) note(format string, args ...any) {
@@ -50,6 +51,7 @@ func (w *world) disturb() {
 		}
 	case 2:
 		w.machine, w.overlapped, w.proposed, w.ready = Machine{}, false, false, false
+		w.recovered = false
 		w.note("the successor restarts")
 	case 3:
 		if w.state == root.BrokerActive {
@@ -96,7 +98,7 @@ func (w *world) observe(faulty bool) (o Observation) {
 // step returns the violated invariant, if any.
 func (w *world) step(faulty bool) string {
 	w.moveData()
-	waited := w.machine.waited
+	waited := w.machine.waited || w.recovered
 	d := w.machine.Step(w.observe(faulty))
 	w.note("critical %d, uploaded %d, improvable %d: %+v", w.critical, w.uploaded, w.improvable, d)
 	w.overlapped = w.overlapped || w.running
@@ -132,9 +134,13 @@ func (w *world) step(faulty bool) string {
 func TestSuccessionHistoriesKeepInvariants(t *testing.T) {
 	inv.Covers(t, "INV-Z2", "INV-Z3")
 	counts := map[string]int{}
-	for seed := range uint64(3000) {
+	for seed := range uint64(3300) {
 		r := rand.New(rand.NewPCG(seed, 3))
 		w := &world{r: r, running: r.IntN(4) == 0, critical: r.IntN(4), uploaded: r.IntN(4)}
+		if seed >= 3000 {
+			w = &world{r: r, recovered: true, removed: true, improvable: r.IntN(8)}
+			w.machine.AwaitRedundancy()
+		}
 		violation := ""
 		for i := 0; i < 80 && violation == ""; i++ {
 			faulty := i < 20

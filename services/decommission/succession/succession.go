@@ -131,3 +131,9 @@ func (m *Machine) describeWait(o Observation) string {
 	}
 	return ""
 }
+
+// AwaitRedundancy makes readiness wait for redundancy even without a predecessor. That is needed
+// after a cluster recovery, which removes the lost brokers before their successors start.
+func (m *Machine) AwaitRedundancy() {
+	m.waited = true
+}
