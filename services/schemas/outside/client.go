@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
@@ -26,7 +27,26 @@ const (
 )
 
 // Config names a registry. User and Password are sent with Basic authentication.
-type Config struct{ URL, User, Password string }
+type Config struct {
+	URL, User, Password string
+	// UserFile and PasswordFile override User and Password. They are read for each request.
+	UserFile, PasswordFile string
+}
+
+// CheckFiles checks that the credentials can be read. Errors: storage.ErrInvalid.
+func (c Config) CheckFiles() error {
+	if _, _, err := c.readCredentials(); err != nil {
+		return fmt.Errorf("%w: %w", err, storage.ErrInvalid)
+	}
+	return nil
+}
+
+func (c Config) readCredentials() (user, password string, err error) {
+	return secretfile.Pair{
+		Name:   secretfile.Source{Setting: "schema_registry_user_file", Path: c.UserFile, Value: c.User},
+		Secret: secretfile.Source{Setting: "schema_registry_password_file", Path: c.PasswordFile, Value: c.Password},
+	}.Read()
+}
 
 // Check accepts the zero value.
 func (c Config) Check() error {
@@ -94,8 +114,12 @@ func (c client) get(ctx context.Context, path string, into any) error {
 		return fail(err)
 	}
 	req.Header.Set("Accept", "application/vnd.schemaregistry.v1+json, application/json")
-	if c.cfg.User+c.cfg.Password != "" {
-		req.SetBasicAuth(c.cfg.User, c.cfg.Password)
+	user, password, err := c.cfg.readCredentials()
+	if err != nil {
+		return fail(err)
+	}
+	if user+password != "" {
+		req.SetBasicAuth(user, password)
 	}
 	res, err := c.http.Do(req)
 	if err != nil {

@@ -56,7 +56,7 @@ func withRegistry(t *testing.T, test func(*fixture)) {
 		defer server.Close()
 		go server.Serve(l)
 		// No proxy of the environment applies to localhost.
-		f.Registry = New(Config{"http://localhost/api/", "ann", "secret"}, f.dial,
+		f.Registry = New(Config{URL: "http://localhost/api/", User: "ann", Password: "secret"}, f.dial,
 			slog.New(slog.NewTextHandler(&f.logged, nil)))
 		defer f.Close()
 		f.addSchema(1, `"int"`)
@@ -472,7 +472,7 @@ func TestCacheDropsTheLeastRecentlyUsed(t *testing.T) {
 
 func TestConfigNamesOneURLWithoutCredentials(t *testing.T) {
 	for cfg, valid := range map[Config]bool{
-		{}: true, {"https://r.example/api", "ann", "secret"}: true,
+		{}: true, {URL: "https://r.example/api", User: "ann", Password: "secret"}: true,
 		{User: "ann"}: false, {URL: "r.example:8081"}: false, {URL: "file:///r"}: false,
 		{URL: "https://r.example?a=b"}: false, {URL: "https://ann:secret@r.example"}: false,
 		{URL: "https://a.example:8081,https://b.example:8081"}: false,
