@@ -24,9 +24,13 @@ func TestComposeAdvertisesEachKafkaPort(t *testing.T) {
 	malachi, addresses := build(t), map[string]bool{}
 	for _, s := range p.Services {
 		checkBroker(t, malachi, s)
+		if s.Environment["MALACHI_KAFKA_ADVERTISE"] != nil || *s.Environment["MALACHI_ADVERTISE"] != s.Name {
+			t.Errorf("%s does not advertise its name to containers", s.Name)
+		}
 		for _, port := range s.Ports {
-			if address := port.HostIP + ":" + port.Published; address == *s.Environment["MALACHI_KAFKA_ADVERTISE"] &&
-				port.Target == 9092 {
+			address := port.HostIP + ":" + port.Published
+			listener := "host://0.0.0.0:9094?advertise=" + address
+			if port.Target == 9094 && *s.Environment["MALACHI_KAFKA_LISTENERS"] == listener {
 				addresses[address] = true
 			}
 		}

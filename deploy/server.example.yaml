@@ -49,6 +49,10 @@ gossip: 127.0.0.1:4044
 # `advertise` with the port of `kafka`.
 # kafka_advertise: broker1.example.net:9092
 
+# Further Kafka listeners for other networks, each as `NAME://HOST:PORT`. The options are
+# `advertise`, and `tls` with `on` or `off`. Use the same names on all brokers. Default: none.
+# kafka_listeners: ["outside://127.0.0.1:9094?advertise=kafka1.example.net:9094"]
+
 # Create a missing topic when a Kafka client with the `manage` grant asks for it.
 kafka_auto_create: false
 
@@ -240,8 +244,14 @@ transaction_max_bytes: 2GiB
 # The user for that registry's Basic authentication.
 # schema_registry_user: malachi
 
-# That user's password. Prefer the variable `MALACHI_SCHEMA_REGISTRY_PASSWORD`.
+# That user's password. Prefer `schema_registry_password_file`.
 # schema_registry_password: example
+
+# A file that overrides `schema_registry_user`. A change needs no restart.
+# schema_registry_user_file: /etc/malachi/registry/user
+
+# A file that overrides `schema_registry_password`. A change needs no restart.
+# schema_registry_password_file: /etc/malachi/registry/password
 
 # How long objects stay in the bucket after their segment or topic is deleted.
 delete_grace: 24h

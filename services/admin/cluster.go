@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -132,7 +133,7 @@ func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State
 		Boot:                uint64(b.Boot),
 		AdministrativeState: b.State.String(),
 		Alive:               absent == 0 && b.Boot > 0,
-		Addresses:           b.Addresses,
+		Addresses:           map[string]string{},
 		Attributes:          maps.Clone(b.Attributes),
 		Slot:                b.Slot(),
 		Version:             s.deps.Peers.Version(b.ID),
@@ -140,6 +141,13 @@ func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State
 		Waits:               s.deps.Peers.Waits(b),
 	}
 	delete(e.Attributes, root.SlotAttribute)
+	maps.Copy(e.Addresses, b.Addresses)
+	for attribute, address := range b.Attributes {
+		if name, ok := strings.CutPrefix(attribute, listeners.AttributePrefix); ok {
+			e.Addresses[listeners.Label(name)] = address
+			delete(e.Attributes, attribute)
+		}
+	}
 	if absent > 0 {
 		e.Absent = durationpb.New(absent.Round(time.Second))
 	}

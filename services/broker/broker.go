@@ -188,6 +188,9 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	b.supervisor = b.newSupervisor()
 	b.background, b.backgroundCtx = errgroup.WithContext(b.supervisor.Attach(context.Background()))
 	b.backgroundCtx, b.stopBackground = context.WithCancel(b.backgroundCtx)
+	if err := b.cfg.SchemaRegistry.CheckFiles(); err != nil {
+		return nil, err
+	}
 	b.net.cfg = b.cfg
 	b.net.sockets = deps.Network
 	if err := b.net.open(b.transportDeps()); err != nil {

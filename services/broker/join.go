@@ -15,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
@@ -49,7 +48,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	n := &b.net
 	cfg := bootstrap.Config{Boot: b.boot, Bucket: b.cfg.Bucket, Config: discovery.Config{
 		Self: b.self, Start: b.start, Level: storage.CurrentLevel,
-		Attributes: root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
+		Attributes: b.cfg.RegisteredAttributes(),
 		RPC:        n.advertisedAddress(n.rpc.Addr().String()), API: n.advertisedAddress(n.api.Addr().String()),
 		Raft: n.advertisedAddress(n.raft), Gossip: n.advertisedAddress(n.gossip),
 		Alone: b.cfg.Bootstrap, Expect: b.cfg.BootstrapExpect, List: b.cfg.Founders, Seeds: b.cfg.Join,
@@ -182,7 +181,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		Disks:       b.deps.Disks,
 		Dial:        b.net.dialer.Dial,
 		Brokers:     b.history.Brokers,
-		Attributes:  root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
+		Attributes:  b.cfg.RegisteredAttributes(),
 		Alive:       func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
 		Probe:       b.node.ProbeRaftReplica,
 		Ask:         b.node.FetchReplicaNumbers,

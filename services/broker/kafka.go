@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/services/kafka/admin"
 	"github.com/malachilog/malachi/services/kafka/groups"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/rpc/stall"
 )
 
 // wireKafka creates the Kafka listener's server, if it is configured. The public API must exist.
@@ -20,7 +19,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		return
 	}
 	b.kafka = kafka.New(kafka.Config{
-		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
+		Self: b.self, Advertise: b.KafkaAddr(), Named: b.cfg.NamedListeners(), AutoCreate: b.cfg.KafkaAutoCreate,
 	}, kafka.Deps{
 		SetIdle:    connlimit.SetIdle,
 		Supervisor: b.supervisor,
@@ -47,10 +46,7 @@ func (b *Broker) serveKafka(ctx context.Context) {
 		var coordinator sync.WaitGroup
 		defer coordinator.Wait()
 		coordinator.Go(func() { b.kafkaGroups.Run(ctx) })
-		b.kafka.Run(
-			ctx,
-			b.net.wrapClientListener(stall.GuardListener(b.net.kafka, b.closing), "kafka", b.transportDeps()),
-		)
+		b.kafka.Run(ctx, b.net.wrapKafkaListeners(b.closing, b.transportDeps()))
 	}
 }
 

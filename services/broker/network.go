@@ -5,8 +5,10 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -18,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/broker/memory"
 	"github.com/malachilog/malachi/services/coordinator"
+	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/repair"
@@ -33,7 +36,7 @@ var ErrPortInUse = errors.New("port in use")
 
 // network holds a broker's listeners and peer connections.
 type network struct {
-	clients *connlimit.Listener // limits the API and the Kafka listener together
+	clients *connlimit.Listener // limits the API and the Kafka listeners together
 
 	cfg     Config
 	sockets machine.Network
@@ -42,6 +45,7 @@ type network struct {
 	// Plain TCP listeners.
 	api, ops, rpc net.Listener
 	kafka         net.Listener                          // nil if it is off
+	named         map[string]net.Listener               // the further Kafka listeners
 	raft, gossip  string                                // addresses for libraries that listen for themselves
 	dialer        *transport.Dialer                     // for Raft and RPC
 	members       atomic.Pointer[membership.Membership] // for the dialer; nil until gossip starts
@@ -102,12 +106,8 @@ func (n *network) open(deps transport.Deps) (err error) {
 		Listener: n.api, Limit: connlimit.MaxClients(), MinIdle: time.Second, Log: deps.Logger,
 	}
 	n.api = n.clients
-	if n.cfg.Kafka != "" {
-		l, err := n.listen("kafka", n.cfg.Kafka)
-		if err != nil {
-			return err
-		}
-		n.kafka = n.clients.Share(machine.LimitUnsent(l, unsent))
+	if err := n.listenForKafka(unsent); err != nil {
+		return err
 	}
 	n.ops = &connlimit.Listener{Listener: n.ops, Limit: connlimit.MaxClients() / 8, Log: deps.Logger}
 	for _, l := range []struct {
@@ -124,6 +124,26 @@ func (n *network) open(deps transport.Deps) (err error) {
 			return fmt.Errorf("listen for %s: %w", l.name, err)
 		}
 		*l.to = net.JoinHostPort(host, port)
+	}
+	return nil
+}
+
+// listenForKafka binds the Kafka ports, if there are any.
+func (n *network) listenForKafka(unsent int) error {
+	if n.cfg.Kafka == "" {
+		return nil
+	}
+	l, err := n.listen("kafka", n.cfg.Kafka)
+	if err != nil {
+		return err
+	}
+	n.kafka = n.clients.Share(machine.LimitUnsent(l, unsent))
+	n.named = map[string]net.Listener{}
+	for _, named := range n.cfg.NamedListeners() {
+		if l, err = n.listen("kafka_listeners "+named.Name, named.Address); err != nil {
+			return err
+		}
+		n.named[named.Name] = n.clients.Share(machine.LimitUnsent(l, unsent))
 	}
 	return nil
 }
@@ -187,6 +207,22 @@ func (n *network) wrapClientListener(l net.Listener, name string, deps transport
 		return tls.NewListener(l, n.source.Server())
 	}
 	return tls.NewListener(l, n.source.IdentifyingServer())
+}
+
+// wrapKafkaListeners returns the Kafka listeners by name, each with its TLS setting.
+func (n *network) wrapKafkaListeners(closing <-chan struct{}, deps transport.Deps) map[string]net.Listener {
+	all := map[string]net.Listener{
+		listeners.Main: n.wrapClientListener(stall.GuardListener(n.kafka, closing), "kafka", deps),
+	}
+	for _, named := range n.cfg.NamedListeners() {
+		l, label := stall.GuardListener(n.named[named.Name], closing), listeners.Label(named.Name)
+		if named.TLS {
+			all[named.Name] = n.wrapClientListener(l, label, deps)
+		} else {
+			all[named.Name] = transport.LogTLSMismatches(l, label, false, deps)
+		}
+	}
+	return all
 }
 
 // wrapPeerListener wraps the listener for other brokers.
@@ -261,7 +297,7 @@ func (n *network) close() (errs []error) {
 	if n.peers != nil {
 		n.peers.Close()
 	}
-	for _, l := range []net.Listener{n.api, n.ops, n.rpc, n.kafka} {
+	for _, l := range slices.AppendSeq([]net.Listener{n.api, n.ops, n.rpc, n.kafka}, maps.Values(n.named)) {
 		if l != nil {
 			if err := l.Close(); err != nil && !errors.Is(err, net.ErrClosed) {
 				errs = append(errs, err)

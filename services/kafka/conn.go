@@ -71,6 +71,8 @@ type conn struct {
 	library library       // by its own account
 	advised bool          // it was told to use the classic group protocol
 	fetches *fetchSession // may be nil
+	// listener is the name of the listener that accepted it.
+	listener string
 	// passedOver is a partition whose next record did not fit the last Fetch response, or zero.
 	passedOver pipeline.Partition
 	// earlyCommit is the last producer that was told to repeat a commit: see endTransaction.
@@ -84,13 +86,14 @@ func (s *Server) newConn(socket net.Conn, peer string) *conn {
 	return c
 }
 
-func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
+func (s *Server) serveConn(ctx context.Context, socket net.Conn, listener string) {
 	s.connections.Add(1)
 	defer s.connections.Add(-1)
 	defer func() { _ = socket.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = socket.Close() })()
 	defer context.AfterFunc(s.draining, func() { _ = socket.SetReadDeadline(time.Now()) })()
 	c := s.newConn(socket, socket.RemoteAddr().String())
+	c.listener = listener
 	var err error
 	if secure, ok := socket.(*tls.Conn); ok {
 		c.setReadTimeout(bodyTimeout)

@@ -159,7 +159,7 @@ type pipe struct{ net.Conn }
 
 func dialPipe(t *testing.T, s *Server) pipe {
 	client, server := net.Pipe()
-	go s.serveConn(t.Context(), server)
+	go s.serveConn(t.Context(), server, "")
 	return pipe{client}
 }
 

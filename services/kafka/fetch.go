@@ -307,7 +307,7 @@ func (f *fetchCall) redirect(r *read) bool {
 		return false
 	}
 	s, t := f.server, r.topic.Topic
-	near, found := s.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.number,
+	near, found := f.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.number,
 		CountReplicas(s.deps.ControlPlane.CachedState(), t))
 	if found {
 		r.response.PreferredReadReplica, r.next = near, r.offset
@@ -326,7 +326,7 @@ func (f *fetchCall) sendAway(ctx context.Context) {
 		if !errors.Is(r.err, errNotServing) {
 			continue
 		}
-		leaders := s.viewForTopic(s.Nodes(), r.topic.name).leaders
+		leaders := s.viewForTopic(f.Nodes(), r.topic.name).leaders
 		if len(leaders) == 0 {
 			continue
 		}

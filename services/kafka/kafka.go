@@ -17,8 +17,8 @@
 //     between its requests.
 //   - errors.go assigns Kafka's error codes.
 //
-// Run owns one goroutine per connection, one per Produce request, and those that ask primaries for
-// their ends. Other requests are served one at a time. Nothing is durable.
+// Run owns one goroutine per listener, connection and Produce request, and those that ask primaries
+// for their ends. Other requests are served one at a time. Nothing is durable.
 package kafka
 
 import (
@@ -42,6 +42,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/decompress"
@@ -52,8 +53,10 @@ import (
 // Config holds the settings of a Server.
 type Config struct {
 	Self storage.BrokerID
-	// Advertise is the host:port at which clients reach this listener.
+	// Advertise is the host:port at which clients reach the main listener.
 	Advertise string
+	// Named are the further listeners.
+	Named []listeners.Listener
 	// AutoCreate lets a Metadata request create a topic.
 	AutoCreate bool
 }
@@ -91,13 +94,13 @@ type Deps struct {
 	Supervisor *jobs.Supervisor
 }
 
-// Server is the Kafka listener of one broker.
+// Server serves the Kafka listeners of one broker.
 type Server struct {
 	cfg         Config
 	deps        Deps
 	apis        map[kmsg.Key]*API
 	decoders    decompress.Pool
-	nodes       atomic.Pointer[Nodes]
+	listeners   map[string]*listener // by name; read-only
 	connections atomic.Int64
 	jumps       atomic.Uint64
 	warnings    pause.Limiter
@@ -118,6 +121,10 @@ func New(cfg Config, deps Deps) *Server {
 	s := &Server{
 		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
 		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics}, topicSeed: maphash.MakeSeed(),
+		listeners: map[string]*listener{listeners.Main: {advertise: cfg.Advertise}},
+	}
+	for _, l := range cfg.Named {
+		s.listeners[l.Name] = &listener{advertise: l.Advertise}
 	}
 	s.draining, s.startDrain = context.WithCancel(context.Background())
 	Register(s, API{Max: 5, public: true}, s.listVersions)
@@ -134,19 +141,28 @@ func New(cfg Config, deps Deps) *Server {
 	return s
 }
 
-// Run serves l until it is drained, or until ctx is done, which aborts the requests in progress. It
-// closes l.
-func (s *Server) Run(ctx context.Context, l net.Listener) {
+// Run serves the sockets until it is drained, or until ctx is done, which aborts the requests in
+// progress. It closes them. Their keys must be listeners.Main or names from Config.Named.
+func (s *Server) Run(ctx context.Context, sockets map[string]net.Listener) {
 	defer close(s.stopped)
 	defer context.AfterFunc(ctx, s.startDrain)()
-	defer context.AfterFunc(s.draining, func() { _ = l.Close() })()
 	defer s.asking.Wait()
+	var serving sync.WaitGroup
+	for name, l := range sockets {
+		serving.Go(func() { s.serveListener(ctx, name, l) })
+	}
+	serving.Wait()
+}
+
+// serveListener returns when l is closed and its connections have ended.
+func (s *Server) serveListener(ctx context.Context, name string, l net.Listener) {
+	defer context.AfterFunc(s.draining, func() { _ = l.Close() })()
 	var conns sync.WaitGroup
 	defer conns.Wait()
 	for {
 		switch socket, err := l.Accept(); {
 		case err == nil:
-			conns.Go(func() { s.serveConn(ctx, socket) })
+			conns.Go(func() { s.serveConn(ctx, socket, name) })
 		case errors.Is(err, net.ErrClosed):
 			return
 		default: // for example, no file descriptor is free

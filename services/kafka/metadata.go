@@ -85,7 +85,7 @@ func (s *Server) describeTopics(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
-	nodes := s.Nodes()
+	nodes := c.Nodes()
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
 	res.ControllerID = nodes.Controller
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {

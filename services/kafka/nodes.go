@@ -6,6 +6,7 @@ import (
 	"net"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
@@ -24,8 +26,8 @@ const nodesMaxAge = 250 * time.Millisecond
 // zoneAttribute is the broker attribute that clients see as its rack.
 const zoneAttribute = "zone"
 
-// Nodes is a view of the live brokers that have a Kafka listener. It is read-only, and includes
-// this broker.
+// Nodes is a view of the live brokers that have a certain Kafka listener. It is read-only, and
+// includes this broker.
 //
 // A broker that cannot reach a metadata shard may be the isolated one. Clients forget the brokers
 // that it omits, so it lists the absent ones too. If those are at least half of the cluster, it
@@ -55,9 +57,35 @@ const (
 	rankOffline
 )
 
-// Nodes returns a recent view of the brokers.
-func (s *Server) Nodes() *Nodes {
-	if n := s.nodes.Load(); n != nil && time.Since(n.taken) < nodesMaxAge {
+// listener is the state of one of this broker's listeners.
+type listener struct {
+	advertise string
+	nodes     atomic.Pointer[Nodes]
+}
+
+// Nodes returns a recent view of the brokers that have the main listener. It is for choices that
+// must be the same for all clients. Responses take their brokers from Call.Nodes.
+func (s *Server) Nodes() *Nodes { return s.viewNodes(listeners.Main) }
+
+// Nodes returns a recent view of the brokers that have the listener that the client has called. If
+// some lack it, as in a rollout, the others lead all partitions: any broker serves any partition.
+func (c *Call) Nodes() *Nodes { return c.conn.server.viewNodes(c.conn.listener) }
+
+// findAddress returns the advertised address of a broker's listener, or "".
+func (s *Server) findAddress(state *root.State, id storage.BrokerID, name string) string {
+	if id == s.cfg.Self {
+		return s.listeners[name].advertise
+	}
+	registered, _ := state.Broker(id)
+	if name == listeners.Main {
+		return registered.Addresses["kafka"]
+	}
+	return registered.Attributes[listeners.AttributePrefix+name]
+}
+
+func (s *Server) viewNodes(name string) *Nodes {
+	cached := &s.listeners[name].nodes
+	if n := cached.Load(); n != nil && time.Since(n.taken) < nodesMaxAge {
 		return n
 	}
 	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
@@ -68,12 +96,7 @@ func (s *Server) Nodes() *Nodes {
 		if b.Absent {
 			missing++
 		}
-		registered, _ := state.Broker(b.ID)
-		address := registered.Addresses["kafka"]
-		if b.ID == s.cfg.Self {
-			address = s.cfg.Advertise
-		}
-		host, port, _ := net.SplitHostPort(address)
+		host, port, _ := net.SplitHostPort(s.findAddress(state, b.ID, name))
 		number, err := strconv.ParseUint(port, 10, 16)
 		if err != nil || b.Absent && unreachable == 0 {
 			continue
@@ -103,7 +126,7 @@ func (s *Server) Nodes() *Nodes {
 		controllers = n.leaders
 	}
 	n.Controller = placement.ChooseFirst(placement.KeyOfPartition(storage.TopicUID{}, 0), controllers).NodeID()
-	s.nodes.Store(n)
+	cached.Store(n)
 	return n
 }
 
@@ -217,7 +240,7 @@ var errNotServing = Fail(kerr.NotLeaderForPartition, "this broker is degraded, d
 // Any other broker serves all partitions, so brokers need not agree on the leaders.
 func (c *Call) checkServing(topic string) error {
 	s := c.conn.server
-	if c.Ticket.CheckHealth() != nil || !slices.Contains(s.viewForTopic(s.Nodes(), topic).leaders, s.cfg.Self) {
+	if c.Ticket.CheckHealth() != nil || !slices.Contains(s.viewForTopic(c.Nodes(), topic).leaders, s.cfg.Self) {
 		return errNotServing
 	}
 	return nil

@@ -63,7 +63,7 @@ func TestIsolatedBrokerSendsClientsToTheOthers(t *testing.T) {
 			t.Errorf("%s: the controller is %d", name, id)
 		}
 		s.deps.ControlPlane = twoPeers{contact: c.contact, otherShards: 1}
-		s.nodes.Store(nil)
+		s.listeners[""].nodes.Store(nil)
 		for _, b := range c.absent {
 			if b.NodeID() == s.Nodes().Controller {
 				t.Errorf("%s: the controller is absent, although a shard is reachable", name)

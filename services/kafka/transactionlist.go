@@ -66,7 +66,7 @@ func (s *Server) listTransactions(
 			!hasProducer && len(req.ProducerIDFilters) > 0 ||
 			req.DurationFilterMillis >= 0 &&
 				(r.Began == 0 || time.Now().UnixMilli()-toMillis(r.Began) <= req.DurationFilterMillis) ||
-			s.findCoordinator(r.ID) != s.cfg.Self ||
+			c.findCoordinator(r.ID) != s.cfg.Self ||
 			!visible(r.ID, "") {
 			continue
 		}

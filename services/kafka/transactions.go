@@ -81,13 +81,13 @@ func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.Broker
 	if err := s.ensureStaging(ctx, c); err != nil {
 		return 0, err
 	}
-	return s.findCoordinator(id), nil
+	return c.findCoordinator(id), nil
 }
 
-func (s *Server) findCoordinator(id string) storage.BrokerID {
+func (c *Call) findCoordinator(id string) storage.BrokerID {
 	var key storage.TopicUID
 	binary.BigEndian.PutUint64(key[:], metadata.HashName(id))
-	return s.viewForTopic(s.Nodes(), transaction.StagingTopic).Leader(key, 0)
+	return c.conn.server.viewForTopic(c.Nodes(), transaction.StagingTopic).Leader(key, 0)
 }
 
 // ensureStaging refuses transactions below their feature level. It returns an authorization error,

@@ -40,6 +40,12 @@ func isAddress(a string) bool {
 	return err == nil && perr == nil && n > 0 && isHost(host)
 }
 
+// isDestination reports whether a is an address that a client can connect to.
+func isDestination(a string) bool {
+	host, _, _ := net.SplitHostPort(a)
+	return isAddress(a) && !net.ParseIP(host).IsUnspecified()
+}
+
 // isHost reports whether h can be a host name or IP address. It allows underscores, which container
 // names often have.
 func isHost(h string) bool {

@@ -30,7 +30,7 @@ func (c Config) Check(ctx context.Context) error {
 		err = c.CheckRaftDir(machine.OSDisks{}, member)
 	}
 	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err,
-		c.checkAddresses(ctx, member), c.OIDC.Check())
+		c.checkAddresses(ctx, member), c.OIDC.Check(), c.SchemaRegistry.CheckFiles())
 }
 
 // checkDataDir checks the data directory, and reports whether it belongs to a cluster.
@@ -101,12 +101,7 @@ func (c Config) journalFileBytes() int64 { return cmp.Or(c.JournalFileBytes, 64<
 // broker.
 func (c Config) checkAddresses(ctx context.Context, member bool) error {
 	var faults []error
-	for _, l := range []struct{ name, addr string }{
-		{"api", c.API}, {"ops", c.Ops}, {"rpc", c.RPC}, {"raft", c.Raft}, {"gossip", c.Gossip}, {"kafka", c.Kafka},
-	} {
-		if l.addr == "" {
-			continue
-		}
+	for _, l := range c.listEndpoints() {
 		host, port, err := net.SplitHostPort(l.addr)
 		if err != nil {
 			return err // already checked by Validate

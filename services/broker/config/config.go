@@ -50,6 +50,8 @@ type Config struct {
 	// KafkaAdvertise is the host:port at which Kafka clients reach this broker, and no other.
 	// Default: Advertise with the listener's port.
 	KafkaAdvertise string
+	// KafkaListeners are further Kafka listeners, in the form of listeners.Parse.
+	KafkaListeners []string
 	// KafkaAutoCreate lets Kafka clients create a topic by asking for its metadata.
 	KafkaAutoCreate bool
 	// KafkaIgnoreGuarantees accepts Kafka topic settings that ask for more than the policy gives.
@@ -331,7 +333,6 @@ func (c Config) validateNetwork() (faults []error) {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
 	}
-	secure, mutual := c.TLS.Cert != "", c.TLS.Cert != "" && c.TLS.CA != ""
 	if (c.TLS.Cert == "") != (c.TLS.Key == "") || c.TLS.CA != "" && c.TLS.Cert == "" {
 		fault("tls_cert, tls_key and tls_ca: set tls_cert and tls_key together; tls_ca requires both")
 	}
@@ -340,35 +341,12 @@ func (c Config) validateNetwork() (faults []error) {
 	} else if ip := net.ParseIP(c.Advertise); ip != nil && ip.IsUnspecified() {
 		fault("advertise %q is a wildcard address: use this machine's host name or IP address", c.Advertise)
 	}
-	if host, _, _ := net.SplitHostPort(c.KafkaAdvertise); c.KafkaAdvertise != "" &&
-		(!isAddress(c.KafkaAdvertise) || net.ParseIP(host).IsUnspecified()) {
-		fault("kafka_advertise %q: want the host:port at which Kafka clients reach this broker", c.KafkaAdvertise)
-	}
-	if c.Kafka == "" && (c.KafkaAdvertise != "" || c.KafkaAutoCreate) {
-		fault("kafka_advertise and kafka_auto_create need the listener: set kafka, for example to 127.0.0.1:9092")
-	}
+	faults = append(faults, c.validateKafka()...)
 	ports := map[string]string{}
-	for i, a := range []struct {
-		name, addr string
-		secure     bool
-	}{
-		{"api", c.API, secure},
-		{"ops", c.Ops, secure},
-		{"rpc", c.RPC, mutual},
-		{"raft", c.Raft, mutual},
-		{"gossip", c.Gossip, c.GossipKeys != ""},
-		{"kafka", c.Kafka, secure},
-	} {
-		usualPort, advertised := 4040+i, c.Advertise
-		if a.name == "kafka" {
-			if a.addr == "" {
-				continue
-			}
-			usualPort, advertised = 9092, cmp.Or(c.KafkaAdvertise, c.Advertise)
-		}
+	for _, a := range c.listEndpoints() {
 		host, port, err := net.SplitHostPort(a.addr)
 		if err != nil {
-			_, address := suggestAddress(a.addr, strconv.Itoa(usualPort))
+			_, address := suggestAddress(a.addr, strconv.Itoa(a.usualPort))
 			fault("%s %q: want host:port, such as %s", a.name, a.addr, address)
 			continue
 		}
@@ -376,7 +354,7 @@ func (c Config) validateNetwork() (faults []error) {
 			fault("%s %q: specify a host, because an empty one would listen on every interface", a.name, a.addr)
 			continue
 		}
-		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && advertised == "" {
+		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && a.advertised == "" {
 			fault("%s %q listens on every interface: set advertise to the host that others should connect to",
 				a.name, a.addr)
 		}

@@ -89,7 +89,7 @@ func (s service) describeCluster(
 			kafka.Fail(kerr.MismatchedEndpointType, "Malachi has no controller endpoints: use bootstrap.servers"))
 		return nil
 	}
-	nodes := s.Server.Nodes()
+	nodes := c.Nodes()
 	res.ClusterID = s.ControlPlane.CachedState().Cluster.String()
 	res.ControllerID = nodes.Controller
 	for _, b := range nodes.Brokers {

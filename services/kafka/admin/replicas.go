@@ -64,7 +64,7 @@ func (s service) reassignTopic(
 	if err != nil {
 		return err
 	}
-	nodes, current := s.Server.Nodes(), kafka.CountReplicas(state, t)
+	nodes, current := c.Nodes(), kafka.CountReplicas(state, t)
 	factors, numbers, moves := map[int]bool{}, map[int32]bool{}, false
 	for _, p := range asked {
 		if _, err := kafka.FindPartition(t, p.Partition); err != nil {
@@ -126,7 +126,7 @@ func (s service) describeLogDirs(
 		return t.Partitions.Count == 0 || !visible(t.Name, "") || req.Topics != nil && wanted[t.Name] == nil
 	})
 	dir, sizes := kmsg.NewDescribeLogDirsResponseDir(), s.MeasureRanges(ctx, topics)
-	nodes, state := s.Server.Nodes(), s.ControlPlane.CachedState()
+	nodes, state := c.Nodes(), s.ControlPlane.CachedState()
 	for _, t := range topics {
 		out, factor := kmsg.DescribeLogDirsResponseDirTopic{Topic: t.Name}, kafka.CountReplicas(state, t)
 		for number := range int32(t.Partitions.Count) {

@@ -50,15 +50,19 @@ func (s *Service) describeCoordinator(
 	default:
 		err = c.RefuseCoordinator(ctx)
 	}
-	node, ok := s.deps.Server.Nodes().Find(broker)
+	// A group has one coordinator for all listeners. If that lacks the caller's, the caller waits.
+	node, ok := c.Nodes().Find(broker)
 	switch level := s.deps.ControlPlane.CachedState().Level; {
 	case err != nil && !isTransient(err):
 	case level < group.LevelKafka:
 		tooLow := &controlplane.LevelError{Needs: group.LevelKafka, Cluster: level}
 		err = kafka.Fail(kerr.CoordinatorNotAvailable, "%v", tooLow)
 		c.Warn(ctx, "a Kafka client is waiting to use a consumer group", "error", err)
-	case err != nil || broker == 0 || !ok:
+	case err != nil || broker == 0:
 		err = kerr.CoordinatorNotAvailable
+	case !ok:
+		err = kafka.Fail(kerr.CoordinatorNotAvailable,
+			"broker %s is offline, or lacks this listener: give all brokers the same names in kafka_listeners", broker)
 	default:
 		out.NodeID, out.Host, out.Port = node.NodeID, node.Host, node.Port
 	}

@@ -112,7 +112,7 @@ func commitOnce(t *testing.T, server *kafka.Server, offset int64) int16 {
 	if err != nil {
 		t.Fatal(err)
 	}
-	go server.Run(t.Context(), l)
+	go server.Run(t.Context(), map[string]net.Listener{"": l})
 	defer server.Drain(t.Context())
 	conn, err := net.Dial("tcp", l.Addr().String())
 	if err != nil {

@@ -97,6 +97,7 @@ var settings = []setting{
 	{"advertise", stringSetter(func(c *serverConfig) *string { return &c.Advertise })},
 	{"kafka", stringSetter(func(c *serverConfig) *string { return &c.Kafka })},
 	{"kafka_advertise", stringSetter(func(c *serverConfig) *string { return &c.KafkaAdvertise })},
+	{"kafka_listeners", listSetter(func(c *serverConfig) *[]string { return &c.KafkaListeners })},
 	{"kafka_auto_create", boolSetter(func(c *serverConfig) *bool { return &c.KafkaAutoCreate })},
 	{"kafka_ignore_guarantees", boolSetter(func(c *serverConfig) *bool { return &c.KafkaIgnoreGuarantees })},
 	{"bootstrap", boolSetter(func(c *serverConfig) *bool { return &c.Bootstrap })},
@@ -157,6 +158,11 @@ var settings = []setting{
 	{"schema_registry_url", stringSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.URL })},
 	{"schema_registry_user", stringSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.User })},
 	{"schema_registry_password", stringSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.Password })},
+	{"schema_registry_user_file", pathSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.UserFile })},
+	{
+		"schema_registry_password_file",
+		pathSetter(func(c *serverConfig) *string { return &c.SchemaRegistry.PasswordFile }),
+	},
 	{"delete_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
 	{"count_downtime", boolSetter(func(c *serverConfig) *bool { return &c.CountDowntime })},
 	{"fold_segments", intSetter(func(c *serverConfig) *int { return &c.FoldSegments })},
@@ -188,7 +194,7 @@ var settings = []setting{
 // listKeys are the keys that take several values.
 var listKeys = []string{
 	"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts",
-	"admin_keys", "oidc_scopes", "oidc_extra_audiences", "oidc_extra_issuers",
+	"admin_keys", "oidc_scopes", "oidc_extra_audiences", "oidc_extra_issuers", "kafka_listeners",
 }
 
 // parseAdminKeys parses key hashes. An empty list is an error, because it would leave a new cluster
