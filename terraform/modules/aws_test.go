@@ -25,7 +25,7 @@ var harmless = arguments{
 	"brokers.refresh": "true", "brokers.key_name": "other", "brokers.settings": map[string]any{"insecure": true},
 	"brokers.clients": []string{"10.9.0.0/24"}, "brokers.monitors": []string{"10.9.1.0/24"},
 	"brokers.administrators": []string{"10.9.2.0/24"}, "brokers.tags": map[string]any{"team": "logs"},
-	"brokers.kafka": true,
+	"brokers.kafka": false,
 
 	"bucket.region": "eu-west-1", "bucket.kms_key": "arn:aws:kms:eu-central-1:123456789012:key/k",
 	"bucket.tags": map[string]any{"team": "logs"},
@@ -148,6 +148,7 @@ func TestAWSExample(t *testing.T) {
 	w.writeJSON("access.auto.tfvars.json", map[string]any{
 		"key_name": "operator", "administrators": []string{"10.1.0.0/24"}, "clients": []string{"10.2.0.0/24"},
 		"admin_keys": []string{adminKeyHash}, "s3_endpoint_route_tables": []string{routeTable},
+		"kafka": true, "client_ca": true,
 	})
 	if o := w.succeed("apply", "-auto-approve"); len(o.warnings) > 0 {
 		t.Errorf("warnings: %q", o.warnings)
@@ -155,6 +156,9 @@ func TestAWSExample(t *testing.T) {
 	w.wantNoChanges()
 	if got := w.terraform("state", "show", "aws_vpc_endpoint.s3[0]"); !strings.Contains(got, routeTable) {
 		t.Errorf("the S3 endpoint does not serve %s:\n%s", routeTable, got)
+	}
+	if got := w.terraform("output", "-raw", "kafka_bootstrap_servers"); strings.Count(got, ":9092") != 3 {
+		t.Errorf("kafka_bootstrap_servers: %s", got)
 	}
 	t.Run("access", func(t *testing.T) { checkAccess(w.in(t)) })
 	t.Run("module tests", func(t *testing.T) { runModuleTests(w.in(t)) })
@@ -249,6 +253,7 @@ func checkAccess(w workspace) {
 		"balancer egress broker tcp 4040 4041", "balancer ingress 10.2.0.0/24 tcp 4040 4040",
 		"broker egress 0.0.0.0/0 -1 <nil> <nil>", "broker ingress 10.0.0.0/16 tcp 4041 4041",
 		"broker ingress 10.1.0.0/24 tcp 22 22", "broker ingress 10.2.0.0/24 tcp 4040 4040",
+		"broker ingress 10.2.0.0/24 tcp 9092 9092",
 		"broker ingress balancer tcp 4040 4041", "broker ingress broker tcp 4040 4044",
 		"broker ingress broker udp 4040 4044",
 	}) {
@@ -261,8 +266,10 @@ func checkAccess(w workspace) {
 	check(w.T, err)
 	settings, err := base64.StdEncoding.DecodeString(regexp.MustCompile(`settings='(.*)'`).FindStringSubmatch(
 		string(script))[1])
-	if err != nil || !strings.Contains(string(settings), `"admin_keys": "`+adminKeyHash) {
-		w.Errorf("the brokers do not get admin_keys: %v\n%s", err, settings)
+	for _, want := range []string{`"admin_keys": "` + adminKeyHash, `"kafka": "`, `"tls_client_ca": "`} {
+		if err != nil || !strings.Contains(string(settings), want) {
+			w.Errorf("the brokers do not get %s: %v\n%s", want, err, settings)
+		}
 	}
 	// Both would replace instances, and their disks, without a line in any plan.
 	group := all["aws_autoscaling_group"][0]

@@ -107,7 +107,7 @@ func newSecret(t *testing.T, host string) secret {
 	check(t, err)
 	cert = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})
 	return secret{
-		"ca.pem": cert, "broker.pem": cert,
+		"ca.pem": cert, "broker.pem": cert, "client-ca.pem": cert,
 		"broker.key":  pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
 		"gossip.keys": base64.StdEncoding.AppendEncode(nil, public),
 	}
@@ -141,6 +141,7 @@ advertise: localhost
 tls_cert: ROOT/etc/malachi/broker.pem
 tls_key: ROOT/etc/malachi/broker.key
 tls_ca: ROOT/etc/malachi/ca.pem
+tls_client_ca: ROOT/etc/malachi/client-ca.pem
 gossip_keys: ROOT/etc/malachi/gossip.keys
 `
 
@@ -181,6 +182,7 @@ func TestInstanceScripts(t *testing.T) {
 	t.Run("an earlier version gets no slot", func(t *testing.T) { checkEarlierVersion(t, bin) })
 	t.Run("the disk is found after devices are reordered", func(t *testing.T) { checkReorderedDisks(t, bin) })
 	t.Run("certificates are renewed", func(t *testing.T) { checkRenewal(t, bin) })
+	t.Run("the secret replaces no script or setting", func(t *testing.T) { checkOwnFiles(t, bin) })
 	t.Run("an invalid secret changes nothing", func(t *testing.T) { checkInvalidSecrets(t, bin) })
 }
 
@@ -193,7 +195,7 @@ func checkFirstBoot(t *testing.T, bin string) {
 		t.Errorf("the configuration is checked before the data disk is mounted:\n%s", log)
 	}
 	for _, call := range []string{
-		"chown malachi: ca.pem broker.key broker.pem gossip.keys\n", " malachi-refresh.timer\n",
+		"chown malachi: ca.pem broker.key broker.pem gossip.keys ./client-ca.pem\n", " malachi-refresh.timer\n",
 		"systemctl enable --now --no-block malachi.service\n",
 	} {
 		if !strings.Contains(log, call) {
@@ -247,6 +249,21 @@ func checkRenewal(t *testing.T, bin string) {
 	}
 }
 
+func checkOwnFiles(t *testing.T, bin string) {
+	i, _ := boot(t, bin)
+	stored := newSecret(t, "localhost")
+	delete(stored, "client-ca.pem") // the installed one stays
+	want := maps.Clone(stored)
+	for _, name := range []string{"server.yaml", "refresh.sh"} {
+		stored[name] = []byte("# another file\n")
+		want[name] = []byte(i.read("etc/malachi/" + name))
+	}
+	i.putSecret(stored)
+	_, err := i.run(i.root + "/usr/local/sbin/malachi-refresh")
+	check(t, err)
+	i.wantSecret(want)
+}
+
 // A running broker would ignore these files, but could not start again with them.
 func checkInvalidSecrets(t *testing.T, bin string) {
 	i, _ := boot(t, bin)
@@ -263,6 +280,7 @@ func checkInvalidSecrets(t *testing.T, bin string) {
 		{"truncated certificate", "broker.pem", secret{"broker.pem": valid["broker.pem"][:100]}},
 		{"another CA", "ca.pem", secret{"ca.pem": other["ca.pem"]}},
 		{"another host", "broker.pem", other},
+		{"truncated client CA", "client-ca.pem", secret{"client-ca.pem": valid["client-ca.pem"][:100]}},
 		{"no gossip key", "gossip.keys", secret{"gossip.keys": {}}},
 	} {
 		invalid := maps.Clone(valid)

@@ -20,6 +20,18 @@ variable "clients" {
   description = "CIDR blocks that may reach the API. Defaults to the whole VPC."
 }
 
+variable "kafka" {
+  type        = bool
+  default     = false
+  description = "Serve Kafka clients on port 9092 of each broker, with TLS."
+}
+
+variable "client_ca" {
+  type        = bool
+  default     = false
+  description = "Accept client certificates from the CAs in client-ca.pem, which the secret must then contain."
+}
+
 variable "administrators" {
   type        = list(string)
   default     = []
@@ -90,6 +102,9 @@ variable "certificates" {
 locals {
   region = "eu-central-1"
   name   = "malachi"
+
+  admin_keys = length(var.admin_keys) == 0 ? {} : { admin_keys = join(",", var.admin_keys) }
+  client_ca  = var.client_ca ? { tls_client_ca = "/etc/malachi/client-ca.pem" } : {}
 }
 
 module "bucket" {
@@ -136,6 +151,7 @@ module "brokers" {
   package          = var.package
   instance_profile = module.iam.instance_profile
   clients          = coalesce(var.clients, [var.network])
+  kafka            = var.kafka
   monitors         = [var.network]
   administrators   = var.administrators
   key_name         = var.key_name
@@ -147,7 +163,7 @@ module "brokers" {
     tls_key     = "/etc/malachi/broker.key"
     tls_ca      = "/etc/malachi/ca.pem"
     gossip_keys = "/etc/malachi/gossip.keys"
-  }, length(var.admin_keys) == 0 ? {} : { admin_keys = join(",", var.admin_keys) })
+  }, local.admin_keys, local.client_ca)
 }
 
 module "nlb" {
@@ -161,6 +177,11 @@ module "nlb" {
 
 output "server" {
   value = module.nlb.server
+}
+
+output "kafka_bootstrap_servers" {
+  description = "Value for bootstrap.servers of Kafka clients, or null without kafka."
+  value       = module.brokers.kafka_bootstrap_servers
 }
 
 output "addresses" {

@@ -32,6 +32,21 @@ await() {
   done
 }
 
+# servers: starts a broker for each line of CONFIGS.
+servers() {
+  # The provider's variables, such as MALACHI_TLS_CA, must not configure the brokers.
+  for variable in $(env | sed -n 's/^\(MALACHI_[A-Z0-9_]*\)=.*/\1/p'); do unset "$variable"; done
+  export MALACHI_BUCKET="$bucket"
+  for i in $(seq "$NODES"); do
+    printf '%s\n' "$CONFIGS" | sed -n "${i}p" >"$FOLDER/broker$i.yaml"
+    rm -f "$FOLDER/broker$i.ready"
+    background "broker$i" "$MALACHI" server --config "$FOLDER/broker$i.yaml" --ready-file "$FOLDER/broker$i.ready"
+  done
+  for i in $(seq "$NODES"); do
+    await "broker$i" test -s "$FOLDER/broker$i.ready"
+  done
+}
+
 start() {
   mkdir -p "$FOLDER/buckets/malachi"
   bucket=dir:$FOLDER/buckets/malachi
@@ -43,19 +58,29 @@ start() {
     await s3 "$MALACHI" doctor bucket "$bucket"
   fi
   rm -f "$FOLDER/ready.json"
-  background brokers "$MALACHI" dev --nodes "$NODES" --api "$API" --data "$FOLDER/data-$NODES" --bucket "$bucket" --ready-file "$FOLDER/ready.json"
+  if [ -n "$CONFIGS" ]; then
+    servers
+    return
+  fi
+  background brokers "$MALACHI" dev --nodes "$NODES" --api "$API" ${KAFKA:+--kafka "$KAFKA"} --data "$FOLDER/data-$NODES" --bucket "$bucket" --ready-file "$FOLDER/ready.json"
   await brokers test -s "$FOLDER/ready.json"
+}
+
+# terminate PIDFILE...: stops the processes together, and waits for them.
+terminate() {
+  for file; do
+    if alive "$(basename "$file" .pid)"; then kill "$(cat "$file")"; fi
+  done
+  for file; do
+    while alive "$(basename "$file" .pid)"; do sleep 0.2; done
+    rm -f "$file"
+  done
 }
 
 # Stop the brokers first, so that they can finish their uploads.
 stop() {
-  for name in brokers s3; do
-    if alive "$name"; then
-      kill "$(cat "$FOLDER/$name.pid")"
-      while alive "$name"; do sleep 0.2; done
-    fi
-    rm -f "$FOLDER/$name.pid"
-  done
+  terminate "$FOLDER"/broker*.pid
+  terminate "$FOLDER/s3.pid"
 }
 
 "$1"

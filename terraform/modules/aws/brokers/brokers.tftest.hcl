@@ -167,3 +167,19 @@ run "one_kafka_address_for_all_is_refused" {
   }
   expect_failures = [var.settings]
 }
+
+run "one_listener_address_for_all_is_refused" {
+  command = plan
+  variables {
+    settings = { insecure = true, kafka_listeners = "outside://0.0.0.0:9094?advertise=same:9094" }
+  }
+  expect_failures = [var.settings]
+}
+
+run "a_client_ca_without_tls_is_refused" {
+  command = plan
+  variables {
+    settings = { insecure = true, tls_client_ca = "/etc/malachi/client-ca.pem" }
+  }
+  expect_failures = [var.settings]
+}

@@ -98,7 +98,7 @@ variable "administrators" {
 
 variable "settings" {
   type        = map(string)
-  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true. With admin_keys, a new cluster enforces access control."
+  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true. With admin_keys, a new cluster enforces access control. tls_client_ca accepts client certificates."
   validation {
     condition     = lookup(var.settings, "insecure", "false") == "true" || alltrue([for key in ["tls_cert", "tls_key", "tls_ca", "gossip_keys"] : contains(keys(var.settings), key)])
     error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in refresh; or set insecure = true to run without TLS."
@@ -110,6 +110,14 @@ variable "settings" {
   validation {
     condition     = !contains(keys(var.settings), "kafka_advertise")
     error_message = "kafka_advertise: each broker advertises its own address: remove it, and set kafka = true."
+  }
+  validation {
+    condition     = !strcontains(lookup(var.settings, "kafka_listeners", ""), "advertise=")
+    error_message = "kafka_listeners: all brokers would advertise the same address: remove advertise."
+  }
+  validation {
+    condition     = lookup(var.settings, "tls_client_ca", "") == "" || contains(keys(var.settings), "tls_cert")
+    error_message = "tls_client_ca: clients present certificates only over TLS: also set tls_cert and tls_key."
   }
 }
 
