@@ -41,6 +41,7 @@ func (c *cluster) clearPlannedChange(key changeKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.changes, key)
+	delete(c.overrideChanges, key.topic)
 }
 
 // recordPlannedChange returns the changes that were planned before r and can combine with it.

@@ -236,7 +236,9 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	err := p.cluster.planDataLoss(ctx, diags, fmt.Sprintf("the change of policy %s", next.name), call)
 	if err != nil && (!call.Create || reasonOf(err) != v1.Reason_POLICY_NOT_FOUND) { // older brokers ignore Create
 		addSettingErrors(err, diags)
+		return
 	}
+	p.cluster.recheckOverrideChanges(ctx, call.GetName(), diags)
 }
 
 // planCreate reports whether a broker confirms that the name is unused.

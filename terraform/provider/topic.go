@@ -37,6 +37,7 @@ type topicModel struct {
 	Labels             types.Map    `tfsdk:"labels"`
 	DeletionProtection types.Bool   `tfsdk:"deletion_protection"`
 	Policy             types.String `tfsdk:"policy"`
+	Overrides          types.Map    `tfsdk:"overrides"`
 	UID                types.String `tfsdk:"uid"`
 	CreateTime         types.String `tfsdk:"create_time"`
 }
@@ -102,6 +103,12 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Validators:  []validator.String{rule(metadata.ValidPolicyName)},
 				Description: "Name of the topic's policy. Defaults to `default`.",
 			},
+			"overrides": schema.MapAttribute{
+				Optional: true, Computed: true, ElementType: types.StringType,
+				PlanModifiers: []planmodifier.Map{sameOverrides{}},
+				Description: "All [overrides](overrides.md) of the policy, such as `retention.ms`. " +
+					"`{}` removes them. If it is unset, they are not managed.",
+			},
 			"uid": schema.StringAttribute{
 				Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated.",
 			},
@@ -124,6 +131,7 @@ func (*topic) ValidateConfig(
 		}
 	}
 	validatePartitions(ctx, req.Config, ranges, &resp.Diagnostics)
+	validateOverrides(ctx, req.Config, &resp.Diagnostics)
 	known := map[string]string{}
 	for key, v := range labels.Elements() {
 		if v.IsNull() {
@@ -168,6 +176,7 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
+		t.planOverrides(ctx, req.Config, now, next, &resp.Diagnostics)
 		if now.DeletionProtection.ValueBool() && !next.DeletionProtection.ValueBool() {
 			t.planUnprotect(ctx, now.Name.ValueString(), &resp.Diagnostics)
 		}
@@ -191,7 +200,7 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	}
 	if hasKafkaPartitioner(next) {
 		t.cluster.requireLevel(ctx, partition.LevelPartitioner, diags)
-	} else if next.KafkaPartitions.ValueInt64() > 0 {
+	} else if next.KafkaPartitions.ValueInt64() > 0 || len(next.Overrides.Elements()) > 0 {
 		t.cluster.requireLevel(ctx, partition.Level, diags)
 	}
 	if next.Name.IsUnknown() {
@@ -279,7 +288,7 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 	}
 }
 
-// planUnprotect warns if removing a topic's protection ends a hold.
+// planUnprotect warns if removing a topic's protection ends a hold, or exposes records.
 func (t *topic) planUnprotect(ctx context.Context, name string, diags *diag.Diagnostics) {
 	found, err := t.describeWithRetry(ctx, name)
 	if err != nil {
@@ -287,6 +296,13 @@ func (t *topic) planUnprotect(ctx context.Context, name string, diags *diag.Diag
 	} else if found.GetTopic().GetHoldEndTime() != nil {
 		diags.AddAttributeWarning(path.Root("deletion_protection"), fmt.Sprintf("deletion is held in topic %s: "+
 			"without protection, it immediately keeps only %s", name, found.GetTopic().GetKeeps()), "")
+	}
+	// This is the last chance to warn. For -replace, Terraform first asks for an ordinary plan, and
+	// then for the replacement, of which it shows only the errors.
+	if countRecords(found) > 0 {
+		diags.AddAttributeWarning(path.Root("deletion_protection"), fmt.Sprintf(
+			"without protection, -replace deletes the records of topic %s with no further warning", name),
+			"Unless you are deleting the topic, turn the protection on again afterwards.")
 	}
 }
 
@@ -322,6 +338,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 		Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
 		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text(),
 		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()), Partitioner: m.Partitioner.ValueString(),
+		Overrides: normalizeOverrides(m.Overrides),
 	}
 	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
 		func(ctx context.Context) (*v1.CreateTopicResponse, error) {
@@ -335,13 +352,18 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
 }
 
+func stringMap(from map[string]string) types.Map {
+	elements := map[string]attr.Value{}
+	for k, v := range from {
+		elements[k] = types.StringValue(v)
+	}
+	return types.MapValueMust(types.StringType, elements)
+}
+
 // setFromTopic copies the broker's values into the model.
 func (m *topicModel) setFromTopic(t *v1.Topic) {
-	labels := map[string]attr.Value{}
-	for k, v := range t.GetLabels() {
-		labels[k] = types.StringValue(v)
-	}
-	m.Name, m.Labels = types.StringValue(t.GetName()), types.MapValueMust(types.StringType, labels)
+	m.Name, m.Labels = types.StringValue(t.GetName()), stringMap(t.GetLabels())
+	m.Overrides = refreshOverrides(m.Overrides, t.GetOverrides())
 	m.DeletionProtection, m.Policy = types.BoolValue(t.GetDeletionProtection()), types.StringValue(t.GetPolicy())
 	m.UID, m.CreateTime = types.StringValue(t.GetUid()),
 		types.StringValue(t.GetCreateTime().AsTime().Format(time.RFC3339Nano))
@@ -383,7 +405,6 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		resp.Diagnostics.AddError(errorText(err), "")
 	default:
 		t.cluster.markManaged("topic", m.Name.ValueString())
-		warnOfOverrides(found.GetTopic(), &resp.Diagnostics)
 		if m.Ranges.IsNull() {
 			resp.Diagnostics.Append(resp.Private.SetKey(ctx, importedRanges, []byte("true"))...)
 		}
@@ -420,7 +441,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	if err != nil {
 		return err
 	}
-	call, most := &v1.UpdateTopicRequest{}, callTimeout
+	call, most := &v1.UpdateTopicRequest{Overrides: diffOverrides(now.Overrides, next.Overrides)}, callTimeout
 	if !next.Labels.Equal(now.Labels) {
 		call.Labels = &v1.LabelSet{Labels: patchLabels(found.GetTopic().GetLabels(), now.Labels, next.Labels)}
 	}
