@@ -25,7 +25,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	version := buildVersion()
 	local := append(server.Commands(std, version), users.Commands(std)...)
 	local = append(local, offline.NewDoctor(std), support.NewDebug(std, version), top.New(std),
-		session.NewProfile(std), newBench(std), newVersion(std))
+		offline.NewMaintenance(std), session.NewProfile(std), newBench(std), newVersion(std))
 	root := cli.NewRoot(cli.Deps{Streams: std}, local...)
 	root.Version = version
 	return root
