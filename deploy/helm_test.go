@@ -54,7 +54,7 @@ func render(t *testing.T, args ...string) (string, error) {
 	cmd := exec.CommandContext(t.Context(), helm(t), append([]string{
 		"template", "logs", "helm/malachi", "--namespace", "prod", "--kube-version", "1.35.0",
 	}, args...)...)
-	cmd.Env = append(os.Environ(), "HOME="+t.TempDir())
+	cmd.Env = append(os.Environ(), "HOME="+t.TempDir(), "KUBECONFIG="+os.DevNull)
 	var said bytes.Buffer
 	cmd.Stderr = &said
 	out, err := cmd.Output()
@@ -73,13 +73,18 @@ type objects struct {
 	monitor  prometheus.ServiceMonitor
 	cert     certmanager.Certificate
 	kinds    []string
+
+	formerConfig core.ConfigMap // of charts up to 0.5.0
 }
 
 // decode reads Kubernetes objects into their types: a field that a type does not have is an error.
 func decode(t *testing.T, rendered string) (o objects) {
 	t.Helper()
 	for _, doc := range regexp.MustCompile(`(?m)^---$`).Split(rendered, -1) {
-		var head struct{ Kind string }
+		var head struct {
+			Kind     string
+			Metadata struct{ Name string }
+		}
 		if err := yaml.Unmarshal([]byte(doc), &head); err != nil {
 			t.Fatalf("%v:\n%s", err, doc)
 		}
@@ -94,6 +99,9 @@ func decode(t *testing.T, rendered string) (o objects) {
 			"NetworkPolicy": &o.network, "ServiceMonitor": &o.monitor,
 			"Certificate": &o.cert,
 		}[head.Kind]
+		if head.Kind == "ConfigMap" && head.Metadata.Name == "logs" {
+			into = &o.formerConfig
+		}
 		if into == nil {
 			t.Fatalf("an object of kind %s is not expected", head.Kind)
 		}
@@ -107,14 +115,12 @@ func decode(t *testing.T, rendered string) (o objects) {
 	return o
 }
 
-// checkPod has the broker check the settings that the first pod gets. Certificates are left out:
+// checkPod has the broker check the settings that the first pod gets. Secrets are left out:
 // there are none here.
 func checkPod(t *testing.T, malachi string, o objects) {
 	t.Helper()
 	dir := t.TempDir()
-	file := regexp.MustCompile(`(?m)^(tls_\w+|gossip_keys|broker_names):.*\n`).ReplaceAllString(
-		o.config.Data["server.yaml"], "")
-	file = strings.NewReplacer("0.0.0.0", "127.0.0.1", " /data/", " "+dir+"/").Replace(file)
+	file := o.config.Data["server.yaml"]
 	path := filepath.Join(dir, "server.yaml")
 	if err := os.WriteFile(path, []byte(file), 0o600); err != nil {
 		t.Fatal(err)
@@ -124,10 +130,10 @@ func checkPod(t *testing.T, malachi string, o objects) {
 		"MALACHI_INSECURE=true", "AWS_EC2_METADATA_DISABLED=true", "GCE_METADATA_HOST=127.0.0.1:0",
 		"AZURE_TOKEN_CREDENTIALS=EnvironmentCredential",
 	}
-	pod := strings.NewReplacer("$(POD_NAME)", o.set.Name+"-0", "$(ZONE)", "a", "/raft/", dir+"/")
-	for _, e := range o.set.Spec.Template.Spec.Containers[0].Env {
-		if e.Value != "" && e.Name != "MALACHI_TLS_CA" {
-			cmd.Env = append(cmd.Env, e.Name+"="+pod.Replace(e.Value))
+	local := strings.NewReplacer("0.0.0.0", "127.0.0.1", "/data/", dir+"/", "/raft/", dir+"/", "tls=on", "tls=off")
+	for name, value := range o.expandEnv(0) {
+		if !strings.HasPrefix(value, "/etc/malachi/") && name != "MALACHI_BROKER_NAMES" {
+			cmd.Env = append(cmd.Env, name+"="+local.Replace(value))
 		}
 	}
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -138,7 +144,7 @@ func checkPod(t *testing.T, malachi string, o objects) {
 // Each example renders valid Kubernetes objects and broker settings.
 func TestChartExamples(t *testing.T) {
 	examples, err := filepath.Glob("helm/examples/*.yaml")
-	if err != nil || len(examples) != 8 {
+	if err != nil || len(examples) != 9 {
 		t.Fatalf("%v, %v", examples, err)
 	}
 	malachi := build(t)
@@ -175,7 +181,7 @@ func TestChartExamples(t *testing.T) {
 				t.Error("no headless service gives the brokers names before they are ready")
 			}
 			checkPod(t, malachi, o)
-			if enforces := strings.Contains(o.config.Data["server.yaml"], "\nadmin_keys: "); enforces ==
+			if enforces := o.expandEnv(0)["MALACHI_ADMIN_KEYS"] != ""; enforces ==
 				(filepath.Base(example) == "single.yaml") {
 				t.Errorf("admin_keys is set: %v", enforces)
 			}
@@ -192,7 +198,7 @@ func TestChartPassesCloudCredentials(t *testing.T) {
 	for _, want := range []string{
 		`azure.workload.identity/use: "true"`, "azure.workload.identity/client-id: ",
 		"name: microsoft key: AZURE_STORAGE_KEY", "GOOGLE_APPLICATION_CREDENTIALS value: /etc/malachi/gcs/key.json",
-		"name: gcs, mountPath: /etc/malachi/gcs", "name: gcs secret: secretName: google",
+		"name: gcs, mountPath: /etc/malachi/gcs", `name: gcs secret: secretName: "google"`,
 	} {
 		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 			t.Errorf("%q is missing", want)
@@ -306,7 +312,7 @@ func TestChartJobMatchesAlerts(t *testing.T) {
 func TestChartSendsAKeyOnlyIfToldTo(t *testing.T) {
 	const base = "config.insecure=true,serviceMonitor.enabled=true"
 	out, err := render(t, "--set", base, "--set", "secrets.metrics=null")
-	if err != nil || regexp.MustCompile("admin_keys|authorization|PLAINTEXT").MatchString(out) {
+	if err != nil || regexp.MustCompile("(?i)admin_keys|authorization|PLAINTEXT").MatchString(out) {
 		t.Errorf("%v:\n%s", err, out)
 	}
 	out, err = render(t, "--set", base, "--set", "secrets.metrics=scraper",

@@ -143,7 +143,7 @@ func kubernetes(t *testing.T) *cluster {
 // volumes.
 func TestChartInKubernetes(t *testing.T) {
 	c := kubernetes(t)
-	for _, name := range []string{"bucket", "nvme", "single", "tls"} {
+	for _, name := range []string{"bucket", "kafka", "nvme", "single", "tls"} {
 		example := "helm/examples/" + name + ".yaml"
 		if out, err := c.helm(t, "install", name, "--values", example); err != nil {
 			t.Errorf("%s: %v: %s", name, err, out)
@@ -159,8 +159,13 @@ func TestChartInKubernetes(t *testing.T) {
 		// Another way to write what the example has.
 		t.Errorf("the same size: %v: %s", err, out)
 	}
+	for _, mode := range []string{"maintenance=true", "maintenance=false"} {
+		if out, err := c.helm(t, "upgrade", "tls", "--reuse-values", "--set", mode); err != nil {
+			t.Errorf("%s: %v: %s", mode, err, out)
+		}
+	}
 	larger := []string{"--values", "helm/examples/bucket.yaml", "--set", "storage.size=7Ti"}
-	if out, err := c.helm(t, "upgrade", "bucket", larger...); err == nil || !strings.Contains(out, "docs/install.md") {
+	if out, err := c.helm(t, "upgrade", "bucket", larger...); err == nil || !strings.Contains(out, "docs/kubernetes.md") {
 		t.Errorf("larger volumes: %v, and not what to do: %s", err, out)
 	}
 	if status := c.call(t, http.MethodDelete,

@@ -1,5 +1,5 @@
 # Separate local NVMe disks for data and the Raft log. A broker that loses its disk rejoins empty:
-# see "Local disks and node pool upgrades" in docs/install.md.
+# see "Local disks and node pool upgrades" in docs/kubernetes.md.
 storage:
   class: local-nvme
   size: 1500Gi

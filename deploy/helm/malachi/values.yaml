@@ -1,6 +1,13 @@
 # Number of brokers, 1 to 64. Decommission the highest ordinals before you lower it.
 replicas: 3
 
+# New pods mount their volumes, but start no broker. Running pods stay until you delete them. See
+# "Maintenance mode" in docs/kubernetes.md.
+maintenance: false
+
+# Allows one upgrade that the chart refuses because it could block writes. The error has the number.
+forceRevision: 0
+
 image:
   repository: malachi
   tag: "" # default: the chart's appVersion
@@ -17,6 +24,13 @@ config: {}
 
 # Extra environment variables, such as OTEL_RESOURCE_ATTRIBUTES. Do not put secrets here.
 env: {}
+# Variables from secrets or ConfigMaps, such as [{secretRef: {name: otlp-headers}}]. A change of
+# their content applies when a broker restarts.
+envFrom: []
+
+# More volumes and their mounts, as in a pod's specification.
+extraVolumes: []
+extraVolumeMounts: []
 
 ports:
   api: 4040
@@ -26,14 +40,37 @@ ports:
   gossip: 4044
   # kafka: 9092 # turns the Kafka listener on
 
-# The address at which Kafka clients reach a broker, such as $(POD_NAME).kafka.example.net:9092.
-# Route each name to its pod. Default: the pod's name in the cluster.
+# The client Service, with the API port and the Kafka port.
+service:
+  type: "" # ClusterIP (the default), NodePort or LoadBalancer
+  annotations: {}
+  nodePort: null # of the API; by default, Kubernetes chooses one
+  externalTrafficPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+
+# A second Kafka listener for clients outside Kubernetes, with a Service for each broker.
+kafkaExternal:
+  # Turns it on. The address at which those clients reach a broker, with $(POD_NAME), $(POD_INDEX) or
+  # $(NODE_IP). Its port becomes the Service's port and, with NodePort, the node port.
+  advertise: "" # such as $(POD_NAME).kafka.example.net:9094 or $(NODE_IP):3009$(POD_INDEX)
+  type: LoadBalancer # or NodePort, or ClusterIP behind a proxy
+  port: 9094 # in the pod
+  tls: null # default: true if the brokers have certificates
+  annotations: {} # values can contain $(POD_NAME) and $(POD_INDEX)
+  externalTrafficPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+
+# The address that ports.kafka advertises to all its clients, also those in pods, in the same form.
+# Route each address to its pod. Default: the pod's name in the cluster.
 kafkaAdvertise: ""
 
-# Names of existing secrets in the release's namespace.
+# Names of existing secrets in the release's namespace. See "Rotating secrets" in docs/kubernetes.md.
 secrets:
   tls: "" # with tls.crt, tls.key and ca.crt, for *.RELEASE-brokers.NAMESPACE.svc and RELEASE.NAMESPACE.svc
   clientCA: "" # with ca.crt: the CAs whose client certificates identify users
+  trustedCA: "" # with PEM files: private CAs of the bucket, schema registry, OIDC issuer or collector
   gossip: "" # with gossip.keys: base64 keys, one per line
   bucket: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, for S3
   gcs: "" # with key.json: a service account key, if there is no workload identity
@@ -78,7 +115,7 @@ sharedNodes: false
 stopDelay: 5
 
 # Set limits.memory (at least 480Mi) or config.memory. Otherwise a broker sizes its budgets and
-# caches for 2GiB.
+# caches for 2GiB. If this is empty, a pod requests 250m of CPU and 512Mi of memory.
 resources: {}
 nodeSelector: {}
 tolerations: []

@@ -20,10 +20,24 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{ if .Values.certManager.issuer }}{{ .Release.Name }}-tls{{ else }}{{ .Values.secrets.tls }}{{ end }}
 {{- end }}
 
+{{/* Not empty if the image has the chart's version, and therefore knows all its settings. */}}
+{{- define "malachi.ownImage" -}}
+{{ if has (.Values.image.tag | default "") (list "" .Chart.AppVersion) }}true{{ end }}
+{{- end }}
+
+{{/* The fields of a Service that expose it, from the value service or kafkaExternal. */}}
+{{- define "malachi.exposure" -}}
+{{- $fields := dict }}
+{{- range $key, $value := pick . "type" "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
+  {{- if $value }}{{ $_ := set $fields $key $value }}{{ end }}
+{{- end }}
+{{- with $fields }}{{ toYaml . }}{{ end }}
+{{- end }}
+
 {{/* Not empty if the brokers get a slot. A version without the setting would refuse to start. */}}
 {{- define "malachi.slots" -}}
 {{- if kindIs "bool" .Values.slots }}{{ ternary "true" "" .Values.slots }}
-{{- else if has (.Values.image.tag | default "") (list "" .Chart.AppVersion) }}true{{ end }}
+{{- else }}{{ include "malachi.ownImage" . }}{{ end }}
 {{- end }}
 
 {{/* Converts a duration such as 10s or 2m to seconds. */}}
@@ -78,9 +92,10 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
   {{- fail "kafkaAdvertise, config.kafka_auto_create: the Kafka listener is off: set ports.kafka, for example to 9092" }}
 {{- end }}
 {{- with .Values.kafkaAdvertise }}
-  {{- if or (not (regexMatch `^[^:/ ]+:[0-9]{1,5}$` .)) (and (gt (int $.Values.replicas) 1) (not (contains "$(POD_NAME)" .))) }}
-    {{- fail (printf "kafkaAdvertise %q: each broker needs its own address: use a form such as $(POD_NAME).kafka.example.net:9092" .) }}
-  {{- end }}
+  {{- include "malachi.checkAdvertise" (list $ "kafkaAdvertise" .) }}
+{{- end }}
+{{- if hasKey .Values.config "kafka_listeners" }}
+  {{- fail "config.kafka_listeners: the chart sets this itself: set kafkaExternal instead" }}
 {{- end }}
 {{- $taken := dict }}
 {{- range $key, $port := .Values.ports }}
@@ -89,6 +104,23 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
     {{- fail (printf "ports.%s %s: ports.%s already uses this port: choose another" $key $port (get $taken $port)) }}
   {{- end }}
   {{- $_ := set $taken $port $key }}
+{{- end }}
+{{- with include "malachi.kafkaExternal" . | fromYaml }}
+  {{- if not $.Values.ports.kafka }}
+    {{- fail "kafkaExternal: the Kafka listener is off: set ports.kafka, for example to 9092" }}
+  {{- end }}
+  {{- with get $taken (int .port | toString) }}
+    {{- fail (printf "kafkaExternal.port: ports.%s already uses this port: choose another" .) }}
+  {{- end }}
+  {{- if and .tls (not (include "malachi.tls" $)) }}
+    {{- fail "kafkaExternal.tls: requires certificates: set secrets.tls, or remove this setting" }}
+  {{- end }}
+  {{- if not (or .tls $.Values.config.insecure) }}
+    {{- fail "kafkaExternal.tls: a listener without TLS needs config.insecure: true" }}
+  {{- end }}
+{{- end }}
+{{- if and (.Values.service).nodePort (not (has .Values.service.type (list "NodePort" "LoadBalancer"))) }}
+  {{- fail "service.nodePort: set service.type to NodePort or LoadBalancer" }}
 {{- end }}
 {{- if and .Values.certManager.issuer .Values.secrets.tls }}
   {{- fail (printf "secrets.tls %s: certManager.issuer %s already provides the certificates: remove one of the two" .Values.secrets.tls .Values.certManager.issuer) }}

@@ -24,6 +24,9 @@ spec:
         {{- if .Values.ports.kafka }}
         - port: kafka
         {{- end }}
+        {{- if include "malachi.kafkaExternal" . }}
+        - port: kafka-external
+        {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -1,16 +1,23 @@
+{{- $service := .Values.service | default dict -}}
 # The client service. Any broker serves any request.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "malachi.labels" . | nindent 4 }}
+  {{- with $service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
+  {{- with include "malachi.exposure" $service }}
+  {{- nindent 2 . }}
+  {{- end }}
   {{- if .Values.zoneAffinity }}
   trafficDistribution: PreferSameZone
   {{- end }}
   selector: {{- include "malachi.selector" . | nindent 4 }}
   ports:
-    - {name: api, port: {{ .Values.ports.api }}, targetPort: api}
+    - {name: api, port: {{ .Values.ports.api }}, targetPort: api{{ with $service.nodePort }}, nodePort: {{ . }}{{ end }}}
     {{- with .Values.ports.kafka }}
     - {name: kafka, port: {{ . }}, targetPort: kafka}
     {{- end }}

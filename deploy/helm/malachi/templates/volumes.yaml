@@ -11,6 +11,6 @@
 {{- range $key, $volume := dict "storage" .Values.storage "raftStorage" .Values.raftStorage }}
 {{- $had := get $there (ternary "data" "raft" (eq $key "storage")) | default (dict "size" "") }}
 {{- if and $there (ne (include "malachi.volume" $had) (include "malachi.volume" $volume)) }}
-{{- fail (printf "%s: the brokers have %s, and the volumes of an existing StatefulSet cannot be changed: see \"Expanding volumes\" in docs/install.md" $key (ternary (printf "volumes of %s" $had.size) "no such volumes" (ne $had.size ""))) }}
+{{- fail (printf "%s: the brokers have %s, and the volumes of an existing StatefulSet cannot be changed: see \"Expanding volumes\" in docs/kubernetes.md" $key (ternary (printf "volumes of %s" $had.size) "no such volumes" (ne $had.size ""))) }}
 {{- end }}
 {{- end }}

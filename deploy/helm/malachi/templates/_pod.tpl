@@ -1,0 +1,206 @@
+{{/* Identifies a pod's template, so that an upgrade can tell which pods it would restart. */}}
+{{- define "malachi.checksum" -}}
+{{ list (include "malachi.pod" . | fromYaml) .Values.podLabels .Values.podAnnotations | toJson | sha256sum }}
+{{- end }}
+
+{{/* The specification of a broker's pod. It must not depend on replicas, or scaling would restart it. */}}
+{{- define "malachi.pod" }}
+{{- $tls := include "malachi.tls" . }}
+{{- $scheme := ternary "HTTPS" "HTTP" (ne $tls "") }}
+{{- $settings := include "malachi.settings" . }}
+{{- $secrets := include "malachi.secrets" . | fromYaml }}
+serviceAccountName: {{ .Release.Name }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+# stopDelay, drain_grace, and a minute to flush.
+terminationGracePeriodSeconds: {{ add .Values.stopDelay (include "malachi.seconds" (.Values.config.drain_grace | default "10s") | int) 60 }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . }}
+  {{- end }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- if not .Values.sharedNodes }}
+affinity:
+  podAntiAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {{- include "malachi.selector" . | nindent 12 }}
+{{- end }}
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" .Values.zones }}
+    {{- if and .Values.zones .Values.minZones }}
+    # Otherwise the skew counts only the zones that have nodes, and two would do.
+    minDomains: {{ .Values.minZones }}
+    {{- end }}
+    labelSelector:
+      matchLabels: {{- include "malachi.selector" . | nindent 8 }}
+containers:
+  - name: malachi
+    image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+    imagePullPolicy: {{ .Values.image.pullPolicy }}
+    {{- if .Values.maintenance }}
+    args: [maintenance, wait]
+    {{- else }}
+    args: [server, --config, /etc/malachi/config/server.yaml]
+    {{- end }}
+    {{- with .Values.envFrom }}
+    envFrom: {{- toYaml . | nindent 6 }}
+    {{- end }}
+    env:
+      {{- $fields := dict "POD_NAME" "metadata.name" "POD_INDEX" "metadata.labels['apps.kubernetes.io/pod-index']" "NODE_IP" "status.hostIP" "ZONE" "metadata.labels['topology.kubernetes.io/zone']" }}
+      {{- range $name, $field := $fields }}
+      {{- if contains (printf "$(%s)" $name) $settings }}
+      - name: {{ $name }}
+        valueFrom:
+          fieldRef:
+            fieldPath: {{ $field }}
+      {{- end }}
+      {{- end }}
+      {{- range $key, $value := fromYaml $settings }}
+      - name: MALACHI_{{ upper $key }}
+        value: {{ quote $value }}
+      {{- end }}
+      # For commands in this container.
+      {{- if and .Values.config.admin_keys (not (include "malachi.tls" .)) }}
+      - name: MALACHI_ALLOW_PLAINTEXT
+        value: "true"
+      {{- end }}
+      - name: MALACHI_SERVER
+        value: {{ lower $scheme }}://$(POD_NAME).{{ include "malachi.domain" . }}:{{ .Values.ports.api }}
+      {{- if .Values.secrets.trustedCA }}
+      - name: SSL_CERT_DIR
+        value: /etc/ssl/certs:/etc/malachi/trusted-ca
+      {{- end }}
+      # The files of secrets override their variables, which are for images up to 0.5.0.
+      {{- if .Values.secrets.bucket }}
+      {{- range $key := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
+      - name: {{ $key }}_FILE
+        value: /etc/malachi/bucket/{{ $key }}
+      - name: {{ $key }}
+        valueFrom:
+          secretKeyRef:
+            name: {{ $.Values.secrets.bucket }}
+            key: {{ $key }}
+      {{- end }}
+      {{- end }}
+      {{- if .Values.secrets.gcs }}
+      - name: GOOGLE_APPLICATION_CREDENTIALS
+        value: /etc/malachi/gcs/key.json
+      {{- end }}
+      {{- with .Values.secrets.azure }}
+      - name: AZURE_STORAGE_KEY_FILE
+        value: /etc/malachi/azure/AZURE_STORAGE_KEY
+      - name: AZURE_STORAGE_KEY
+        valueFrom:
+          secretKeyRef:
+            name: {{ . }}
+            key: AZURE_STORAGE_KEY
+      {{- end }}
+      {{- with .Values.secrets.schemaRegistry }}
+      {{- range $key := list "user" "password" }}
+      - name: MALACHI_SCHEMA_REGISTRY_{{ upper $key }}
+        valueFrom:
+          secretKeyRef:
+            name: {{ $.Values.secrets.schemaRegistry }}
+            key: {{ $key }}
+      {{- end }}
+      {{- end }}
+      {{- range $name, $value := .Values.env }}
+      - name: {{ $name }}
+        value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
+      {{- end }}
+    ports:
+      {{- range $name, $port := .Values.ports }}
+      - name: {{ $name }}
+        containerPort: {{ $port }}
+      {{- end }}
+      - name: gossip-udp
+        containerPort: {{ .Values.ports.gossip }}
+        protocol: UDP
+      {{- with include "malachi.kafkaExternal" . | fromYaml }}
+      - name: kafka-external
+        containerPort: {{ .port }}
+      {{- end }}
+    {{- if not .Values.maintenance }}
+    # Allow an hour for recovery and for waiting on other brokers.
+    startupProbe:
+      httpGet: {path: /startupz, port: ops, scheme: {{ $scheme }}}
+      periodSeconds: 5
+      timeoutSeconds: 5
+      failureThreshold: 720
+    livenessProbe:
+      httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
+      periodSeconds: 10
+      timeoutSeconds: 10
+      failureThreshold: 6
+    {{- end }}
+    # Ready means that the next broker may stop. With a new disk, that takes until the data of
+    # the old one is copied. The other probes do not wait for that. A pod in maintenance is never
+    # ready, so it gets no clients, and counts against the disruption budget.
+    readinessProbe:
+      httpGet: {path: /readyz, port: ops, scheme: {{ $scheme }}}
+      periodSeconds: 5
+      timeoutSeconds: 5
+    lifecycle:
+      preStop:
+        sleep:
+          seconds: {{ .Values.stopDelay }}
+    {{- /* Not in values.yaml, where Helm would merge it with lower limits. */}}
+    resources: {{- .Values.resources | default (dict "requests" (dict "cpu" "250m" "memory" "512Mi")) | toYaml | nindent 6 }}
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities:
+        drop: [ALL]
+    volumeMounts:
+      - {name: data, mountPath: /data}
+      - {name: tmp, mountPath: /tmp}
+      - {name: config, mountPath: /etc/malachi/config}
+      # For commands in this container. Kubernetes never updates a subPath.
+      - {name: config, mountPath: /etc/malachi/server.yaml, subPath: server.yaml}
+      {{- if .Values.raftStorage.size }}
+      - {name: raft, mountPath: /raft}
+      {{- end }}
+      {{- range $dir, $_ := $secrets }}
+      - {name: {{ $dir }}, mountPath: /etc/malachi/{{ $dir }}}
+      {{- end }}
+      {{- with .Values.extraVolumeMounts }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+volumes:
+  - name: tmp
+    emptyDir: {}
+  - name: config
+    configMap:
+      name: {{ .Release.Name }}-shared
+  {{- range $dir, $name := $secrets }}
+  - name: {{ $dir }}
+    secret:
+      secretName: {{ quote $name }}
+      defaultMode: 0440
+  {{- end }}
+  {{- with .Values.extraVolumes }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}

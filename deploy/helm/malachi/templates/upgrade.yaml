@@ -1,0 +1,50 @@
+{{- /* What depends on the running pods. `helm template` sees none, and renders nothing here. */}}
+{{- $name := .Release.Name }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $wanted := int .Values.replicas }}
+{{- $checksum := include "malachi.checksum" . }}
+{{- $volumes := dig "spec" "template" "spec" "volumes" list $set }}
+{{- $unready := "" }}
+{{- $refusal := "" }}
+{{- range $n := until (max $wanted (dig "spec" "replicas" 0 $set) | int) }}
+  {{- $podName := printf "%s-%d" $name $n }}
+  {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
+  {{- $volumes = concat $volumes (dig "spec" "volumes" list $pod) }}
+  {{- $isReady := false }}
+  {{- range dig "status" "conditions" list $pod }}
+    {{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+      {{- $isReady = true }}
+    {{- end }}
+  {{- end }}
+  {{- $restarts := and (not $.Values.maintenance) (ne $checksum (dig "metadata" "annotations" "checksum/config" "" $pod)) }}
+  {{- if not $isReady }}
+    {{- $unready = $podName }}
+  {{- else if ge $n $wanted }}
+    {{- /* A decommissioned broker exits, so a ready one may still have votes and replicas. */}}
+    {{- $refusal = printf "replicas %d: this would remove %s, which still runs: first run `malachi broker decommission --wait` for it" $wanted $podName }}
+  {{- else if and $restarts $unready }}
+    {{- /* A rollout goes down from the highest ordinal, and waits only for the pods that it has passed. */}}
+    {{- $refusal = printf "this upgrade would restart %s while %s is not ready, which can block writes: wait until it is ready" $podName $unready }}
+  {{- end }}
+{{- end }}
+{{- /* The consent names a revision, so that --reuse-values cannot carry it to the next upgrade. */}}
+{{- if and $refusal (ne (int .Values.forceRevision) .Release.Revision) }}
+  {{- fail (printf "%s, or accept the risk with --set forceRevision=%d" $refusal .Release.Revision) }}
+{{- end }}
+
+{{- $former := dict }}
+{{- range $volumes }}
+  {{- if and (not $former) (eq .name "config") (eq (dig "configMap" "name" "" .) $name) }}
+    {{- $former = lookup "v1" "ConfigMap" $.Release.Namespace $name }}
+  {{- end }}
+{{- end }}
+{{- with $former }}
+# The settings of the pods from charts up to 0.5.0, unchanged. The first upgrade that finds no such
+# pod removes them.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  labels: {{- include "malachi.labels" $ | nindent 4 }}
+data: {{- toYaml .data | nindent 2 }}
+{{- end }}

@@ -1,0 +1,180 @@
+package deploy
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	apps "k8s.io/api/apps/v1"
+	core "k8s.io/api/core/v1"
+	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+)
+
+// liveRelease holds the objects that the chart can look up, by their path in the API.
+type liveRelease map[string]any
+
+// newLiveRelease has a pod of the template for each letter of states: Ready, Unready, Terminating
+// or Missing.
+func newLiveRelease(template core.PodTemplateSpec, states string) liveRelease {
+	live := liveRelease{"/apis/apps/v1/namespaces/prod/statefulsets/logs": apps.StatefulSet{
+		TypeMeta: meta.TypeMeta{APIVersion: "apps/v1", Kind: "StatefulSet"},
+		Spec:     apps.StatefulSetSpec{Replicas: new(int32(len(states)))},
+	}}
+	for n, state := range states {
+		pod := core.Pod{
+			TypeMeta: meta.TypeMeta{APIVersion: "v1", Kind: "Pod"}, ObjectMeta: template.ObjectMeta,
+			Spec: template.Spec,
+		}
+		ready := core.PodCondition{Type: core.PodReady, Status: core.ConditionTrue}
+		switch state {
+		case 'M':
+			continue
+		case 'U':
+			ready.Status = core.ConditionFalse
+		case 'T':
+			pod.DeletionTimestamp = new(meta.Now())
+		}
+		pod.Status.Conditions = []core.PodCondition{{Type: core.PodScheduled, Status: core.ConditionTrue}, ready}
+		live[fmt.Sprint("/api/v1/namespaces/prod/pods/logs-", n)] = pod
+	}
+	return live
+}
+
+// render renders the chart against a read-only imitation of an API server.
+func (live liveRelease) render(t *testing.T, values string) (string, error) {
+	t.Helper()
+	responses := maps.Clone(live)
+	responses["/version"] = map[string]string{"major": "1", "minor": "35", "gitVersion": "v1.35.0"}
+	responses["/api"] = meta.APIVersions{Versions: []string{"v1"}}
+	var groups meta.APIGroupList
+	for group, kinds := range map[string][]string{
+		"": {"Pod", "ConfigMap", "Service", "ServiceAccount"}, "apps": {"StatefulSet"},
+		"policy": {"PodDisruptionBudget"}, "networking.k8s.io": {"NetworkPolicy"},
+	} {
+		list := meta.APIResourceList{GroupVersion: strings.TrimPrefix(group+"/v1", "/")}
+		for _, kind := range kinds {
+			list.APIResources = append(list.APIResources,
+				meta.APIResource{Name: strings.ToLower(kind) + "s", Kind: kind, Namespaced: true})
+		}
+		if group == "" {
+			responses["/api/v1"] = list
+			continue
+		}
+		responses["/apis/"+list.GroupVersion] = list
+		groups.Groups = append(groups.Groups, meta.APIGroup{
+			Name: group, Versions: []meta.GroupVersionForDiscovery{{GroupVersion: list.GroupVersion, Version: "v1"}},
+		})
+	}
+	responses["/apis"] = groups
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		object, ok := responses[r.URL.Path]
+		if !ok {
+			http.NotFound(w, r)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		if err := json.NewEncoder(w).Encode(object); err != nil {
+			t.Error(err)
+		}
+	}))
+	defer server.Close()
+	return render(t, "--dry-run=server", "--is-upgrade", "--disable-openapi-validation",
+		"--kube-apiserver", server.URL, "--set", "config.insecure=true,"+values)
+}
+
+func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
+	const change = "config.log_level=debug"
+	template := renderValues(t, "").set.Spec.Template
+	for _, c := range []struct{ name, pods, values, refusal string }{
+		{"healthy", "RRR", change, ""},
+		{"takeover", "URR", change, "restart logs-2 while logs-0 is not ready"},
+		{"missing pod", "RMR", "image.tag=next,slots=true", "restart logs-2 while logs-1"},
+		{"evicted pod", "TRR", "podAnnotations.a=b", "restart logs-2 while logs-0"},
+		{"two unready pods", "URU", change, "restart logs-1 while logs-0"},
+		{"fix of a failed upgrade", "RRU", change, ""},
+		{"fix of a failed installation", "UUU", change, ""},
+		{"no restart", "URR", "replicas=4,config.repair_rate=50MiB", ""},
+		{"maintenance", "UUR", "maintenance=true", ""},
+		{"forced", "URR", change + ",forceRevision=1", ""},
+		{"forced for another revision", "URR", change + ",forceRevision=7", "--set forceRevision=1"},
+		{"removal of a member", "RRRR", "replicas=3", "remove logs-3, which still runs"},
+		{"removal after a decommission", "RRRU", "replicas=3", ""},
+	} {
+		out, err := newLiveRelease(template, c.pods).render(t, c.values)
+		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
+			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.name, c.refusal, err, out)
+		}
+	}
+}
+
+// The pods of 0.5.0 read all their settings from the ConfigMap that has the release's name.
+func TestChartKeepsTheSettingsOfOlderChartsWhileAPodUsesThem(t *testing.T) {
+	former := core.ConfigMap{
+		TypeMeta: meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
+		Data:     map[string]string{"server.yaml": "data: /data/broker\nlog_level: \"warn\"\n"},
+	}
+	for mounted, want := range map[string]map[string]string{"logs": former.Data, "logs-shared": nil} {
+		volume := core.Volume{Name: "config"}
+		volume.ConfigMap = &core.ConfigMapVolumeSource{LocalObjectReference: core.LocalObjectReference{Name: mounted}}
+		live := newLiveRelease(core.PodTemplateSpec{Spec: core.PodSpec{Volumes: []core.Volume{volume}}}, "RMM")
+		live["/api/v1/namespaces/prod/configmaps/logs"] = former
+		out, err := live.render(t, "config.log_level=debug")
+		if err != nil {
+			t.Fatal(out)
+		}
+		if got := decode(t, out).formerConfig.Data; !maps.Equal(got, want) {
+			t.Errorf("a pod mounts %s: the chart keeps %q, want %q", mounted, got, want)
+		}
+	}
+}
+
+// A value changes either the pod or the file that all revisions share, never both.
+func TestChartKeepsSettingsInTheirRevision(t *testing.T) {
+	before := renderValues(t, "")
+	for values, isShared := range map[string]bool{
+		"config.bucket=s3://logs?pathstyle=true": false, "secrets.tls=a,secrets.gossip=b": false,
+		"ports.kafka=9092": false, "replicas=4": true, "config.repair_rate=50MiB": true,
+	} {
+		after := renderValues(t, values)
+		samePod := reflect.DeepEqual(before.set.Spec.Template, after.set.Spec.Template)
+		sameFile := maps.Equal(before.config.Data, after.config.Data)
+		if samePod != isShared || sameFile == isShared {
+			t.Errorf("%s: same pod %v, same file %v", values, samePod, sameFile)
+		}
+	}
+}
+
+func TestChartMaintenanceKeepsThePodButStartsNoBroker(t *testing.T) {
+	const values = "raftStorage.size=1Gi,secrets.bucket=a,secrets.tls=b"
+	set := renderValues(t, values+",maintenance=true").set
+	want := renderValues(t, values).set.Spec.Template.Spec
+	want.Containers[0].Args = []string{"maintenance", "wait"}
+	want.Containers[0].StartupProbe = nil
+	want.Containers[0].LivenessProbe = nil
+	if !reflect.DeepEqual(set.Spec.Template.Spec, want) {
+		t.Errorf("got %v\nwant %v", set.Spec.Template.Spec, want)
+	}
+	if set.Spec.UpdateStrategy.Type != apps.OnDeleteStatefulSetStrategyType ||
+		set.Spec.Template.Labels["malachi/maintenance"] != "logs" {
+		t.Errorf("strategy %s, labels %v", set.Spec.UpdateStrategy.Type, set.Spec.Template.Labels)
+	}
+}
+
+// With --reuse-values, Helm omits the defaults that a newer chart adds.
+func TestChartNeedsNoValueThatIsNewerThan050(t *testing.T) {
+	got := renderValues(t, "service=null,kafkaExternal=null,maintenance=null,forceRevision=null,envFrom=null,"+
+		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null")
+	if !reflect.DeepEqual(got, renderValues(t, "")) {
+		t.Errorf("the objects differ: %v", got)
+	}
+	env := renderValues(t, "image.tag=0.5.0,secrets.schemaRegistry=a").set.Spec.Template.Spec.Containers[0].Env
+	if slices.ContainsFunc(env, func(e core.EnvVar) bool { return strings.HasSuffix(e.Name, "_FILE") }) {
+		t.Errorf("0.5.0 would refuse a setting: %v", env)
+	}
+}
