@@ -37,6 +37,7 @@ type release struct {
 	targets         []target
 	vulndb          string // version of the module golang.org/x/vulndb
 	maintainer      string // of the packages; empty selects defaultMaintainer
+	imageAndChart   bool   // build only what the container tests need
 }
 
 // target is a GOOS and GOARCH pair.
@@ -56,7 +57,12 @@ func main() {
 	flag.StringVar(&r.vulndb, "vulndb", "latest", "`VERSION` of the vulnerability database")
 	flag.StringVar(&r.maintainer, "maintainer", os.Getenv("MAINTAINER"),
 		"the packages' maintainer, as `'NAME <EMAIL>'` (default: $MAINTAINER, or "+defaultMaintainer+")")
+	flag.BoolVar(&r.imageAndChart, "image-and-chart", false,
+		"build only the image for this machine, its SBOM and the chart, without the vulnerability scan")
 	flag.Parse()
+	if r.imageAndChart {
+		targets = "linux/" + host.arch
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	if err := r.run(ctx, targets); err != nil {
@@ -96,21 +102,7 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 			err = errors.Join(err, os.RemoveAll(r.out))
 		}
 	}()
-	for _, step := range []struct {
-		name string
-		do   func(context.Context) error
-	}{
-		{"binaries", r.binaries},
-		{"licences and bill of materials", r.materials},
-		{"vulnerabilities", r.vulnerabilities},
-		{"manual and completions", r.manual},
-		{"archives", r.archives},
-		{"packages", r.packages},
-		{"images", r.images},
-		{"chart", r.chart},
-		{"SDK packages", r.sdks},
-		{"checksums", r.checksums},
-	} {
+	for _, step := range r.steps() {
 		began := time.Now()
 		if err := step.do(ctx); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
@@ -118,6 +110,32 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 		fmt.Printf("%-32s %5.1f s\n", step.name, time.Since(began).Seconds())
 	}
 	return nil
+}
+
+// step is a part of a release.
+type step struct {
+	name string
+	do   func(context.Context) error
+}
+
+func (r *release) steps() []step {
+	steps := []step{
+		{"binaries", r.binaries},
+		{"licences and bill of materials", r.materials},
+		{"images", r.images},
+		{"chart", r.chart},
+	}
+	if r.imageAndChart {
+		return steps
+	}
+	return append(steps, []step{
+		{"vulnerabilities", r.vulnerabilities},
+		{"manual and completions", r.manual},
+		{"archives", r.archives},
+		{"packages", r.packages},
+		{"SDK packages", r.sdks},
+		{"checksums", r.checksums},
+	}...)
 }
 
 // describe reads the version file, and takes the commit and its time from git.
