@@ -232,7 +232,7 @@ STEPS ?= 500
 sim: ## simulate replica sets: many seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
-include e2e/sim/sim.mk
+include e2e/sim/sim.mk e2e/containers/containers.mk
 
 .PHONY: zone-traffic
 zone-traffic: build ## count the bytes on the links between three zones (root, tc)
