@@ -97,7 +97,7 @@ func violations(all []pkg) (out []string) {
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
 		"go.opentelemetry.io/otel/trace":        {"services/telemetry", "client/tracing"},
 		"github.com/prometheus/client_":         {"services/telemetry"},
-		"github.com/twmb/franz-go":              {"services/kafka", "e2e/sim"},
+		"github.com/twmb/franz-go":              {"services/kafka", "e2e/sim", "e2e/containers/load"},
 		"github.com/bufbuild/protocompile":      {"storage/schema/protobuf"},
 		"github.com/santhosh-tekuri/jsonschema": {"storage/schema/jsonschema"},
 		"github.com/spf13/cobra":                {"cmd"},

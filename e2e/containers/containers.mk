@@ -21,7 +21,7 @@ IMAGES := bin/containers
 BUILD_IMAGE := go run -C tools ./release -image-and-chart
 
 .PHONY: container-images
-container-images: $(IMAGES)/current $(IMAGES)/0.5.0 $(IMAGES)/tools.tar ## build the images and charts of the container tests into bin/containers
+container-images: $(IMAGES)/current $(IMAGES)/0.5.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar ## build the images and charts of the container tests into bin/containers
 
 # This file changes only when the image or the chart would.
 $(IMAGES)/current.inputs: build
@@ -43,6 +43,11 @@ $(IMAGES)/0.5.0:
 $(IMAGES)/tools.tar: e2e/containers/image.sh .tools/busybox .tools/containers .tools/minio
 	@mkdir -p $(@D)
 	$< localhost/malachi-test-tools:1 $@ .tools/minio .tools/containers/bin/mc prometheus kcat
+
+.PHONY: $(IMAGES)/load.tar
+$(IMAGES)/load.tar: .tools/busybox
+	go build -o $(IMAGES)/load ./e2e/containers/load
+	e2e/containers/image.sh localhost/malachi-test-load:1 $@ $(IMAGES)/load
 
 # The value of a variable on make's command line. The environment may name a production cluster.
 explicit = $(if $(filter command line,$(origin $(1))),$($(1)))

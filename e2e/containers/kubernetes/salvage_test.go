@@ -1,0 +1,40 @@
+package kubernetes
+
+import (
+	"slices"
+	"testing"
+)
+
+// The cluster is recovered on logs-0, which has missed a topic that the other survivor has.
+func TestSalvage(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.install("current", "--set config.bucket=null,config.vnodes=1")
+	s.run(`change --set replicas=4 --wait`)
+	s.awaitHealth()
+	lost := s.brokerID("logs-1") + "," + s.brokerID("logs-2")
+
+	s.step("write without logs-0")
+	s.follow("Maintenance mode", 0, "logs-1", "logs-0", "pod 1", "pod 0")
+	// With four replicas, a write needs all three running brokers.
+	s.run(`pod 1 policy update default --replication-factor 4
+		pod 1 topic create late
+		kubectl port-forward pod/logs-3 :4040 > forward.log 2>&1 &
+		trap "kill $!" EXIT
+		until port=$(grep -oPm 1 '127.0.0.1:\K\d+' forward.log); do kill -0 $!; sleep 1; done
+		seq 3 | malachi produce late --server https://localhost:$port --tls-ca ca.crt --key-file admin.key`)
+
+	s.step("recover on logs-0")
+	s.follow("Lost quorum", 0, "logs-2", "logs-2 logs-3", "recover", "recover --without-comparing --lost "+lost)
+	s.run(`kubectl delete pvc/data-logs-{1,2} pod/logs-{1,2}`)
+	s.follow("Maintenance mode", 1)
+
+	s.step("salvage")
+	s.await(`pod 3 cluster salvage /data/broker/salvage --plan`, "3 records of topic late")
+	s.run(`pod 3 cluster salvage /data/broker/salvage`)
+	if got := s.consume("late-salvaged"); !slices.Equal(got, []int{1, 2, 3}) {
+		t.Errorf("salvaged %v", got)
+	}
+	s.run(`pod 3 maintenance delete /data/broker/salvage --yes`)
+	s.awaitHealth()
+}
