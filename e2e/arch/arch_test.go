@@ -86,7 +86,7 @@ var shared = []string{
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact", "services/fetch", "services/machine", "services/transactions",
+	"services/tier/compact", "services/fetch", "services/machine", "services/transactions", "services/listeners",
 }
 
 func violations(all []pkg) (out []string) {
