@@ -105,8 +105,13 @@ func resolveDir(dir string) (string, error) {
 	if !info.IsDir() {
 		return "", fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
 	}
-	if dir, err = filepath.Abs(dir); err != nil {
-		return "", err
+	if !filepath.IsAbs(dir) {
+		current, err := os.Getwd()
+		if err != nil {
+			return "", err
+		}
+		// Abs and Join would cancel ".." against a link before it, and so name another directory.
+		dir = current + string(filepath.Separator) + dir
 	}
 	return filepath.EvalSymlinks(dir)
 }
@@ -170,11 +175,14 @@ func moveDir(from, to string) error {
 	if err := os.Rename(from, to); err != nil {
 		return err
 	}
+	if to, err = resolveDir(to); err != nil {
+		return err
+	}
 	return errors.Join(syncParent(from), syncParent(to))
 }
 
 func syncParent(path string) error {
-	parent, err := os.Open(filepath.Dir(filepath.Clean(path)))
+	parent, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return err
 	}

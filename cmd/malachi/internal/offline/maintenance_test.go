@@ -86,6 +86,27 @@ func TestMaintenanceDeletesOnlyLeftovers(t *testing.T) {
 	}
 }
 
+func TestMaintenanceResolvesParentsAsTheSystemDoes(t *testing.T) {
+	enterVolume(t, "disk/broker/a", "disk/a.lost/a", "disk/b.lost/a", "a.lost/a", "b.lost/a")
+	volume, err := os.Getwd()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Symlink("disk/broker", "link"); err != nil {
+		t.Fatal(err)
+	}
+	runMaintenance(t.Context(), t, "delete --yes link/../a.lost", exit.OK)
+	t.Chdir(volume + "/link")
+	runMaintenance(t.Context(), t, "delete --yes ../b.lost", exit.OK)
+	for dir, stays := range map[string]bool{
+		"disk/a.lost": false, "disk/b.lost": false, "a.lost": true, "b.lost": true,
+	} {
+		if _, err := os.Stat(volume + "/" + dir); (err == nil) != stays {
+			t.Errorf("%s: %v, want it to exist: %t", dir, err, stays)
+		}
+	}
+}
+
 func TestMaintenanceListsAndArchives(t *testing.T) {
 	enterVolume(t, "salvage/a")
 	if out := runMaintenance(t.Context(), t, "list .", exit.OK); !strings.Contains(out, "salvage/") {
