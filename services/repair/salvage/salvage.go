@@ -72,7 +72,7 @@ func (d Dir) Advise() string {
 		return ""
 	}
 	return fmt.Sprintf("On that broker's machine, restore it with `malachi cluster salvage %[1]s`. "+
-		"Afterwards, or to discard it permanently, run `rm -r %[1]s`.", quotePath(d.Path))
+		"Afterwards, or to discard it permanently, run `malachi maintenance delete %[1]s`.", quotePath(d.Path))
 }
 
 func quotePath(p string) string {

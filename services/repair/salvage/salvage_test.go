@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"math"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -125,7 +126,7 @@ func TestOnlyOmittedRecordsAreSaved(t *testing.T) {
 		if err != nil || !slices.Equal(listSaved(k), c.saved) || c.dropped != c.moved {
 			t.Errorf("%s: saved %v, dropped %v: %v", name, listSaved(k), c.dropped, err)
 		}
-		if (k.Dir.Advise() != "") != (c.saved != nil) {
+		if strings.Contains(k.Dir.Advise(), "`malachi maintenance delete ") != (c.saved != nil) {
 			t.Errorf("%s: the advice is %q", name, k.Dir.Advise())
 		}
 	}
