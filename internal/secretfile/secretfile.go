@@ -23,13 +23,18 @@ type Source struct {
 	Value string
 }
 
+// Error means that a file is unreadable, or holds no secret.
+type Error struct{ Setting, Problem string }
+
+func (e *Error) Error() string { return e.Setting + ": " + e.Problem }
+
 // FromEnv returns the file that the variable NAME_FILE names, or else the value of NAME.
 func FromEnv(name string) Source {
 	return Source{Setting: name + "_FILE", Path: os.Getenv(name + "_FILE"), Value: os.Getenv(name)}
 }
 
 // Read returns the current secret. A file must have one line, and the white space and byte order
-// mark around it are dropped.
+// mark around it are dropped. Errors: *Error.
 func (s Source) Read() (string, error) {
 	if s.Path == "" {
 		return s.Value, nil
@@ -39,11 +44,14 @@ func (s Source) Read() (string, error) {
 		err = failure.Err // the path can be a secret that was put into the wrong setting
 	}
 	if err != nil {
-		return "", fmt.Errorf("%s: cannot read the file: %w", s.Setting, err)
+		return "", &Error{s.Setting, "cannot read the file: " + err.Error()}
 	}
 	secret := strings.Trim(string(content), "\ufeff \t\r\n")
-	if secret == "" || len(content) > maxBytes || strings.ContainsAny(secret, "\x00\r\n") {
-		return "", fmt.Errorf("%s: want one line of UTF-8 in %s, of at most %d bytes", s.Setting, s.Path, maxBytes)
+	if secret == "" {
+		return "", &Error{s.Setting, s.Path + " is empty: write the secret into it"}
+	}
+	if len(content) > maxBytes || strings.ContainsAny(secret, "\x00\r\n") {
+		return "", &Error{s.Setting, fmt.Sprintf("want one line of UTF-8 in %s, of at most %d bytes", s.Path, maxBytes)}
 	}
 	return secret, nil
 }

@@ -1,9 +1,11 @@
 package secretfile
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -28,5 +30,24 @@ func TestSecretInPlaceOfAPathIsNotQuoted(t *testing.T) {
 	_, err := FromEnv("KEY").Read()
 	if err == nil || strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "KEY_FILE") {
 		t.Error(err)
+	}
+}
+
+// The old secret is a pipe, so that both files are replaced while it is being read.
+func TestPairIsNotTornByARotation(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := errors.Join(os.WriteFile("name", []byte("old"), 0o600), syscall.Mkfifo("secret", 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	rotated := make(chan error, 1)
+	go func() {
+		pipe, opened := os.OpenFile("secret", os.O_WRONLY, 0)
+		_, written := pipe.WriteString("old")
+		rotated <- errors.Join(opened, written, os.WriteFile("name", []byte("new"), 0o600),
+			os.Remove("secret"), os.WriteFile("secret", []byte("new"), 0o600), pipe.Close())
+	}()
+	name, secret, err := Pair{Source{Path: "name"}, Source{Path: "secret"}}.Read()
+	if err = errors.Join(err, <-rotated); err != nil || name != "new" || secret != "new" {
+		t.Errorf("got %q and %q: %v", name, secret, err)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/retry"
 )
@@ -16,6 +17,9 @@ import (
 func Explain(err error) string {
 	const none = "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, " +
 		"or give this machine a role"
+	if file, ok := errors.AsType[*secretfile.Error](err); ok {
+		return oneLine(file.Error())
+	}
 	e, ok := errors.AsType[*objectstore.Error](err)
 	switch {
 	case !ok && errors.Is(err, objectstore.ErrDenied):

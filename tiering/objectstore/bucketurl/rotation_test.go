@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
@@ -46,10 +47,21 @@ func checkRotation(t *testing.T, url, variable string) {
 			t.Errorf("got %v, want %v", err, step.want)
 		}
 	}
+	// The file can return, so the request can be retried.
 	write("")
+	if _, err = b.List(t.Context(), "", "", 0); !errors.Is(err, objectstore.ErrUnavailable) {
+		t.Fatalf("after the file was emptied: %v", err)
+	}
+	if advice := doctor.Explain(err); !strings.HasPrefix(advice, variable+"_FILE") {
+		t.Errorf("the advice for an emptied file: %s", advice)
+	}
 	if _, err := bucketurl.Open(t.Context(), url); !errors.Is(err, objectstore.ErrInvalid) ||
 		!strings.Contains(err.Error(), variable+"_FILE") {
 		t.Errorf("with an empty file: %v", err)
+	}
+	write("\ufeff" + right + "\r")
+	if _, err := b.List(t.Context(), "", "", 0); err != nil {
+		t.Errorf("after the file was repaired: %v", err)
 	}
 }
 
