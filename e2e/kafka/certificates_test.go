@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/transport"
 )
@@ -73,12 +74,13 @@ type secureCluster struct {
 	key     string // of app
 }
 
-func startSecure(t testing.TB, acceptsCertificates bool) secureCluster {
+func startSecure(t testing.TB, acceptsCertificates bool, listeners ...string) secureCluster {
 	base, c := testcluster.New(t, 1), secureCluster{ca: issue(t, nil, "ca", 24*time.Hour)}
 	c.app = issue(t, c.ca, "app", time.Hour, x509.ExtKeyUsageClientAuth)
 	own, b := issue(t, c.ca, "broker", time.Hour), base.Brokers[0]
 	key, hash := newKey("admin")
 	b.AdminKeys, b.TLS = []access.KeyHash{hash}, transport.Files{Cert: own.public, Key: own.private, CA: c.ca.public}
+	b.KafkaListeners = listeners
 	if acceptsCertificates {
 		b.TLS.ClientCA = c.ca.public
 	}
@@ -174,6 +176,38 @@ func TestClientsSignInWithCertificates(t *testing.T) {
 	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Write: []string{"t"}}, Certificates: &v1.Certificates{}})
 	wantError(t, w.produce(record), io.EOF)
 	wantParts(t, c.post(hc, ingest), "401 ", "belongs to no user")
+}
+
+func TestFurtherListenersEnforceAccessControl(t *testing.T) {
+	t.Parallel()
+	ports, record := testport.Reserve(t, 2), request("t", 0, 0, kmsg.Record{Value: []byte("v")})
+	c := startSecure(t, true, "secure://"+ports[0], "plain://"+ports[1]+"?tls=off")
+	c.seeds = ports[:1]
+	check(t, c.connect(kgo.DialTLSConfig(c.configure(c.app))).ProduceSync(t.Context(), numbered("t", 0)).FirstErr())
+	wantError(t, c.dialWith(nil).produce(record), io.EOF)
+
+	c.seeds = ports[1:]
+	wantError(t, c.dial(0).produce(record), io.EOF)
+	w := c.dial(0)
+	check(t, w.authenticate(listMechanisms("any", c.addUser(&v1.User{Name: "other"}))[2]))
+	wantError(t, w.produce(record), kerr.TopicAuthorizationFailed)
+	check(t, c.connect(withKey(c.key)).ProduceSync(t.Context(), numbered("t", 1)).FirstErr())
+	c.wantCount("t", 2)
+}
+
+func TestFurtherListenersShareTheConnectionLimit(t *testing.T) {
+	t.Parallel()
+	base, ports := testcluster.New(t, 1), testport.Reserve(t, 1)
+	base.Brokers[0].KafkaListeners = []string{"outside://" + ports[0]}
+	c := start(t, base)
+	c.seeds = ports
+	const opened = 20
+	for range opened {
+		c.dial(0).call(&kmsg.ApiVersionsRequest{})
+	}
+	if n := c.readMetric(`client_connections\b`); n < opened {
+		t.Errorf("%v connections count against the limit, want at least %d", n, opened)
+	}
 }
 
 func TestInvalidCertificateIdentifiesNobody(t *testing.T) {

@@ -133,10 +133,11 @@ func TestKafkaListenersAreValidated(t *testing.T) {
 	cfg := broker.Config{Kafka: "127.0.0.1:9092"}
 	check(broker.Config{}, local, "needs the main listener")
 	check(cfg, local+"?tls=on", "requires tls_cert")
+	check(cfg, "a://0.0.0.0:9094?advertise=h:1", "no transport security")
 	cfg.TLS = transport.Files{Cert: "cert", Key: "key"}
 	check(cfg, "PLAINTEXT_HOST://[::1]:9094?advertise=[::1]:1&tls=off", "")
 	check(cfg, "a://0.0.0.0:9094?advertise=h:1", "")
-	check(cfg, "a://0.0.0.0:9094?advertise=h:1&tls=off", "no transport security")
+	check(cfg, "a://0.0.0.0:9094?advertise=h:1&tls=off", "remove tls=off")
 	check(cfg, "a://0.0.0.0:9094", "set the option advertise")
 	check(cfg, local+"?advertise=h", "set the option advertise")
 	check(cfg, local+"?advertise="+strings.Repeat("h", 127)+":1", "at most 128 bytes")
@@ -153,4 +154,31 @@ func TestKafkaListenersAreValidated(t *testing.T) {
 		cfg.Attributes[fmt.Sprint(i)] = "x"
 	}
 	check(cfg, local, "at most 16 together")
+}
+
+func TestKafkaListenerAdvertisesAnAddressThatItListensOn(t *testing.T) {
+	for address, want := range map[string]string{
+		"0.0.0.0:9094": "broker1:9094", "[::]:9094": "broker1:9094", "127.0.0.1:9094": "127.0.0.1:9094",
+	} {
+		cfg := broker.Config{Advertise: "broker1", KafkaListeners: []string{"a://" + address}}
+		if got := cfg.NamedListeners(); len(got) != 1 || got[0].Advertise != want {
+			t.Errorf("%s: got %+v, want %s", address, got, want)
+		}
+	}
+}
+
+func TestCoordinatorWithoutTheListenerIsLogged(t *testing.T) {
+	t.Parallel()
+	c, ports := testcluster.New(t, 3), testport.Reserve(t, 6)
+	for i, b := range c.Brokers {
+		b.Vnodes, b.Kafka = 1, ports[3+i]
+		b.KafkaListeners = []string{fmt.Sprintf("outside%d://%s", i, ports[i])}
+	}
+	c.Start()
+	first, second := openKafka(t, ports[0]), openKafka(t, ports[1]) // at most one is the coordinator
+	testwait.Until(t, "a broker names the cause", func() bool {
+		listAdvertised(t, first)
+		listAdvertised(t, second)
+		return logged(c, "a coordinator that lacks its listener")
+	})
 }

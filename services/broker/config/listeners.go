@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/listeners"
+	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -66,7 +67,12 @@ func (c Config) parseListener(text string) (listeners.Listener, error) {
 		return l, err
 	}
 	host, port, _ := net.SplitHostPort(l.Address)
-	l.Advertise = cmp.Or(l.Advertise, net.JoinHostPort(cmp.Or(c.Advertise, host), port))
+	isExposed := !transport.IsLoopback(host)
+	// A listener on one interface usually serves another network than the setting advertise names.
+	if net.ParseIP(host).IsUnspecified() {
+		host = c.Advertise
+	}
+	l.Advertise = cmp.Or(l.Advertise, net.JoinHostPort(host, port))
 	switch {
 	case !isAddress(l.Address):
 		return l, errors.New("want a host and a port other than 0 after the name, such as 0.0.0.0:9094")
@@ -76,6 +82,9 @@ func (c Config) parseListener(text string) (listeners.Listener, error) {
 		return l, fmt.Errorf("want an advertised address of at most %d bytes", root.MaxAttribute)
 	case l.TLS && c.TLS.Cert == "":
 		return l, errors.New("tls=on requires tls_cert and tls_key")
+	case isExposed && !l.TLS && c.TLS.Cert != "" && !c.Insecure:
+		return l, errors.New("other machines would send credentials and records in plaintext: " +
+			"remove tls=off, listen on 127.0.0.1, or set insecure: true")
 	}
 	return l, nil
 }

@@ -63,6 +63,9 @@ func (s *Service) describeCoordinator(
 	case !ok:
 		err = kafka.Fail(kerr.CoordinatorNotAvailable,
 			"broker %s is offline, or lacks this listener: give all brokers the same names in kafka_listeners", broker)
+		if _, isOnline := s.deps.Server.Nodes().Find(broker); isOnline { // clients retry in silence
+			c.Warn(ctx, "a Kafka client is waiting for a coordinator that lacks its listener", "error", err)
+		}
 	default:
 		out.NodeID, out.Host, out.Port = node.NodeID, node.Host, node.Port
 	}
