@@ -98,6 +98,35 @@ func TestRecoveryAfterQuorumLoss(t *testing.T) {
 	})
 }
 
+// A disruption budget lets the survivor stop as soon as both new brokers are ready.
+func TestSurvivorCanFailOnceTheNewBrokersAreReady(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{slots: true}, func(f *fixture) {
+		founders, successors := f.Brokers(), f.addStopped(2)
+		l := f.newLedger(topic, 1, "")
+		l.writeRounds(1)
+		f.until("all replicas are complete", func() bool {
+			return f.haveSameReplicas(f.listSegments(topic, v1.Segment_OPEN, v1.Segment_SEALED)...)
+		})
+		f.Kill(founders...)
+		f.runRecover(founders[0], "--yes", true)
+		f.recovered = true
+		f.start(founders[0])
+		f.await("the survivor is ready alone", func() error { return f.getReadyz(founders[0]) })
+		f.start(successors...)
+		for _, b := range successors {
+			f.await("a new broker is ready", func() error { return f.getReadyz(b) })
+		}
+		for _, b := range successors {
+			if !f.isVoter(b, founders[0]) {
+				f.t.Fatalf("broker %s is ready without a vote", idOf(b))
+			}
+		}
+		f.Kill(founders[0])
+		l.verifyAt(f)
+	})
+}
+
 // The survivor has missed a split, records, a policy and a consumer group, all of which were
 // flushed. Its users are not in the bucket, and must outlast the merge with it.
 func TestRecoverOnALaggingSurvivor(t *testing.T) {
