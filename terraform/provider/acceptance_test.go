@@ -267,7 +267,7 @@ resource "malachi_topic" "orders" {
 	w.wants(w.terraform(0, "plan", "-no-color", "-destroy"),
 		"topic orders with 3 records will be deleted; this cannot be undone")
 	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"),
-		"1 added, 0 changed, 1 destroyed")
+		"1 added, 0 changed, 1 destroyed", "topic orders with 3 records was deleted")
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 

@@ -141,12 +141,25 @@ func (c *cluster) checkOverrideChange(ctx context.Context, change overrideChange
 		}
 		policies[name] = found.GetPolicy()
 	}
-	// Without a setting in either policy, retention and compaction are off.
-	planned := &v1.PolicySettings{SegmentMaxBytes: new(policies[defaultPolicy].GetEffective().GetSegmentMaxBytes())}
-	for _, name := range []string{defaultPolicy, change.policy} {
-		overlaySettings(planned, policies[name].GetSettings(), c.plannedChange(name))
+	base, own := policies[defaultPolicy], policies[change.policy]
+	resolve := func(changed ...string) *v1.PolicySettings {
+		// Without a setting in either policy, retention and compaction are off.
+		out := &v1.PolicySettings{SegmentMaxBytes: new(base.GetEffective().GetSegmentMaxBytes())}
+		for _, name := range []string{defaultPolicy, change.policy} {
+			var planned *v1.PreviewPolicyRequest
+			if slices.Contains(changed, name) {
+				planned = c.plannedChange(name)
+			}
+			overlaySettings(out, policies[name].GetSettings(), planned)
+		}
+		return out
 	}
-	change.report(policies[t.GetPolicy()].GetEffective(), planned, diags)
+	// The provider cannot see whether Terraform applies the policies' changes before the topic's.
+	interim := []*v1.PolicySettings{resolve(change.policy)}
+	if own != nil {
+		interim = append(interim, resolve(), resolve(defaultPolicy))
+	}
+	change.report(policies[t.GetPolicy()].GetEffective(), resolve(defaultPolicy, change.policy), interim, diags)
 }
 
 // overlaySettings replaces inherited settings with those that a policy sets after a change.
@@ -160,8 +173,11 @@ func overlaySettings(inherited, own *v1.PolicySettings, change *v1.PreviewPolicy
 	}
 }
 
-// report compares what the topic keeps under its current and its planned effective policy.
-func (o overrideChange) report(current, planned *v1.PolicySettings, diags *diag.Diagnostics) {
+// report compares what the topic keeps under its current and its planned effective policy, and
+// under those that can be in effect during the apply.
+func (o overrideChange) report(
+	current, planned *v1.PolicySettings, interim []*v1.PolicySettings, diags *diag.Diagnostics,
+) {
 	t, overrides := o.topic, map[string]string{}
 	maps.Copy(overrides, t.GetOverrides())
 	maps.Copy(overrides, o.changes)
@@ -187,5 +203,17 @@ func (o overrideChange) report(current, planned *v1.PolicySettings, diags *diag.
 	case hasFormerLimit && o.changes[retentionBytes] != "" && after.bytes != unlimited:
 		diags.AddWarning("the change of overrides can make topic "+t.GetName()+" keep fewer records",
 			fmt.Sprintf(format, t.GetName(), after, cmp.Or(t.GetKeeps(), before.String())))
+	}
+	if t.GetDeletionProtection() { // the broker refuses an order that deletes records
+		return
+	}
+	for _, p := range interim {
+		early := keepingOf(p, overrides, t.GetKafkaPartitions())
+		isCause := early != keepingOf(p, t.GetOverrides(), t.GetKafkaPartitions())
+		if isCause && early.isLessThan(before) && early.isLessThan(after) {
+			diags.AddWarning(what+" if it is applied before the change of its policy",
+				fmt.Sprintf(format, t.GetName(), early, before)+
+					" That cannot happen if the topic references the changed policies, or names them in depends_on.")
+		}
 	}
 }

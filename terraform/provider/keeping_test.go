@@ -80,7 +80,7 @@ func TestShorterLagAndFormerSizeLimitGetAWarning(t *testing.T) {
 				cleanupPolicy: "compact,delete", compactionLag: "2000", retentionBytes: "1024",
 			}},
 			changes: map[string]string{c.name: c.value},
-		}.report(nil, nil, &diags)
+		}.report(nil, nil, nil, &diags)
 		if (len(diags) == 0) != (c.want == "") || !strings.Contains(fmt.Sprint(diags), c.want) {
 			t.Errorf("%+v: %v", c, diags)
 		}

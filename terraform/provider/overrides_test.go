@@ -148,6 +148,11 @@ resource "malachi_topic" "orders" {
 	w.wants(w.plan(changes), named)
 	w.configure(fmt.Sprintf(hcl, `"7d"`, "", "{}", "malachi_storage_policy.default"))
 	w.wants(w.plan(changes), named)
+
+	// Together these changes delete nothing, but the topic's change does if it is applied first.
+	w.apply(fmt.Sprintf(hcl, `"7d"`, "", `{ "retention.ms" = -1 }`, ""))
+	w.configure(fmt.Sprintf(hcl, "null", "", "{}", "malachi_storage_policy.default"))
+	w.wants(w.plan(changes), named, "before the change of its policy")
 }
 
 func TestPlanAdvisesAfterChangesByHand(t *testing.T) {

@@ -301,7 +301,7 @@ func (t *topic) planUnprotect(ctx context.Context, name string, diags *diag.Diag
 	// then for the replacement, of which it shows only the errors.
 	if countRecords(found) > 0 {
 		diags.AddAttributeWarning(path.Root("deletion_protection"), fmt.Sprintf(
-			"without protection, -replace deletes the records of topic %s with no further warning", name),
+			"without protection, -replace deletes the records of topic %s with no warning in its plan", name),
 			"Unless you are deleting the topic, turn the protection on again afterwards.")
 	}
 }
@@ -502,6 +502,10 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
+	// A plan cannot warn of -replace, so the apply reports the loss if it can count it.
+	counting, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	found, _ := t.describe(counting, m.Name.ValueString())
 	_, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic",
 		func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
 			return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{
@@ -510,5 +514,7 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 		})
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
 		resp.Diagnostics.AddError(errorText(err), "")
+	} else if n := countRecords(found); err == nil && n > 0 {
+		resp.Diagnostics.AddWarning(fmt.Sprintf("topic %s with %d records was deleted", m.Name.ValueString(), n), "")
 	}
 }
