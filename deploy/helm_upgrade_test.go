@@ -169,12 +169,38 @@ func TestChartMaintenanceKeepsThePodButStartsNoBroker(t *testing.T) {
 // With --reuse-values, Helm omits the defaults that a newer chart adds.
 func TestChartNeedsNoValueThatIsNewerThan050(t *testing.T) {
 	got := renderValues(t, "service=null,kafkaExternal=null,maintenance=null,forceRevision=null,envFrom=null,"+
-		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null")
+		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null")
 	if !reflect.DeepEqual(got, renderValues(t, "")) {
 		t.Errorf("the objects differ: %v", got)
 	}
 	env := renderValues(t, "image.tag=0.5.0,secrets.schemaRegistry=a").set.Spec.Template.Spec.Containers[0].Env
 	if slices.ContainsFunc(env, func(e core.EnvVar) bool { return strings.HasSuffix(e.Name, "_FILE") }) {
 		t.Errorf("0.5.0 would refuse a setting: %v", env)
+	}
+}
+
+func TestChartLetsABrokerWaitToStopUnlessAProbeFails(t *testing.T) {
+	const short = 75
+	for values, want := range map[string]struct {
+		setting string
+		grace   int64
+	}{
+		"":                            {"3600s", short + 3600},
+		"replicas=1":                  {"3600s", short + 3600},
+		"stopWait=0":                  {"", short},
+		"image.tag=other":             {"", short},
+		"image.tag=other,stopWait=60": {"60s", short + 60},
+		"image.tag=0.5.0,stopWait=60": {"", short},
+	} {
+		o := renderValues(t, values)
+		pod, setting := o.set.Spec.Template.Spec, o.expandEnv(0)["MALACHI_STOP_WAIT"]
+		if grace := *pod.TerminationGracePeriodSeconds; setting != want.setting || grace != want.grace {
+			t.Errorf("%q: stop_wait is %q and the grace period %d, want %v", values, setting, grace, want)
+		}
+		for _, probe := range []*core.Probe{pod.Containers[0].StartupProbe, pod.Containers[0].LivenessProbe} {
+			if grace := probe.TerminationGracePeriodSeconds; grace == nil || *grace != short {
+				t.Errorf("%q: a probe is %v", values, probe)
+			}
+		}
 	}
 }

@@ -272,6 +272,11 @@ fold_after: 1h
 # brokers, so raise it for a broker with thousands.
 drain_grace: 10s
 
+# How long a broker keeps serving after SIGTERM while its stop would block writes, for example
+# because another broker is down. A second signal ends the wait. Add this time to the stop timeout
+# of the service manager.
+stop_wait: 0s
+
 # OpenTelemetry collector for metrics, traces and logs. The standard `OTEL_` environment variables
 # also apply, and take precedence.
 # otlp_endpoint: http://collector:4318

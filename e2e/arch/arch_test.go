@@ -120,7 +120,7 @@ func violations(all []pkg) (out []string) {
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
 		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction", "storage/space",
-		"storage/schema", "storage/schema/registry", "storage/timeindex",
+		"storage/schema", "storage/schema/registry", "storage/timeindex", "services/broker/departure",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
@@ -128,7 +128,8 @@ func violations(all []pkg) (out []string) {
 	excused := map[string]string{
 		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
 		"storage/replication/catchup": "time", "storage/condition": "sync", "tiering/override": "time",
-		"tiering/keep": "time", "storage/transaction": "context",
+		"services/broker/departure": "time",
+		"tiering/keep":              "time", "storage/transaction": "context",
 	}
 	// To the Terraform provider.
 	known := []string{

@@ -100,6 +100,10 @@ type Examiner struct {
 	Shortage func() space.Shortage
 	// ExamineResources adds the recent panics and shortages to a report.
 	ExamineResources func(*intrav1.ExamineResponse)
+	// ExamineForStop returns the short report for a peer that wants to stop.
+	ExamineForStop func() *intrav1.ExamineResponse
+	// DescribeStopWait returns why this broker is waiting to stop, or "".
+	DescribeStopWait func() string
 	// AdviseSalvage is salvage.Dir.Advise.
 	AdviseSalvage func() string
 	// CertificateEnds is nil without TLS.
@@ -109,7 +113,10 @@ type Examiner struct {
 }
 
 // Examine returns this broker's observations.
-func (x *Examiner) Examine(ctx context.Context, _ *intrav1.ExamineRequest) (*intrav1.ExamineResponse, error) {
+func (x *Examiner) Examine(ctx context.Context, req *intrav1.ExamineRequest) (*intrav1.ExamineResponse, error) {
+	if req.GetForStop() {
+		return x.ExamineForStop(), nil
+	}
 	return x.examineSelf(ctx), nil
 }
 
@@ -126,6 +133,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		BucketFaults:         map[string]string{},
 		Minutes:              x.Trends.RecentMinutes(),
 		SalvageAdvice:        x.AdviseSalvage(),
+		StopWaitReason:       x.DescribeStopWait(),
 		Compaction:           x.Compactor.Stats().Backlog,
 	}
 	if n := len(tier.FailingBackups); n > 0 {

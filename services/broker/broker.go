@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/broker/config"
+	"github.com/malachilog/malachi/services/broker/departure"
 	"github.com/malachilog/malachi/services/broker/memory"
 	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -133,8 +134,9 @@ type Broker struct {
 	backgroundCtx  context.Context
 	stopBackground context.CancelFunc
 
-	closing chan struct{} // closed when the drain begins
-	clock   *clock.Guard
+	departure atomic.Pointer[departure.Decision] // nil until delayStop begins its rounds
+	closing   chan struct{}                      // closed when the drain begins
+	clock     *clock.Guard
 
 	restart     chan struct{} // closed by requestRestart
 	restartOnce sync.Once

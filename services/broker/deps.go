@@ -25,6 +25,8 @@ type Deps struct {
 	Buckets bucketurl.Opener
 	// TrimHeap has the contract of heaptrim.Run, which acts on the whole process.
 	TrimHeap func(ctx context.Context, appended func() uint64)
+	// SkipStopWait, once it is closed, ends the delay of Config.StopWait. It can be nil.
+	SkipStopWait <-chan struct{}
 	// ReloadRepairRate, if not nil, returns the current value of Config.EffectiveRepairRate. One
 	// goroutine calls it every few seconds.
 	ReloadRepairRate func() (uint64, error)

@@ -24,6 +24,7 @@ const (
 // DrainGrace for requests, and checkpoints the journal. It returns nil after a graceful shutdown.
 // storage.ErrNewerFormat means exit code 78, ErrRestart that the broker must be reopened, and
 // ErrRemoved that it was decommissioned. After a storage failure, it continues to serve reads.
+// With StopWait, the shutdown begins only when it would block no writes.
 func (b *Broker) Run(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, b.close()) }()
 	// Shut down in this order: requests, services, store.
@@ -42,7 +43,9 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	close(b.frontend.running)
 	b.ready.Store(true)
 
-	b.awaitStop(ctx, loopsCtx.Done())
+	mayStop := make(chan struct{})
+	loops.Go(func() error { b.delayStop(ctx, loopsCtx); close(mayStop); return nil })
+	b.awaitStop(mayStop, loopsCtx.Done())
 	b.ready.Store(false)
 	b.setHealth(grpchealth.StatusNotServing)
 	grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.cfg.DrainGrace)
@@ -74,7 +77,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 
 // awaitStop returns when the broker must stop. Until then it reports a
 // half-working broker to gRPC health checks, without touching a disk.
-func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
+func (b *Broker) awaitStop(mayStop, loopEnded <-chan struct{}) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	for reported := grpchealth.StatusServing; ; {
@@ -89,7 +92,7 @@ func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
 				reported = status
 			}
 			continue
-		case <-ctx.Done():
+		case <-mayStop:
 		case <-b.restart:
 		case <-loopEnded:
 		case <-b.backgroundCtx.Done():

@@ -190,9 +190,39 @@ func (s *Survey) ZoneFailures() (out []Failure) {
 	return out
 }
 
-// countStopped counts what would not work without the brokers that fail. Something that is
-// already stopped counts only if they hold a part of it.
+// NeedsForNow reports whether the failure of a broker would stop something that will tolerate it
+// once the other brokers are healthy. That excludes a topic with one replica, for example. It
+// assumes at least three brokers.
+func (s *Survey) NeedsForNow(id storage.BrokerID) bool {
+	healed := &Survey{classes: s.classes}
+	for _, b := range s.cluster.Brokers {
+		b.Absent, b.Failed, b.Full, b.Degraded = false, false, false, false
+		healed.cluster.Brokers = append(healed.cluster.Brokers, b)
+	}
+	healed.brokers = placement.ByID(healed.cluster.Brokers)
+	fails := func(b placement.Broker) bool { return b.ID == id }
+	stoppedAnyway := healed.findStopped(fails)
+	for c, n := range s.findStopped(fails) {
+		members := len(placement.Select(c.members[:], healed.brokers, placement.Broker.Available))
+		willGrow := n.Groups > 0 || members < c.goal.Replicas
+		if _, anyway := stoppedAnyway[c]; !anyway || willGrow {
+			return true
+		}
+	}
+	return false
+}
+
 func (s *Survey) countStopped(fails func(placement.Broker) bool) (sum Counts) {
+	for _, n := range s.findStopped(fails) {
+		sum.add(n)
+	}
+	return sum
+}
+
+// findStopped returns what would not work without the brokers that fail. Something that is
+// already stopped counts only if they hold a part of it.
+func (s *Survey) findStopped(fails func(placement.Broker) bool) map[class]Counts {
+	stopped := map[class]Counts{}
 	survivors := slices.DeleteFunc(slices.Clone(s.cluster.Brokers), func(b placement.Broker) bool {
 		return fails(b) || !b.Writable()
 	})
@@ -213,8 +243,8 @@ func (s *Survey) countStopped(fails func(placement.Broker) bool) (sum Counts) {
 			stops = !canOpen[next]
 		}
 		if stops {
-			sum.add(n)
+			stopped[c] = n
 		}
 	}
-	return sum
+	return stopped
 }

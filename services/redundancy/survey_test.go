@@ -114,3 +114,31 @@ func TestSurvey(t *testing.T) {
 		}
 	}
 }
+
+func TestBrokerIsNeededOnlyIfHealingWouldFreeIt(t *testing.T) {
+	type set = []storage.BrokerID
+	for name, tc := range map[string]struct {
+		voters, open set
+		replicas     int
+		want         bool
+	}{
+		"the offline broker holds nothing": {set{a1, b, a2}, set{a1, b, a2}, 3, false},
+		"it is a voter":                    {set{a1, b, c}, set{a1, b, a2}, 3, true},
+		"it has a replica":                 {set{a1, b, a2}, set{a1, b, c}, 3, true},
+		"one replica is wanted":            {set{a1, b, a2}, set{a1}, 1, false},
+		"more replicas are wanted":         {set{a1, b, a2}, set{a1}, 3, true},
+		"more voters are wanted":           {set{a1}, set{a1, b, a2}, 3, true},
+	} {
+		w := fakecluster.New(t, a1, b, c, a2)
+		w.State.Policy.ReplicationFactor = len(tc.open)
+		w.AddOpen(w.AddTopic("t"), len(tc.open)/2+1, tc.open...)
+		w.State.Policy.ReplicationFactor = tc.replicas
+		w.Absent[c] = time.Second
+		s := redundancy.NewSurvey(redundancy.Cluster{
+			Brokers: w.Candidates(), Voters: []set{tc.voters}, Topics: w.View().Topics, PolicyOf: w.CachedPolicyOf,
+		})
+		if got := s.NeedsForNow(a1); got != tc.want {
+			t.Errorf("%s: needed: %v", name, got)
+		}
+	}
+}

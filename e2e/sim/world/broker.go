@@ -59,10 +59,11 @@ type Broker struct {
 
 // process is one start of a broker.
 type process struct {
-	sockets *memnet.Process
-	opened  atomic.Pointer[broker.Broker] // nil while it is starting
-	cancel  context.CancelFunc
-	exited  chan struct{}
+	sockets  *memnet.Process
+	opened   atomic.Pointer[broker.Broker] // nil while it is starting
+	cancel   context.CancelFunc
+	skipWait context.CancelFunc // ends the delay of StopWait
+	exited   chan struct{}
 }
 
 func (c *Cluster) newBroker(zone string) *Broker {
@@ -120,9 +121,11 @@ func (b *Broker) start(reportExit func(error)) {
 		return
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, exited: make(chan struct{})}
+	wait, skipWait := context.WithCancel(context.Background())
+	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, skipWait: skipWait, exited: make(chan struct{})}
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
 	deps.InterceptJob = b.cluster.cfg.InterceptJob
+	deps.SkipStopWait = wait.Done()
 	if !b.ExactJoin {
 		cfg.Join = append(b.cluster.listSeeds(), cfg.Join...)
 	}
@@ -163,11 +166,21 @@ func (b *Broker) serve(ctx context.Context, p *process, cfg broker.Config, deps 
 	}
 }
 
+// Signal asks the broker to shut down gracefully, like SIGTERM. It does not wait.
+func (b *Broker) Signal() {
+	if p := b.process.Load(); p != nil {
+		p.cancel()
+	}
+}
+
 // Stop shuts the broker down gracefully, and waits for that.
 func (b *Broker) Stop() {
 	p := b.process.Load()
 	if p == nil {
 		return
+	}
+	if p.sockets.Ended() { // it was killed
+		p.skipWait()
 	}
 	p.cancel()
 	select {

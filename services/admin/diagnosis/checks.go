@@ -56,6 +56,8 @@ func (a *assessment) checkBrokers() {
 		case a.quorumLost: // the remaining brokers are not ready because of the others
 		case state != "serving", notReady != "" && a.leaderless == 0:
 			a.addBroker(b, "MalachiBrokerNotReady", "is not ready", cmp.Or(notReady, describeWaits(b), state))
+		case a.Reports[b.GetId()].GetStopWaitReason() != "":
+			a.addBroker(b, "", "is waiting to stop", a.Reports[b.GetId()].GetStopWaitReason())
 		case b.GetAdministrativeState() == "draining":
 			a.addBroker(b, "", "is draining, and takes no new segments until it is activated", describeWaits(b))
 		case b.GetAdministrativeState() == "decommissioning":

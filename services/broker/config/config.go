@@ -154,6 +154,8 @@ type Config struct {
 	FoldAfter time.Duration
 	// DrainGrace is how long a shutdown waits for in-flight requests. Default 10 s.
 	DrainGrace time.Duration
+	// StopWait is how long a shutdown is delayed while it would block writes. Default 0: no delay.
+	StopWait time.Duration
 	// ResponseBytes overrides the memory budget of responses and publications. It is not a
 	// setting: tests lower it.
 	ResponseBytes int64
@@ -284,6 +286,9 @@ func (c Config) Validate() error {
 	}
 	if c.FoldAfter < 0 {
 		fault("fold_after %v is negative", c.FoldAfter)
+	}
+	if c.StopWait < 0 {
+		fault("stop_wait %v is negative", c.StopWait)
 	}
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)

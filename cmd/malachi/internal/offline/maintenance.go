@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -55,8 +57,32 @@ the directory, or if the new name exists.`,
 		Example: "  malachi maintenance move /data/broker /data/broker.lost",
 		RunE:    func(_ *cobra.Command, args []string) error { return moveDir(args[0], args[1]) },
 	}
-	return flags.Group("maintenance", "Handle a broker's directories in a container without a shell",
-		wait, list, archive, move, newDeleteLeftover(std))
+	return flags.Group("maintenance", "Maintain a broker in a container without a shell",
+		wait, list, archive, move, newDeleteLeftover(std), newStop())
+}
+
+// newStop exists because a kubelet does not shorten the grace period of a terminating pod.
+func newStop() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "stop", Short: "Send SIGTERM to the broker of this container", Args: flags.NoArgs,
+		Long: `Send SIGTERM to the broker of this container. A broker that is already waiting
+to stop then shuts down, even if that blocks writes. The command needs Linux.`,
+		Example: "  malachi maintenance stop",
+	}
+	var pid int
+	cmd.Flags().Var(flags.Count(&pid, 1), "pid", "the broker's process `ID`")
+	cmd.RunE = func(*cobra.Command, []string) error {
+		line, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+		if err != nil {
+			return fmt.Errorf("find process %d: %w", pid, err)
+		}
+		args := strings.Split(string(line), "\x00")
+		if len(args) < 2 || !strings.HasPrefix(filepath.Base(args[0]), "malachi") || args[1] != "server" {
+			return exit.Usage("process %d is not a broker: run this in the broker's container, or pass --pid", pid)
+		}
+		return syscall.Kill(pid, syscall.SIGTERM)
+	}
+	return cmd
 }
 
 func newDeleteLeftover(std terminal.Streams) *cobra.Command {

@@ -5,6 +5,8 @@ import (
 	"context"
 	"io"
 	"os"
+	"runtime"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/fstest"
@@ -134,4 +136,11 @@ func TestMaintenanceWaitsUntilItIsStopped(t *testing.T) {
 		stop()
 		<-ended
 	})
+}
+
+func TestMaintenanceStopsOnlyABroker(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("it needs /proc")
+	}
+	runMaintenance(t.Context(), t, "stop --pid "+strconv.Itoa(os.Getpid()), exit.WrongUsage)
 }

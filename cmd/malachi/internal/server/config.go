@@ -168,6 +168,10 @@ var settings = []setting{
 	{"fold_segments", intSetter(func(c *serverConfig) *int { return &c.FoldSegments })},
 	{"fold_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.FoldAfter })},
 	{"drain_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DrainGrace })},
+	{"stop_wait", func(c *serverConfig, s string) (err error) {
+		c.StopWait, err = values.Duration(s)
+		return err
+	}},
 	{"otlp_endpoint", func(c *serverConfig, s string) error {
 		c.otel["OTEL_EXPORTER_OTLP_ENDPOINT"] = s
 		return telemetry.CheckEndpoint(s)

@@ -33,6 +33,8 @@ type launch struct {
 	greet func(*broker.Broker)
 	// reloadRepairRate is broker.Deps.ReloadRepairRate.
 	reloadRepairRate func() (uint64, error)
+	// skipStopWait is broker.Deps.SkipStopWait. run sets it.
+	skipStopWait <-chan struct{}
 }
 
 // With profile_contention, the runtime samples one of this many contended locks, and one wait for
@@ -62,6 +64,11 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 		runtime.SetMutexProfileFraction(mutexProfileFraction)
 		runtime.SetBlockProfileRate(int(blockProfileInterval))
 	}
+	if l.cfg.StopWait > 0 {
+		caught, release := catchSecondSignal()
+		defer release()
+		l.skipStopWait = caught
+	}
 	for {
 		b, err := l.runOnce(ctx, log)
 		if b != nil && errors.Is(err, broker.ErrRemoved) { // exit with 0, so that a service manager does not restart it
@@ -89,7 +96,9 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 			return nil, fmt.Errorf("remove old ready file: %w", err)
 		}
 	}
-	b, err := broker.Open(ctx, l.cfg, broker.Deps{Logger: log, ReloadRepairRate: l.reloadRepairRate})
+	b, err := broker.Open(ctx, l.cfg, broker.Deps{
+		Logger: log, ReloadRepairRate: l.reloadRepairRate, SkipStopWait: l.skipStopWait,
+	})
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("start: %w", exit.ErrInterrupted)

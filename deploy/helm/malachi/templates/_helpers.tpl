@@ -40,6 +40,14 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- else }}{{ include "malachi.ownImage" . }}{{ end }}
 {{- end }}
 
+{{/* The seconds of stop_wait. A version without the setting would refuse to start. */}}
+{{- define "malachi.stopWait" -}}
+{{- if regexMatch `^v?0\.[0-5]\.` (.Values.image.tag | default "") }}0
+{{- else if not (kindIs "invalid" .Values.stopWait) }}{{ int .Values.stopWait }}
+{{- else if include "malachi.ownImage" . }}3600
+{{- else }}0{{ end }}
+{{- end }}
+
 {{/* Converts a duration such as 10s or 2m to seconds. */}}
 {{- define "malachi.seconds" -}}
 {{ if hasSuffix "m" . }}{{ mul (trimSuffix "m" . | int) 60 }}{{ else }}{{ trimSuffix "s" . }}{{ end }}
@@ -93,6 +101,9 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- end }}
 {{- with .Values.kafkaAdvertise }}
   {{- include "malachi.checkAdvertise" (list $ "kafkaAdvertise" .) }}
+{{- end }}
+{{- if hasKey .Values.config "stop_wait" }}
+  {{- fail "config.stop_wait: the chart sets this itself: set stopWait instead" }}
 {{- end }}
 {{- if hasKey .Values.config "kafka_listeners" }}
   {{- fail "config.kafka_listeners: the chart sets this itself: set kafkaExternal instead" }}

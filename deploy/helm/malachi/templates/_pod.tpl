@@ -12,8 +12,9 @@
 serviceAccountName: {{ .Release.Name }}
 automountServiceAccountToken: false
 enableServiceLinks: false
-# stopDelay, drain_grace, and a minute to flush.
-terminationGracePeriodSeconds: {{ add .Values.stopDelay (include "malachi.seconds" (.Values.config.drain_grace | default "10s") | int) 60 }}
+{{- $grace := add .Values.stopDelay (include "malachi.seconds" (.Values.config.drain_grace | default "10s") | int) 60 }}
+# stopDelay, drain_grace, a minute to flush, and stopWait. A failed probe does not allow stopWait.
+terminationGracePeriodSeconds: {{ add $grace (include "malachi.stopWait" . | int) }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -149,11 +150,13 @@ containers:
       periodSeconds: 5
       timeoutSeconds: 5
       failureThreshold: 720
+      terminationGracePeriodSeconds: {{ $grace }}
     livenessProbe:
       httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
       periodSeconds: 10
       timeoutSeconds: 10
       failureThreshold: 6
+      terminationGracePeriodSeconds: {{ $grace }}
     {{- end }}
     # Ready means that the next broker may stop. With a new disk, that takes until the data of
     # the old one is copied. The other probes do not wait for that. A pod in maintenance is never

@@ -23,6 +23,9 @@ so a broker that restarts during a failed upgrade still has the settings with wh
 {{- if include "malachi.slots" . }}
   {{- $_ := set $set "slot" "$(POD_NAME)" }}
 {{- end }}
+{{- with include "malachi.stopWait" . | int }}
+  {{- $_ := set $set "stop_wait" (printf "%ds" .) }}
+{{- end }}
 {{- if include "malachi.tls" . }}
   {{- range $key, $file := dict "tls_cert" "tls.crt" "tls_key" "tls.key" "tls_ca" "ca.crt" }}
     {{- $_ := set $set $key (print "/etc/malachi/tls/" $file) }}

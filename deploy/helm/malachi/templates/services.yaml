@@ -23,6 +23,7 @@ spec:
     {{- end }}
 ---
 # Publishes broker names before they are ready, because brokers need each other to become ready.
+# That also keeps the name of a terminating pod, whose broker may be waiting to stop.
 apiVersion: v1
 kind: Service
 metadata:

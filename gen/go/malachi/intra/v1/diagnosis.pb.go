@@ -21,8 +21,64 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The progress of a broker with stop_wait towards its stop.
+type StopPhase int32
+
+const (
+	// It was not asked to stop.
+	StopPhase_STOP_PHASE_UNSPECIFIED StopPhase = 0
+	// It serves, and will ask its peers again before it stops.
+	StopPhase_STOP_PHASE_WAITING StopPhase = 1
+	// It can stop at any moment.
+	StopPhase_STOP_PHASE_LEAVING StopPhase = 2
+)
+
+// Enum value maps for StopPhase.
+var (
+	StopPhase_name = map[int32]string{
+		0: "STOP_PHASE_UNSPECIFIED",
+		1: "STOP_PHASE_WAITING",
+		2: "STOP_PHASE_LEAVING",
+	}
+	StopPhase_value = map[string]int32{
+		"STOP_PHASE_UNSPECIFIED": 0,
+		"STOP_PHASE_WAITING":     1,
+		"STOP_PHASE_LEAVING":     2,
+	}
+)
+
+func (x StopPhase) Enum() *StopPhase {
+	p := new(StopPhase)
+	*p = x
+	return p
+}
+
+func (x StopPhase) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StopPhase) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_internal_v1_diagnosis_proto_enumTypes[0].Descriptor()
+}
+
+func (StopPhase) Type() protoreflect.EnumType {
+	return &file_malachi_internal_v1_diagnosis_proto_enumTypes[0]
+}
+
+func (x StopPhase) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StopPhase.Descriptor instead.
+func (StopPhase) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{0}
+}
+
 type ExamineRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The caller wants to stop, and needs only stop_phase and not_ready, which then also covers the
+	// takeover of a slot. Version 0.5.0 ignores this field.
+	ForStop       bool `protobuf:"varint,1,opt,name=for_stop,json=forStop,proto3" json:"for_stop,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -55,6 +111,13 @@ func (x *ExamineRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ExamineRequest.ProtoReflect.Descriptor instead.
 func (*ExamineRequest) Descriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_diagnosis_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ExamineRequest) GetForStop() bool {
+	if x != nil {
+		return x.ForStop
+	}
+	return false
 }
 
 type ExamineResponse struct {
@@ -98,8 +161,12 @@ type ExamineResponse struct {
 	// the whole cluster has yet to copy.
 	RepairSpeed     uint64 `protobuf:"varint,52,opt,name=repair_speed,json=repairSpeed,proto3" json:"repair_speed,omitempty"`
 	RepairLeftBytes uint64 `protobuf:"varint,53,opt,name=repair_left_bytes,json=repairLeftBytes,proto3" json:"repair_left_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Set only with for_stop.
+	StopPhase StopPhase `protobuf:"varint,60,opt,name=stop_phase,json=stopPhase,proto3,enum=malachi.internal.v1.StopPhase" json:"stop_phase,omitempty"`
+	// Why the broker is waiting to stop, if it is.
+	StopWaitReason string `protobuf:"bytes,61,opt,name=stop_wait_reason,json=stopWaitReason,proto3" json:"stop_wait_reason,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -284,6 +351,20 @@ func (x *ExamineResponse) GetRepairLeftBytes() uint64 {
 		return x.RepairLeftBytes
 	}
 	return 0
+}
+
+func (x *ExamineResponse) GetStopPhase() StopPhase {
+	if x != nil {
+		return x.StopPhase
+	}
+	return StopPhase_STOP_PHASE_UNSPECIFIED
+}
+
+func (x *ExamineResponse) GetStopWaitReason() string {
+	if x != nil {
+		return x.StopWaitReason
+	}
+	return ""
 }
 
 // A background job that has panicked recently.
@@ -728,8 +809,9 @@ var File_malachi_internal_v1_diagnosis_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
-	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"\x10\n" +
-	"\x0eExamineRequest\"\x92\n" +
+	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"+\n" +
+	"\x0eExamineRequest\x12\x19\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xfb\n" +
 	"\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
@@ -758,7 +840,10 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x0ebacklog_growth\x182 \x01(\x04R\rbacklogGrowth\x12,\n" +
 	"\x12backlog_room_bytes\x183 \x01(\x04R\x10backlogRoomBytes\x12!\n" +
 	"\frepair_speed\x184 \x01(\x04R\vrepairSpeed\x12*\n" +
-	"\x11repair_left_bytes\x185 \x01(\x04R\x0frepairLeftBytes\x1a?\n" +
+	"\x11repair_left_bytes\x185 \x01(\x04R\x0frepairLeftBytes\x12=\n" +
+	"\n" +
+	"stop_phase\x18< \x01(\x0e2\x1e.malachi.internal.v1.StopPhaseR\tstopPhase\x12(\n" +
+	"\x10stop_wait_reason\x18= \x01(\tR\x0estopWaitReason\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
@@ -798,7 +883,11 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\fslow_commits\x18\x04 \x01(\x04R\vslowCommits\x12)\n" +
 	"\x10rejected_records\x18\x05 \x01(\x04R\x0frejectedRecords\x12)\n" +
 	"\x10refused_requests\x18\x06 \x01(\x04R\x0frefusedRequests\x12'\n" +
-	"\x0fdenied_requests\x18\a \x01(\x04R\x0edeniedRequests2m\n" +
+	"\x0fdenied_requests\x18\a \x01(\x04R\x0edeniedRequests*W\n" +
+	"\tStopPhase\x12\x1a\n" +
+	"\x16STOP_PHASE_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12STOP_PHASE_WAITING\x10\x01\x12\x16\n" +
+	"\x12STOP_PHASE_LEAVING\x10\x022m\n" +
 	"\x10DiagnosisService\x12Y\n" +
 	"\aExamine\x12#.malachi.internal.v1.ExamineRequest\x1a$.malachi.internal.v1.ExamineResponse\"\x03\x90\x02\x01B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
@@ -814,33 +903,36 @@ func file_malachi_internal_v1_diagnosis_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_diagnosis_proto_rawDescData
 }
 
+var file_malachi_internal_v1_diagnosis_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
-	(*ExamineRequest)(nil),     // 0: malachi.internal.v1.ExamineRequest
-	(*ExamineResponse)(nil),    // 1: malachi.internal.v1.ExamineResponse
-	(*PanickedJob)(nil),        // 2: malachi.internal.v1.PanickedJob
-	(*ExhaustedBudget)(nil),    // 3: malachi.internal.v1.ExhaustedBudget
-	(*RefusedConnections)(nil), // 4: malachi.internal.v1.RefusedConnections
-	(*CompactionBacklog)(nil),  // 5: malachi.internal.v1.CompactionBacklog
-	(*LaggingGroup)(nil),       // 6: malachi.internal.v1.LaggingGroup
-	(*MinuteCounts)(nil),       // 7: malachi.internal.v1.MinuteCounts
-	nil,                        // 8: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	(StopPhase)(0),             // 0: malachi.internal.v1.StopPhase
+	(*ExamineRequest)(nil),     // 1: malachi.internal.v1.ExamineRequest
+	(*ExamineResponse)(nil),    // 2: malachi.internal.v1.ExamineResponse
+	(*PanickedJob)(nil),        // 3: malachi.internal.v1.PanickedJob
+	(*ExhaustedBudget)(nil),    // 4: malachi.internal.v1.ExhaustedBudget
+	(*RefusedConnections)(nil), // 5: malachi.internal.v1.RefusedConnections
+	(*CompactionBacklog)(nil),  // 6: malachi.internal.v1.CompactionBacklog
+	(*LaggingGroup)(nil),       // 7: malachi.internal.v1.LaggingGroup
+	(*MinuteCounts)(nil),       // 8: malachi.internal.v1.MinuteCounts
+	nil,                        // 9: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
 }
 var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
-	8, // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
-	6, // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
-	7, // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
-	5, // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
-	2, // 4: malachi.internal.v1.ExamineResponse.panicked_jobs:type_name -> malachi.internal.v1.PanickedJob
-	3, // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
-	4, // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
-	0, // 7: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
-	1, // 8: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
-	8, // [8:9] is the sub-list for method output_type
-	7, // [7:8] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	9, // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	7, // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
+	8, // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
+	6, // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
+	3, // 4: malachi.internal.v1.ExamineResponse.panicked_jobs:type_name -> malachi.internal.v1.PanickedJob
+	4, // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
+	5, // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
+	0, // 7: malachi.internal.v1.ExamineResponse.stop_phase:type_name -> malachi.internal.v1.StopPhase
+	1, // 8: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
+	2, // 9: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_diagnosis_proto_init() }
@@ -854,13 +946,14 @@ func file_malachi_internal_v1_diagnosis_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_diagnosis_proto_rawDesc), len(file_malachi_internal_v1_diagnosis_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_malachi_internal_v1_diagnosis_proto_goTypes,
 		DependencyIndexes: file_malachi_internal_v1_diagnosis_proto_depIdxs,
+		EnumInfos:         file_malachi_internal_v1_diagnosis_proto_enumTypes,
 		MessageInfos:      file_malachi_internal_v1_diagnosis_proto_msgTypes,
 	}.Build()
 	File_malachi_internal_v1_diagnosis_proto = out.File
