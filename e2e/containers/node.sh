@@ -17,7 +17,8 @@
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 tools=$(realpath -m "$here/../../.tools")
-PATH=$tools/containers/bin:$tools/kube/bin:$tools/conda-helm/bin:$PATH:/usr/sbin
+PATH=$PATH:/usr/sbin
+for directory in node/usr/{bin,sbin} {containers,kube,conda-helm}/bin; do PATH=$tools/$directory:$PATH; done
 # shellcheck source=e2e/containers/node/processes.sh
 source "$here/node/processes.sh"
 
@@ -33,7 +34,7 @@ check() {
   for program in go ip nsenter openssl pgrep setsid unshare; do
     command -v "$program" >/dev/null || missing+=("the program $program")
   done
-  for program in node/usr/bin/containerd containers/bin/kubectl kube/bin/kubelet helm; do
+  for program in node/usr/bin/containerd busybox/usr/bin/busybox containers/bin/kubectl kube/bin/kubelet helm; do
     [ -x "$tools/$program" ] || missing+=("the program ${program##*/}: run make container-programs")
   done
   ((${#missing[@]} > 0)) || return 0
@@ -57,7 +58,7 @@ create_cgroups() {
 
 join_cgroups() {
   local group
-  while read -r group; do echo $BASHPID >"$group/cgroup.procs"; done <"$node/cgroups"
+  while read -r group; do echo $BASHPID >"$group/cgroup.procs" || exit; done <"$node/cgroups"
 }
 
 # Usage: create kubernetes|docker

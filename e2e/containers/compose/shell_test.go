@@ -1,0 +1,134 @@
+package compose
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+const repository = "../../.."
+
+// errorLine finds what a command reports as an error or a warning, even if it then succeeds.
+var errorLine = regexp.MustCompile(
+	`(?im)^.*\b(error|warn|warning|fail|failed|failing|unavailable|degraded|refused|denied)\b.*$`)
+
+// harmlessLine matches a line of a healthy cluster's status, the warning that the README names,
+// and the notice that Compose uses its own builder on Debian 12.
+var harmlessLine = regexp.MustCompile(`^(Can fail now:|warning +upload list )|buildx isn't installed`)
+
+// shell runs scripts in a temporary directory, against the engine of TEST_DOCKER_HOST.
+type shell struct {
+	t       *testing.T
+	dir     string
+	env     []string
+	prelude string // precedes each script
+}
+
+// newShell passes on none of the user's COMPOSE_ or MALACHI_ variables. Scripts name what they
+// create after $COMPOSE_PROJECT_NAME, which is unique.
+func newShell(t *testing.T) *shell {
+	engine := os.Getenv("TEST_DOCKER_HOST")
+	if engine == "" {
+		t.Skip("make compose-test runs it")
+	}
+	if !strings.HasPrefix(engine, "unix://") {
+		t.Fatalf("DOCKER_HOST is %s; want a unix:// address, because clients use published ports on loopback", engine)
+	}
+	root, err := filepath.Abs(repository)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return &shell{t: t, dir: t.TempDir(), env: []string{
+		"PATH=" + filepath.Join(root, "bin") + ":" + os.Getenv("PATH"),
+		"HOME=" + t.TempDir(), // hides the user's connection profiles
+		"TMPDIR=" + t.TempDir(),
+		"DOCKER_CONFIG=" + filepath.Join(os.Getenv("HOME"), ".docker"), // has the Compose plugin
+		"DOCKER_HOST=" + engine,
+		"TEST_DOCKER_BUILT_IN=" + os.Getenv("TEST_DOCKER_BUILT_IN"),
+		"COMPOSE_PROJECT_NAME=malachi-test-" + strings.ToLower(rand.Text()[:8]),
+		"REPOSITORY=" + root,
+	}}
+}
+
+// try runs a script up to its first failure, and returns both of its output streams.
+func (s *shell) try(script string) (string, error) {
+	// The test's context would end before its cleanups. A build without caches takes minutes.
+	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "bash", "-euo", "pipefail", "-c", s.prelude+"\n"+script)
+	cmd.Dir = s.dir
+	cmd.Env = s.env
+	cmd.WaitDelay = 10 * time.Second
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		err = fmt.Errorf("%s: %w\n%s", script, err, out)
+	}
+	return string(out), err
+}
+
+// run fails the test if the script fails or prints an error.
+func (s *shell) run(script string) string {
+	s.t.Helper()
+	began := time.Now()
+	out, err := s.try(script)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	if lines := slices.DeleteFunc(errorLine.FindAllString(out, -1), harmlessLine.MatchString); len(lines) > 0 {
+		s.t.Errorf("%s\nprinted %q:\n%s", script, lines, out)
+	}
+	first, _, _ := strings.Cut(script, "\n")
+	s.t.Logf("%5.1f s  %.90s", time.Since(began).Seconds(), first)
+	return out
+}
+
+// await repeats a script until it succeeds.
+func (s *shell) await(what, script string) {
+	s.t.Helper()
+	testwait.NoError(s.t, what, func() error {
+		_, err := s.try(script)
+		return err
+	})
+}
+
+// cleanUp runs the script remove when the test ends. After a failure, it first runs printLogs.
+func (s *shell) cleanUp(printLogs, remove string) {
+	s.t.Cleanup(func() {
+		if s.t.Failed() {
+			logs, _ := s.try(printLogs)
+			s.t.Log(logs)
+		}
+		if _, err := s.try(remove); err != nil {
+			s.t.Error(err)
+		}
+	})
+}
+
+// readBlocks returns the shell blocks of a page that run docker. There must be count of them.
+func readBlocks(t *testing.T, page string, count int) []string {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join(repository, page))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var blocks []string
+	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(text), -1) {
+		if strings.Contains(match[1], "docker ") {
+			blocks = append(blocks, match[1])
+		}
+	}
+	if len(blocks) != count {
+		t.Fatalf("%s has %d shell blocks that run docker, but the test runs %d", page, len(blocks), count)
+	}
+	return blocks
+}
