@@ -16,6 +16,7 @@ list_inputs() {
     files_with deploy tools sdk cmd/demo e2e/{bench,stack} docs/{ingestion,reference/commands}.md &&
       broker && sources -C e2e/bench -test ./...
     ;;
+  containers) files_with deploy tools e2e/containers docs/{install,kubernetes}.md && broker ;;
   sim) files_with e2e/sim | grep -vE '\.md$|^e2e/sim/scenarios/' ;;
   *) files ;; # the stages of Go tests keep a result for each package or switch
   esac

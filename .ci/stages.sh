@@ -19,12 +19,15 @@ skip() { echo "SKIPPED in $name: $1" >>"$logs/skipped"; }
 package() {
   command -v "$1" && return
   [ "${CI:-}" = true ] || return 1
-  (
-    flock 9
-    [ -e "$logs/apt-updated" ] || { apt-get update -q && touch "$logs/apt-updated"; }
-    DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$2"
-  ) 9>"$logs/apt-lock"
+  DEBIAN_FRONTEND=noninteractive with_apt apt-get install -yq --no-install-recommends "$2"
 }
+
+# Runs one command at a time, in CI with current package lists.
+with_apt() (
+  flock 9
+  if [[ ${CI:-} == true && ! -e $logs/apt-updated ]]; then apt-get update -q && touch "$logs/apt-updated"; fi
+  "$@"
+) 9>"$logs/apt-lock"
 
 browser() { package chromium chromium && package nginx nginx-light; }
 
@@ -169,11 +172,23 @@ deployment_programs() {
   need "the local stack" make .tools/minio
 }
 
+# Names everything that is missing. A machine that cannot run the node downloads nothing for it.
+container_programs() {
+  local pair status=0
+  for pair in curl:curl ip:iproute2 kcat:kcat pgrep:procps prometheus:prometheus; do
+    package "${pair%:*}" "${pair#*:}" >/dev/null || { echo "the tests need the program ${pair%:*}" && status=1; }
+  done
+  fetch_history || status=1
+  if [[ $EUID == 0 && -d /sys/fs/cgroup/memory ]]; then with_apt make -s container-programs || status=1; fi
+  e2e/containers/node.sh check && return $status
+}
+
 # The stages that `.ci/run full` adds.
 
 stage_programs() {
   test_programs .
   deployment_programs
+  need "the container tests" container_programs
 }
 
 stage_long() {
@@ -185,6 +200,13 @@ stage_deployments() {
   deployment_programs
   make modules demo demo-tier
   if [ -x .tools/minio ]; then make stack-test; fi
+}
+
+stage_containers() {
+  need "the container tests" container_programs
+  if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
+  compile make container-images
+  make --jobs 2 --keep-going --output-sync kubernetes-test compose-test
 }
 
 stage_quickstarts() {

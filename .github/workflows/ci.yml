@@ -58,3 +58,29 @@ jobs:
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}
+
+  # The built-in node needs cgroup v1, so this job runs the stage's targets on kind and Docker.
+  containers:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade test builds 0.5.0
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Prepare the runner
+        run: |
+          sudo apt-get update -q
+          sudo apt-get install -yq --no-install-recommends kcat prometheus
+          sudo systemctl stop prometheus # the Compose file publishes its port
+          make container-images
+          kind create cluster --kubeconfig "$RUNNER_TEMP/kubeconfig" --wait 5m
+      # One after the other, because the Compose test compiles without caches here.
+      - run: >-
+          make --keep-going kubernetes-test compose-test DOCKER_HOST=unix:///var/run/docker.sock
+          KUBECONFIG="$RUNNER_TEMP/kubeconfig" LOAD_IMAGE='kind load image-archive'

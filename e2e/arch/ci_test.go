@@ -69,7 +69,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 		"docs/page.md":         "",
 		"docs/clients.md":      "quickstarts",
 		"e2e/sim/a_test.go":    "lint sim",
-		"rule/rule.go":         "chaos chaos-long console deployments lint quickstarts sdks",
+		"rule/rule.go":         "chaos chaos-long console containers deployments lint quickstarts sdks",
 		"e2e/drill/testdata/a": "chaos chaos-long",
 		"unknown.txt":          all,
 		testrepo.Tool:          all,
@@ -86,6 +86,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 		t.Fatal(err)
 	}
 	jobs := append(findAll(`(?m)^ +- ([\w-]+)$`, string(workflow)), "packages", "programs", "build-race")
+	jobs = append(jobs, findAll(`(?m)^  ([\w-]+):\n    if:`, string(workflow))...)
 	for stage := range strings.FieldsSeq(all) {
 		if !slices.Contains(jobs, stage) {
 			t.Errorf("the workflow has no job for %s", stage)
@@ -173,7 +174,7 @@ func TestChildProcessesHaveDeclaredInputs(t *testing.T) {
 		"services/broker", "services/controlplane", "services/ingest", "services/rpc", "storage/rangelog",
 		"storage/vfs", "terraform/modules", "terraform/provider", "e2e/sim/hardware",
 		// They run with -count=1, and .ci/inputs.sh has their inputs.
-		"e2e/clients", "e2e/conformance", "e2e/stack",
+		"e2e/clients", "e2e/conformance", "e2e/stack", "e2e/containers/compose", "e2e/containers/kubernetes",
 	}
 	for _, p := range load(t) {
 		var source strings.Builder
