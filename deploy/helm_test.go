@@ -504,6 +504,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"config.oidc_issuer: OIDC needs this setting":                  {"config.oidc_client_id=cli"},
 		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
 		"secrets.clientCA: requires certificates":                      {"secrets.clientCA=clients"},
+		"env.SSL_CERT_DIR: secrets.trustedCA sets":                     {"secrets.trustedCA=a", "env.SSL_CERT_DIR=/b"},
 	} {
 		words := []string{"--set", "config.insecure=true"}
 		for _, a := range args {

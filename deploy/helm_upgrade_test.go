@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	apps "k8s.io/api/apps/v1"
 	core "k8s.io/api/core/v1"
@@ -54,7 +55,7 @@ func (live liveRelease) render(t *testing.T, values string) (string, error) {
 	responses["/api"] = meta.APIVersions{Versions: []string{"v1"}}
 	var groups meta.APIGroupList
 	for group, kinds := range map[string][]string{
-		"": {"Pod", "ConfigMap", "Service", "ServiceAccount"}, "apps": {"StatefulSet"},
+		"": {"Pod", "ConfigMap", "Service", "ServiceAccount", "PersistentVolumeClaim"}, "apps": {"StatefulSet"},
 		"policy": {"PodDisruptionBudget"}, "networking.k8s.io": {"NetworkPolicy"},
 	} {
 		list := meta.APIResourceList{GroupVersion: strings.TrimPrefix(group+"/v1", "/")}
@@ -104,11 +105,76 @@ func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
 		{"forced", "URR", change + ",forceRevision=1", ""},
 		{"forced for another revision", "URR", change + ",forceRevision=7", "--set forceRevision=1"},
 		{"removal of a member", "RRRR", "replicas=3", "remove logs-3, which still runs"},
-		{"removal after a decommission", "RRRU", "replicas=3", ""},
+		{"removal of a pod that was never created", "RRRM", "replicas=3", ""},
 	} {
 		out, err := newLiveRelease(template, c.pods).render(t, c.values)
 		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
 			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.name, c.refusal, err, out)
+		}
+	}
+}
+
+func TestChartRemovesAnUnreadyPodOnlyIfItIsNoMember(t *testing.T) {
+	const podPath = "/api/v1/namespaces/prod/pods/logs-3"
+	template := renderValues(t, "").set.Spec.Template
+	if template.Spec.Containers[0].TerminationMessagePolicy != core.TerminationMessageFallbackToLogsOnError {
+		t.Error("a pod's status lacks the reason for an exit")
+	}
+	type state struct {
+		pod   core.Pod
+		claim core.PersistentVolumeClaim
+	}
+	exit := func(code int32, message string) core.ContainerState {
+		return core.ContainerState{Terminated: &core.ContainerStateTerminated{ExitCode: code, Message: message}}
+	}
+	for name, c := range map[string]struct {
+		now, last   core.ContainerState
+		change      func(*state)
+		isRemovable bool
+	}{
+		"decommissioned":          {now: exit(0, ""), last: exit(137, ""), isRemovable: true},
+		"first restart":           {last: exit(0, ""), isRemovable: true},
+		"later restart":           {last: exit(78, "broker a was removed from the cluster"), isRemovable: true},
+		"later restart, in 0.5.0": {last: exit(78, ""), isRemovable: true},
+		"unready":                 {},
+		"crashed":                 {now: exit(137, ""), last: exit(0, "")},
+		"damaged":                 {last: exit(78, "damaged")},
+
+		"back after SIGTERM": {last: exit(0, ""), change: func(s *state) {
+			s.pod.Status.ContainerStatuses[0].Started = new(true)
+		}},
+		"in maintenance": {last: exit(0, ""), change: func(s *state) {
+			s.pod.Labels = map[string]string{"malachi/maintenance": "logs"}
+		}},
+		"evicted":   {now: exit(0, ""), change: func(s *state) { s.pod.DeletionTimestamp = new(meta.Now()) }},
+		"lost node": {change: func(s *state) { s.pod.Status.Phase = core.PodPending }},
+		"never scheduled": {isRemovable: true, change: func(s *state) {
+			s.pod.Status.Phase = core.PodPending
+			s.pod.CreationTimestamp = s.claim.CreationTimestamp
+		}},
+		"no volume": {isRemovable: true, change: func(s *state) {
+			s.pod.Status.Phase = core.PodPending
+			s.claim.Status.Phase = core.ClaimPending
+		}},
+	} {
+		var s state
+		s.pod.TypeMeta = meta.TypeMeta{APIVersion: "v1", Kind: "Pod"}
+		s.pod.CreationTimestamp = meta.Now()
+		s.pod.Status = core.PodStatus{Phase: core.PodRunning, ContainerStatuses: []core.ContainerStatus{
+			{Name: "malachi", State: c.now, LastTerminationState: c.last}, {Name: "sidecar", State: exit(0, "")},
+		}}
+		s.claim.TypeMeta = meta.TypeMeta{APIVersion: "v1", Kind: "PersistentVolumeClaim"}
+		s.claim.CreationTimestamp = meta.NewTime(s.pod.CreationTimestamp.Add(-time.Hour))
+		s.claim.Status.Phase = core.ClaimBound
+		if c.change != nil {
+			c.change(&s)
+		}
+		live := newLiveRelease(template, "RRRM")
+		live[podPath] = s.pod
+		live["/api/v1/namespaces/prod/persistentvolumeclaims/data-logs-3"] = s.claim
+		out, err := live.render(t, "replicas=3")
+		if (err == nil) != c.isRemovable || strings.Contains(out, "may still be a member") == c.isRemovable {
+			t.Errorf("%s: %v: %.300s", name, err, out)
 		}
 	}
 }
@@ -169,7 +235,7 @@ func TestChartMaintenanceKeepsThePodButStartsNoBroker(t *testing.T) {
 // With --reuse-values, Helm omits the defaults that a newer chart adds.
 func TestChartNeedsNoValueThatIsNewerThan050(t *testing.T) {
 	got := renderValues(t, "service=null,kafkaExternal=null,maintenance=null,forceRevision=null,envFrom=null,"+
-		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null")
+		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null,nodePortRange=null")
 	if !reflect.DeepEqual(got, renderValues(t, "")) {
 		t.Errorf("the objects differ: %v", got)
 	}

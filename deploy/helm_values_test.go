@@ -2,7 +2,10 @@ package deploy
 
 import (
 	"fmt"
+	"os"
+	"os/exec"
 	"path"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -170,6 +173,55 @@ func TestChartRejectsUnreachableKafkaAddresses(t *testing.T) {
 	} {
 		if out, err := render(t, "--set", valid, "--set", values); err == nil || !strings.Contains(out, want) {
 			t.Errorf("%s: want %q, got %v: %.300s", values, want, err, out)
+		}
+	}
+}
+
+func TestChartChecksNodePorts(t *testing.T) {
+	const base = "config.insecure=true,ports.kafka=9092,service.type=NodePort,kafkaExternal.type=NodePort,"
+	for values, want := range map[string]string{
+		"service.nodePort=32767":                        "",
+		"service.nodePort=32768":                        "32768 is outside 30000-32767",
+		"service.nodePort=4040,nodePortRange=4040-5000": "",
+		"kafkaExternal.advertise=a:909$(POD_INDEX)":     "9090 is outside",
+
+		"kafkaExternal.advertise=a:3009$(POD_INDEX),service.nodePort=30091": "already uses this port",
+	} {
+		if out, err := render(t, "--set", base+values); (err == nil) != (want == "") || !strings.Contains(out, want) {
+			t.Errorf("%s: want %q, got %v: %.300s", values, want, err, out)
+		}
+	}
+}
+
+func TestChartTreatsNullAsUnset(t *testing.T) {
+	got := renderValues(t, "ports.kafka=null,config.bucket=null,config.log_level=null,config.admin_keys=null,"+
+		"config.attributes.rack=null,env.A=null,podLabels.a=null,service.annotations.a=null,resources.limits=null")
+	if !reflect.DeepEqual(got, renderValues(t, "")) {
+		t.Errorf("the objects differ: %v", got)
+	}
+}
+
+func TestChartWarnsOfExposedPorts(t *testing.T) {
+	const service, kafka, internal = "service.type exposes", "kafkaExternal exposes", "resolve only in pods"
+	for values, want := range map[string][]string{
+		"service=null,kafkaExternal=null":          nil,
+		"service.type=LoadBalancer":                {service, internal},
+		"kafkaExternal.advertise=$(POD_NAME):9094": {kafka},
+
+		"service.type=NodePort,config.admin_keys={sha256:" + strings.Repeat("ab", 32) + "}": {internal},
+	} {
+		// `helm template` omits the notes.
+		cmd := exec.CommandContext(t.Context(), helm(t), "install", "logs", "helm/malachi", "--dry-run=client",
+			"--set", "config.insecure=true,ports.kafka=9092,"+values)
+		cmd.Env = append(os.Environ(), "HOME="+t.TempDir(), "KUBECONFIG="+os.DevNull)
+		out, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+		for _, note := range []string{service, kafka, internal} {
+			if got := strings.Contains(string(out), note); got != slices.Contains(want, note) {
+				t.Errorf("%s: the notes contain %q: %v", values, note, got)
+			}
 		}
 	}
 }

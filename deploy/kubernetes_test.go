@@ -164,6 +164,16 @@ func TestChartInKubernetes(t *testing.T) {
 			t.Errorf("%s: %v: %s", mode, err, out)
 		}
 	}
+	// With --reuse-values, Helm would restore the values. Only the second null reaches the chart.
+	const unset = "ports.kafka=null,config.bucket=null"
+	for _, values := range []string{"ports.kafka=9092", unset, unset} {
+		out, err := c.helm(t, "upgrade", "bucket", "--reset-then-reuse-values", "--debug", "--set", values)
+		for _, name := range []string{"MALACHI_KAFKA", "MALACHI_BUCKET"} {
+			if has := strings.Contains(out, name); err != nil || has != (values == "ports.kafka=9092") {
+				t.Errorf("%s: %v: the pods have %s: %v", values, err, name, has)
+			}
+		}
+	}
 	larger := []string{"--values", "helm/examples/bucket.yaml", "--set", "storage.size=7Ti"}
 	if out, err := c.helm(t, "upgrade", "bucket", larger...); err == nil || !strings.Contains(out, "docs/kubernetes.md") {
 		t.Errorf("larger volumes: %v, and not what to do: %s", err, out)

@@ -62,6 +62,9 @@ kafkaExternal:
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
 
+# The node ports that Kubernetes allows (--service-node-port-range). The chart refuses others.
+nodePortRange: 30000-32767
+
 # The address that ports.kafka advertises to all its clients, also those in pods, in the same form.
 # Route each address to its pod. Default: the pod's name in the cluster.
 kafkaAdvertise: ""

@@ -58,6 +58,30 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{ if hasSuffix "GiB" . }}{{ mul (trimSuffix "GiB" . | int) 1024 }}{{ else }}{{ trimSuffix "MiB" . }}{{ end }}
 {{- end }}
 
+{{/*
+Deletes the null entries of nested maps, in place. Helm does so only for keys that have a default.
+Every template that iterates over a map of the values starts with this.
+*/}}
+{{- define "malachi.dropNulls" }}
+{{- range $key, $value := . }}
+  {{- if kindIs "invalid" $value }}
+    {{- $_ := unset $ $key }}
+  {{- else if kindIs "map" $value }}
+    {{- include "malachi.dropNulls" $value }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Kubernetes would refuse the Service only after the rollout began. Takes a list: the root, the value's name, the port. */}}
+{{- define "malachi.checkNodePort" }}
+{{- $range := (first .).Values.nodePortRange | default "30000-32767" }}
+{{- $bounds := splitList "-" $range }}
+{{- $port := last . | int }}
+{{- if or (lt $port (first $bounds | atoi)) (gt $port (last $bounds | atoi)) }}
+  {{- fail (printf "%s: the node port %d is outside %s: choose another, or set nodePortRange to the range of your cluster" (index . 1) $port $range) }}
+{{- end }}
+{{- end }}
+
 {{/* Validation that the schema cannot express. */}}
 {{- define "malachi.check" -}}
 {{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "gossip_keys" "schema_registry_user" "schema_registry_password" }}
@@ -132,6 +156,12 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- end }}
 {{- if and (.Values.service).nodePort (not (has .Values.service.type (list "NodePort" "LoadBalancer"))) }}
   {{- fail "service.nodePort: set service.type to NodePort or LoadBalancer" }}
+{{- end }}
+{{- with (.Values.service).nodePort }}
+  {{- include "malachi.checkNodePort" (list $ "service.nodePort" .) }}
+{{- end }}
+{{- if and .Values.secrets.trustedCA (hasKey .Values.env "SSL_CERT_DIR") }}
+  {{- fail "env.SSL_CERT_DIR: secrets.trustedCA sets this variable: remove one of the two" }}
 {{- end }}
 {{- if and .Values.certManager.issuer .Values.secrets.tls }}
   {{- fail (printf "secrets.tls %s: certManager.issuer %s already provides the certificates: remove one of the two" .Values.secrets.tls .Values.certManager.issuer) }}

@@ -65,6 +65,8 @@ containers:
     {{- else }}
     args: [server, --config, /etc/malachi/config/server.yaml]
     {{- end }}
+    # Puts the reason for an exit in the pod's status, where a scale-down looks for it.
+    terminationMessagePolicy: FallbackToLogsOnError
     {{- with .Values.envFrom }}
     envFrom: {{- toYaml . | nindent 6 }}
     {{- end }}
@@ -206,4 +208,38 @@ volumes:
   {{- with .Values.extraVolumes }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{/*
+Not empty if a live pod's broker has left the cluster. It then exits with 0, and after each restart
+with 78. A damaged directory also gives 78, so the message decides, except in the pods of charts up
+to 0.5.0, which have none. SIGTERM also gives 0, but that broker passes its startup probe again.
+*/}}
+{{- define "malachi.isDecommissioned" }}
+{{- $isStopped := or (dig "metadata" "deletionTimestamp" "" .) (dig "metadata" "labels" "malachi/maintenance" "" .) }}
+{{- if and (not $isStopped) (eq (dig "status" "phase" "" .) "Running") }}
+  {{- range .status.containerStatuses }}
+    {{- $exit := (.state).terminated | default (.lastState).terminated }}
+    {{- if and (eq .name "malachi") $exit }}
+      {{- if eq (int $exit.exitCode) 78 }}
+        {{- if regexMatch "^$|was removed from the cluster" ($exit.message | default "") }}true{{ end }}
+      {{- else if and (eq (int $exit.exitCode) 0) (not .started) }}true{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+Not empty if no broker has run on a volume. Takes a list: the live pod and its claim. A member that
+has lost its node is Pending too, but its claim was created for an earlier pod.
+*/}}
+{{- define "malachi.isUnused" }}
+{{- $pod := first . }}
+{{- $claim := last . }}
+{{- if eq (dig "status" "phase" "Pending" $claim) "Pending" }}true
+{{- else if eq (dig "status" "phase" "" $pod) "Pending" }}
+  {{- $layout := "2006-01-02T15:04:05Z07:00" }}
+  {{- $latest := toDate $layout $claim.metadata.creationTimestamp | dateModify "10s" }}
+  {{- if (toDate $layout $pod.metadata.creationTimestamp).Before $latest }}true{{ end }}
+{{- end }}
 {{- end }}

@@ -1,6 +1,8 @@
+{{- include "malachi.dropNulls" .Values }}
 {{- include "malachi.check" . }}
 # The settings that change without a restart. Pods of all revisions read this file, so it must hold
-# nothing that a broker could refuse. The other settings are variables of the pod.
+# nothing that a broker could refuse. The other settings are variables of the pod. A new
+# ports.rpc is harmless here, because only a broker with an empty disk needs these addresses.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,3 +1,4 @@
+{{- include "malachi.dropNulls" .Values }}
 {{- with $external := include "malachi.kafkaExternal" . | fromYaml }}
 {{- $nodePorts := dict }}
 {{- include "malachi.checkAdvertise" (list $ "kafkaExternal.advertise" .advertise) }}
@@ -30,6 +31,10 @@ spec:
       {{- if hasKey $nodePorts $port }}
         {{- fail "kafkaExternal.advertise: each broker needs its own node port: end the port with $(POD_INDEX)" }}
       {{- end }}
+      {{- if eq (atoi $port) (int ($.Values.service).nodePort) }}
+        {{- fail (printf "service.nodePort %s: kafkaExternal.advertise already uses this port: choose another" $port) }}
+      {{- end }}
+      {{- include "malachi.checkNodePort" (list $ "kafkaExternal.advertise" $port) }}
       {{- $_ := set $nodePorts $port true }}
       nodePort: {{ $port }}
       {{- end }}

@@ -1,3 +1,4 @@
+{{- include "malachi.dropNulls" .Values }}
 {{- $service := .Values.service | default dict -}}
 # The client service. Any broker serves any request.
 apiVersion: v1

@@ -1,3 +1,4 @@
+{{- include "malachi.dropNulls" .Values -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

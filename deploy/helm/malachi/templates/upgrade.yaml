@@ -1,3 +1,4 @@
+{{- include "malachi.dropNulls" .Values }}
 {{- /* What depends on the running pods. `helm template` sees none, and renders nothing here. */}}
 {{- $name := .Release.Name }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
@@ -17,11 +18,15 @@
     {{- end }}
   {{- end }}
   {{- $restarts := and (not $.Values.maintenance) (ne $checksum (dig "metadata" "annotations" "checksum/config" "" $pod)) }}
-  {{- if not $isReady }}
+  {{- if ge $n $wanted }}
+    {{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" $podName) }}
+    {{- if $isReady }}
+      {{- $refusal = printf "replicas %d: this would remove %s, which still runs: first run `malachi broker decommission --wait` for it" $wanted $podName }}
+    {{- else if not (or (include "malachi.isDecommissioned" $pod) (include "malachi.isUnused" (list $pod $claim))) }}
+      {{- $refusal = printf "replicas %d: this would remove %s, which is not ready but may still be a member: run `malachi broker decommission --wait` for it and retry once its broker has exited" $wanted $podName }}
+    {{- end }}
+  {{- else if not $isReady }}
     {{- $unready = $podName }}
-  {{- else if ge $n $wanted }}
-    {{- /* A decommissioned broker exits, so a ready one may still have votes and replicas. */}}
-    {{- $refusal = printf "replicas %d: this would remove %s, which still runs: first run `malachi broker decommission --wait` for it" $wanted $podName }}
   {{- else if and $restarts $unready }}
     {{- /* A rollout goes down from the highest ordinal, and waits only for the pods that it has passed. */}}
     {{- $refusal = printf "this upgrade would restart %s while %s is not ready, which can block writes: wait until it is ready" $podName $unready }}
