@@ -21,6 +21,8 @@ type Source struct {
 	Path    string
 	// Value applies if Path is empty.
 	Value string
+	// MayBeEmpty accepts a file without a secret.
+	MayBeEmpty bool
 }
 
 // Error means that a file is unreadable, or holds no secret.
@@ -47,7 +49,7 @@ func (s Source) Read() (string, error) {
 		return "", &Error{s.Setting, "cannot read the file: " + err.Error()}
 	}
 	secret := strings.Trim(string(content), "\ufeff \t\r\n")
-	if secret == "" {
+	if secret == "" && !s.MayBeEmpty {
 		return "", &Error{s.Setting, s.Path + " is empty: write the secret into it"}
 	}
 	if len(content) > maxBytes || strings.ContainsAny(secret, "\x00\r\n") {

@@ -42,10 +42,13 @@ func (c Config) CheckFiles() error {
 }
 
 func (c Config) readCredentials() (user, password string, err error) {
-	return secretfile.Pair{
+	pair := secretfile.Pair{
 		Name:   secretfile.Source{Setting: "schema_registry_user_file", Path: c.UserFile, Value: c.User},
 		Secret: secretfile.Source{Setting: "schema_registry_password_file", Path: c.PasswordFile, Value: c.Password},
-	}.Read()
+	}
+	// Basic authentication allows either part to be empty, for example beside a token.
+	pair.Name.MayBeEmpty, pair.Secret.MayBeEmpty = true, true
+	return pair.Read()
 }
 
 // Check accepts the zero value.
