@@ -76,12 +76,14 @@ func (b *Broker) observeDeparture(ctx context.Context, began time.Time) departur
 		calls.Go(func() { behind.Add(b.askSegmentsBehind(ctx, id)) })
 	}
 	calls.Wait()
+	survey := b.surveyor().Cached()
 	return departure.Observation{
 		Elapsed: time.Since(began), Ready: b.Ready() == nil, Peers: peers,
-		Lagging: behind.Load() > 0 || b.countSegmentsBehind() > 0,
+		Lagging:      behind.Load() > 0 || b.countSegmentsBehind() > 0,
+		AwaitsRepair: survey.NeedsUntilRepaired(b.self),
 		IsNeeded: func(gone []storage.BrokerID) bool {
 			isGone := func(id storage.BrokerID) bool { return slices.Contains(gone, id) }
-			return b.surveyor().Cached().Without(isGone).NeedsForNow(b.self)
+			return survey.Without(isGone).NeedsForNow(b.self)
 		},
 	}
 }

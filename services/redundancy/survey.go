@@ -145,12 +145,17 @@ func DependsOnReplicas(seg *metadata.Segment) bool {
 // planners correct all of it once the brokers have settled.
 func (s *Survey) Improvable() (sum Counts) {
 	for c, n := range s.classes {
-		holders := placement.Select(c.members[:], s.brokers, placement.Broker.Available)
-		if _, ok := c.goal.Improve(0, holders, placement.Where(s.brokers, placement.Broker.Usable)); ok {
+		if s.canImprove(c) {
 			sum.add(n)
 		}
 	}
 	return sum
+}
+
+func (s *Survey) canImprove(c class) bool {
+	holders := placement.Select(c.members[:], s.brokers, placement.Broker.Available)
+	_, ok := c.goal.Improve(0, holders, placement.Where(s.brokers, placement.Broker.Usable))
+	return ok
 }
 
 // HeldBy counts what has a vote or a replica on a broker.
@@ -206,6 +211,17 @@ func (s *Survey) NeedsForNow(id storage.BrokerID) bool {
 		members := len(placement.Select(c.members[:], healed.brokers, placement.Broker.Available))
 		willGrow := n.Groups > 0 || members < c.goal.Replicas
 		if _, anyway := stoppedAnyway[c]; !anyway || willGrow {
+			return true
+		}
+	}
+	return false
+}
+
+// NeedsUntilRepaired reports whether the failure of a broker would stop something that the planners
+// are about to make more redundant. Sealed segments count, because writes can depend on them too.
+func (s *Survey) NeedsUntilRepaired(id storage.BrokerID) bool {
+	for c := range s.findStopped(func(b placement.Broker) bool { return b.ID == id }) {
+		if s.canImprove(c) {
 			return true
 		}
 	}

@@ -142,3 +142,32 @@ func TestBrokerIsNeededOnlyIfHealingWouldFreeIt(t *testing.T) {
 		}
 	}
 }
+
+func TestBrokerIsNeededUntilRepairedOnlyIfARepairWillCome(t *testing.T) {
+	type set = []storage.BrokerID
+	all := set{a1, b, c}
+	for name, tc := range map[string]struct {
+		voters, open set
+		replicas     int
+		want         bool
+	}{
+		"full redundancy":          {all, all, 3, false},
+		"the only voter":           {set{a1}, all, 3, true},
+		"one of two voters":        {set{a1, b}, all, 3, true},
+		"another is the voter":     {set{b}, all, 3, false},
+		"one replica is wanted":    {all, set{a1}, 1, false},
+		"more replicas are wanted": {all, set{a1}, 3, true},
+		"no broker is spare":       {all, all, 5, false},
+	} {
+		w := fakecluster.New(t, all...)
+		w.State.Policy.ReplicationFactor = len(tc.open)
+		w.AddOpen(w.AddTopic("t"), len(tc.open)/2+1, tc.open...)
+		w.State.Policy.ReplicationFactor = tc.replicas
+		s := redundancy.NewSurvey(redundancy.Cluster{
+			Brokers: w.Candidates(), Voters: []set{tc.voters}, Topics: w.View().Topics, PolicyOf: w.CachedPolicyOf,
+		})
+		if got := s.NeedsUntilRepaired(a1); got != tc.want {
+			t.Errorf("%s: needed: %v", name, got)
+		}
+	}
+}

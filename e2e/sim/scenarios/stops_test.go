@@ -111,3 +111,37 @@ func TestStopWaitIsBounded(t *testing.T) {
 		}
 	})
 }
+
+// New brokers are ready before they have votes and replicas.
+func TestStopWaitsUntilNewBrokersCanTakeOver(t *testing.T) {
+	simulate(t, withStopWait(1, time.Hour), func(f *fixture) {
+		first, l := f.Brokers()[0], f.newLedger(topic, 2, "")
+		l.writeRounds(1)
+		f.start(f.addStopped(2)...)
+		first.Signal()
+		f.awaitRunning(2)
+		f.createTopic("another", 1, "")
+	})
+}
+
+// A new broker that restarts no longer knows that it replaces a lost one, so it is ready at once.
+func TestStopWaitsForRedundancyAfterARecovery(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, withStopWait(3, time.Hour), func(f *fixture) {
+		all, l := f.Brokers(), f.newLedger(topic, 2, "")
+		l.writeRounds(1)
+		f.Kill(all...)
+		all[0].Recover(f.within(world.Patience), "--yes")
+		f.start(all[0])
+		for _, b := range all[1:] {
+			b.BlankDisks()
+			f.start(b)
+			f.Kill(b)
+		}
+		f.start(all[1:]...)
+		all[0].Signal()
+		f.awaitRunning(2)
+		f.createTopic("another", 1, "")
+		l.writeRounds(1)
+	})
+}

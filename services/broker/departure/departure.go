@@ -56,6 +56,9 @@ type Observation struct {
 	Peers []Peer
 	// Lagging means that a follower of an open segment is behind.
 	Lagging bool
+	// AwaitsRepair means that writes need this broker until others have gained votes or replicas.
+	// All peers can be ready meanwhile, after a recovery or when a cluster grows.
+	AwaitsRepair bool
 	// IsNeeded reports whether the cluster needs this broker while the given peers are gone.
 	IsNeeded func(gone []storage.BrokerID) bool
 }
@@ -99,6 +102,10 @@ func (m *Machine) decide(o Observation) Decision {
 	// A higher ID will yield, unless it asked before this broker was Leaving. Then it stops.
 	if why := describeNeed(o, func(p Peer) bool { return p.Phase == Leaving }); why != "" {
 		return Decision{Phase: Leaving, Reason: why}
+	}
+	if o.AwaitsRepair {
+		m.neededAt = o.Elapsed
+		return Decision{Phase: Waiting, Reason: "other brokers have yet to gain votes or replicas"}
 	}
 	if o.Lagging && o.Elapsed-m.neededAt < catchUpLimit {
 		return Decision{Phase: Waiting, Reason: "followers are catching up"}

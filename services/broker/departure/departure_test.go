@@ -117,12 +117,14 @@ func TestWaitEndsWhenItCannotHelp(t *testing.T) {
 		seen Observation
 		want time.Duration
 	}{
-		"all are ready":     {Observation{Ready: true, Peers: []Peer{up, up}}, 0},
-		"two brokers":       {Observation{Ready: true, Peers: []Peer{{Responds: true}}}, 0},
-		"all others stop":   {Observation{Ready: true, Peers: []Peer{offline, waiting}}, 0},
-		"one is down":       {Observation{Ready: true, Peers: []Peer{offline, up}}, never},
-		"the other is mute": {Observation{Ready: true, Peers: []Peer{offline, silent}}, futileAfter},
-		"no quorum":         {Observation{Peers: []Peer{offline, up}}, futileAfter},
+		"all are ready":      {Observation{Ready: true, Peers: []Peer{up, up}}, 0},
+		"two brokers":        {Observation{Ready: true, Peers: []Peer{{Responds: true}}}, 0},
+		"all others stop":    {Observation{Ready: true, Peers: []Peer{offline, waiting}}, 0},
+		"one is down":        {Observation{Ready: true, Peers: []Peer{offline, up}}, never},
+		"the other is mute":  {Observation{Ready: true, Peers: []Peer{offline, silent}}, futileAfter},
+		"a repair is due":    {Observation{Ready: true, Peers: []Peer{up, up}, AwaitsRepair: true}, never},
+		"all stop before it": {Observation{Ready: true, Peers: []Peer{waiting, waiting}, AwaitsRepair: true}, 0},
+		"no quorum":          {Observation{Peers: []Peer{offline, up}}, futileAfter},
 		"a slow follower": { // one more round confirms the stop
 			Observation{Ready: true, Peers: []Peer{up, up}, Lagging: true}, catchUpLimit + time.Second,
 		},
