@@ -66,7 +66,7 @@ func restore(old *shell, records map[string][]int) {
 		return "s3://logs/" + prefix + "?region=us-east-1&path_style=true&endpoint=http://minio." + old.namespace + ":9000"
 	}
 	s := newShell(old.T)
-	s.install("current", "--set 'ports.kafka=null,config.bucket="+bucket("b")+"'")
+	s.install("current", "--set 'config.bucket="+bucket("b")+"'")
 	s.follow("Restore from a bucket", 0, "s3://my-logs/malachi?region=eu-central-1", bucket("a"))
 	for topic, acknowledged := range records {
 		if err := compare(acknowledged, s.consume(topic)); err != nil {

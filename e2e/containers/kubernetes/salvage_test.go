@@ -9,7 +9,8 @@ import (
 func TestSalvage(t *testing.T) {
 	t.Parallel()
 	s := newShell(t)
-	s.install("current", "--set config.bucket=null,config.vnodes=1")
+	s.startMinIO()
+	s.install("current", "--set config.vnodes=1")
 	s.run(`change --set replicas=4 --wait`)
 	s.awaitHealth()
 	lost := s.brokerID("logs-1") + "," + s.brokerID("logs-2")

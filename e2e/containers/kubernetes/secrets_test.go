@@ -14,8 +14,9 @@ func prepareSecrets(s *shell) {
 		kubectl create secret generic client-ca --from-file=first-client/ca.crt
 		kubectl create secret generic trusted-ca --from-file=registry/ca.crt
 		kubectl create secret generic registry-certificates --from-file=registry/{tls.crt,tls.key,ca.crt}
-		helm install registry "$CHART" --values "$TESTDATA/registry.yaml" \
-			--set "config.admin_keys={$(malachi key new registry/admin.key)}" --set env.MALACHI_KEY=$(cat registry/admin.key)
+		hash=$(malachi key new registry/admin.key)
+		kubectl create secret generic registry-admin --from-literal=MALACHI_KEY=$(cat registry/admin.key)
+		helm install registry "$CHART" --values "$TESTDATA/registry.yaml" --set "config.admin_keys={$hash}"
 		for key in first second; do malachi key new registry/$key.key > registry/$key.hash; done
 		kubectl create secret generic registry-user --from-literal=user=brokers --from-file=password=registry/first.key
 		kubectl create secret generic variables --from-literal=MALACHI_KEY_FILE=/operator/key
