@@ -114,6 +114,17 @@ func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
 	}
 }
 
+func TestChartProtectsPodsWithoutAStatefulSet(t *testing.T) {
+	live := newLiveRelease(renderValues(t, "").set.Spec.Template, "RRRRR")
+	delete(live, "/apis/apps/v1/namespaces/prod/statefulsets/logs")
+	if out, err := live.render(t, "replicas=5,storage.size=1Ti"); err != nil {
+		t.Error(out)
+	}
+	if out, err := live.render(t, "replicas=3"); err == nil || !strings.Contains(out, "remove logs-4") {
+		t.Errorf("%v: %.300s", err, out)
+	}
+}
+
 func TestChartRemovesAnUnreadyPodOnlyIfItIsNoMember(t *testing.T) {
 	const podPath = "/api/v1/namespaces/prod/pods/logs-3"
 	template := renderValues(t, "").set.Spec.Template

@@ -7,7 +7,16 @@
 {{- $volumes := dig "spec" "template" "spec" "volumes" list $set }}
 {{- $unready := "" }}
 {{- $refusal := "" }}
-{{- range $n := until (max $wanted (dig "spec" "replicas" 0 $set) | int) }}
+{{- $count := max $wanted (dig "spec" "replicas" 0 $set) | int }}
+{{- if and .Release.IsUpgrade (not $set) }}
+  {{- /* While volumes are expanded, the pods run without their StatefulSet. */}}
+  {{- range $n := until 64 }}
+    {{- if and (eq $n $count) (lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $n)) }}
+      {{- $count = add1 $n | int }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $n := until $count }}
   {{- $podName := printf "%s-%d" $name $n }}
   {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
   {{- $volumes = concat $volumes (dig "spec" "volumes" list $pod) }}
