@@ -175,7 +175,12 @@ func TestChartInKubernetes(t *testing.T) {
 		}
 	}
 	larger := []string{"--values", "helm/examples/bucket.yaml", "--set", "storage.size=7Ti"}
-	if out, err := c.helm(t, "upgrade", "bucket", larger...); err == nil || !strings.Contains(out, "docs/kubernetes.md") {
+	if out, err := c.helm(
+		t,
+		"upgrade",
+		"bucket",
+		larger...); err == nil ||
+		!strings.Contains(out, "docs/kubernetes.md") {
 		t.Errorf("larger volumes: %v, and not what to do: %s", err, out)
 	}
 	if status := c.call(t, http.MethodDelete,

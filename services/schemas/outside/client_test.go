@@ -27,8 +27,16 @@ func TestCredentialsRotateInTheirFiles(t *testing.T) {
 		t.Errorf("without the files: %v", err)
 	}
 	for user, password := range map[string]string{"ann": "one", "bob": "two", "token": "", "": "token"} {
-		err := errors.Join(os.WriteFile(cfg.UserFile, []byte(user), 0o600),
-			os.WriteFile(cfg.PasswordFile, []byte(password+"\n"), 0o600), cfg.CheckFiles(), c.get(t.Context(), "/", &sent))
+		err := errors.Join(
+			os.WriteFile(cfg.UserFile, []byte(user), 0o600),
+			os.WriteFile(
+				cfg.PasswordFile,
+				[]byte(password+"\n"),
+				0o600,
+			),
+			cfg.CheckFiles(),
+			c.get(t.Context(), "/", &sent),
+		)
 		if err != nil || sent != user+":"+password {
 			t.Errorf("%s: sent %q, %v", user, sent, err)
 		}
