@@ -90,7 +90,7 @@ consumer groups, transactions, and broker.
 To export metrics, traces and logs over OTLP, set \`otlp_endpoint\` or \`OTEL_EXPORTER_OTLP_ENDPOINT\`,
 for example to \`http://collector:4318\`. The standard \`OTEL_\` variables for the protocol, headers,
 exporters, export interval, temporality, sampler and resource attributes apply too. In the Helm
-chart, put them under \`env\`.
+chart, put them under \`env\`, but put headers with a token into a secret, and name it in \`envFrom\`.
 
 OTLP metric names use dots, as in \`malachi.disk.free\`. Go runtime and process metrics are available
 only at \`/metrics\`. An unreachable collector is logged once and does not block the broker.
