@@ -114,6 +114,21 @@ func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
 	}
 }
 
+func TestChartKeepsSharedSettingsFromOldImages(t *testing.T) {
+	live := newLiveRelease(renderValues(t, "image.repository=a:5000/b,image.tag=0.5.0").set.Spec.Template, "RRR")
+	for _, c := range []struct{ values, refusal string }{
+		{"image.tag=0.5.0,maintenance=true", "maintenance: requires version 0.6.0"},
+		{"image.tag=0.5.0,config.repair_rate=50MiB", "config.repair_rate: "},
+		{"image.tag=0.6.0,config.repair_rate=50MiB", "upgrade the image first"},
+		{"image.tag=0.6.0", ""},
+	} {
+		out, err := live.render(t, c.values)
+		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
+			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.values, c.refusal, err, out)
+		}
+	}
+}
+
 func TestChartProtectsPodsWithoutAStatefulSet(t *testing.T) {
 	live := newLiveRelease(renderValues(t, "").set.Spec.Template, "RRRRR")
 	delete(live, "/apis/apps/v1/namespaces/prod/statefulsets/logs")

@@ -193,6 +193,20 @@ func TestChartChecksNodePorts(t *testing.T) {
 	}
 }
 
+func TestChartChecksFieldsAgainstTheServiceType(t *testing.T) {
+	const base = "config.insecure=true,ports.kafka=9092,kafkaExternal.advertise=a:3007$(POD_INDEX),"
+	for _, c := range []struct{ values, refusal string }{
+		{"service.externalTrafficPolicy=Local", "service.type to NodePort or LoadBalancer"},
+		{"service.externalTrafficPolicy=Local,service.type=NodePort,kafkaExternal.loadBalancerClass=a", ""},
+		{"kafkaExternal.loadBalancerSourceRanges={192.0.2.0/24},kafkaExternal.type=NodePort", "to LoadBalancer"},
+	} {
+		out, err := render(t, "--set", base+c.values)
+		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
+			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.values, c.refusal, err, out)
+		}
+	}
+}
+
 func TestChartTreatsNullAsUnset(t *testing.T) {
 	got := renderValues(t, "ports.kafka=null,config.bucket=null,config.log_level=null,config.admin_keys=null,"+
 		"config.attributes.rack=null,env.A=null,podLabels.a=null,service.annotations.a=null,resources.limits=null")

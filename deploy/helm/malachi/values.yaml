@@ -53,7 +53,7 @@ service:
 kafkaExternal:
   # Turns it on. The address at which those clients reach a broker, with $(POD_NAME), $(POD_INDEX) or
   # $(NODE_IP). Its port becomes the Service's port and, with NodePort, the node port.
-  advertise: "" # such as $(POD_NAME).kafka.example.net:9094 or $(NODE_IP):3009$(POD_INDEX)
+  advertise: "" # such as $(POD_NAME).kafka.example.net:9094 or $(NODE_IP):3007$(POD_INDEX)
   type: LoadBalancer # or NodePort, or ClusterIP behind a proxy
   port: 9094 # in the pod
   tls: null # default: true if the brokers have certificates

@@ -25,6 +25,11 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{ if has (.Values.image.tag | default "") (list "" .Chart.AppVersion) }}true{{ end }}
 {{- end }}
 
+{{/* Not empty if an image's tag names a version up to 0.5. */}}
+{{- define "malachi.isOldTag" -}}
+{{ if regexMatch `^v?0\.[0-5]\.` (. | default "") }}true{{ end }}
+{{- end }}
+
 {{/* The fields of a Service that expose it, from the value service or kafkaExternal. */}}
 {{- define "malachi.exposure" -}}
 {{- $fields := dict }}
@@ -42,7 +47,7 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 
 {{/* The seconds of stop_wait. A version without the setting would refuse to start. */}}
 {{- define "malachi.stopWait" -}}
-{{- if regexMatch `^v?0\.[0-5]\.` (.Values.image.tag | default "") }}0
+{{- if include "malachi.isOldTag" .Values.image.tag }}0
 {{- else if not (kindIs "invalid" .Values.stopWait) }}{{ int .Values.stopWait }}
 {{- else if include "malachi.ownImage" . }}3600
 {{- else }}0{{ end }}
@@ -100,7 +105,7 @@ Every template that iterates over a map of the values starts with this.
   {{- end }}
 {{- end }}
 {{- range $name := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AZURE_STORAGE_KEY" "AZURE_CLIENT_SECRET" "MALACHI_SCHEMA_REGISTRY_PASSWORD" }}
-  {{- if hasKey $.Values.env $name }}
+  {{- if hasKey ($.Values.env | default dict) $name }}
     {{- fail (printf "env.%s: the value would be visible in the pod spec: use a workload identity, or put a key in a secret and set secrets.bucket, secrets.azure or secrets.schemaRegistry" $name) }}
   {{- end }}
 {{- end }}
@@ -157,10 +162,25 @@ Every template that iterates over a map of the values starts with this.
 {{- if and (.Values.service).nodePort (not (has .Values.service.type (list "NodePort" "LoadBalancer"))) }}
   {{- fail "service.nodePort: set service.type to NodePort or LoadBalancer" }}
 {{- end }}
+{{- range $key, $service := dict "service" (.Values.service | default dict) "kafkaExternal" (include "malachi.kafkaExternal" . | fromYaml) }}
+  {{- range $field, $types := dict "externalTrafficPolicy" (list "NodePort" "LoadBalancer") "loadBalancerClass" (list "LoadBalancer") "loadBalancerSourceRanges" (list "LoadBalancer") }}
+    {{- if and (get $service $field) (not (has $service.type $types)) }}
+      {{- fail (printf "%s.%s: remove this value, or set %s.type to %s" $key $field $key (join " or " $types)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- if include "malachi.isOldTag" .Values.image.tag }}
+  {{- /* No rollout would stop these two at the first pod. */}}
+  {{- range $key, $value := dict "config.repair_rate" .Values.config.repair_rate "maintenance" .Values.maintenance }}
+    {{- if $value }}
+      {{- fail (printf "%s: requires version 0.6.0 of the image, but image.tag is %s: remove one of the two" $key $.Values.image.tag) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- with (.Values.service).nodePort }}
   {{- include "malachi.checkNodePort" (list $ "service.nodePort" .) }}
 {{- end }}
-{{- if and .Values.secrets.trustedCA (hasKey .Values.env "SSL_CERT_DIR") }}
+{{- if and .Values.secrets.trustedCA (hasKey (.Values.env | default dict) "SSL_CERT_DIR") }}
   {{- fail "env.SSL_CERT_DIR: secrets.trustedCA sets this variable: remove one of the two" }}
 {{- end }}
 {{- if and .Values.certManager.issuer .Values.secrets.tls }}

@@ -91,7 +91,7 @@ so a broker that restarts during a failed upgrade still has the settings with wh
 {{- range $n := until (int $root.Values.replicas) }}
   {{- $address := include "malachi.expand" (list $root.Release.Name $n (last $)) }}
   {{- if or (hasKey $taken $address) (not (regexMatch `^([^:/ ,&]+|\[[[:xdigit:]:]+\]):[0-9]+$` $address)) }}
-    {{- fail (printf "%s: each broker needs its own address: use a form such as $(POD_NAME).kafka.example.net:9092 or $(NODE_IP):3009$(POD_INDEX)" $what) }}
+    {{- fail (printf "%s: each broker needs its own address: use a form such as $(POD_NAME).kafka.example.net:9092 or $(NODE_IP):3007$(POD_INDEX)" $what) }}
   {{- end }}
   {{- $port := regexFind "[0-9]+$" $address | atoi }}
   {{- if or (lt $port 1) (gt $port 65535) }}

@@ -20,6 +20,12 @@
   {{- $podName := printf "%s-%d" $name $n }}
   {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
   {{- $volumes = concat $volumes (dig "spec" "volumes" list $pod) }}
+  {{- range dig "spec" "containers" list $pod }}
+    {{- $readsShared := has "/etc/malachi/config/server.yaml" (.args | default list) }}
+    {{- if and $.Values.config.repair_rate $readsShared (include "malachi.isOldTag" (regexReplaceAll `^[^@]*:` .image "")) }}
+      {{- fail (printf "config.repair_rate: %s could not restart with this setting, because it runs %s: upgrade the image first" $podName .image) }}
+    {{- end }}
+  {{- end }}
   {{- $isReady := false }}
   {{- range dig "status" "conditions" list $pod }}
     {{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
