@@ -54,6 +54,7 @@ func newShell(t *testing.T) *shell {
 		"TMPDIR=" + t.TempDir(),
 		"DOCKER_CONFIG=" + filepath.Join(os.Getenv("HOME"), ".docker"), // has the Compose plugin
 		"DOCKER_HOST=" + engine,
+		"BUILDX_CONFIG=" + t.TempDir(), // hides the user's default builder, which can be remote
 		"TEST_DOCKER_BUILT_IN=" + os.Getenv("TEST_DOCKER_BUILT_IN"),
 		"COMPOSE_PROJECT_NAME=malachi-test-" + strings.ToLower(rand.Text()[:8]),
 		"REPOSITORY=" + root,

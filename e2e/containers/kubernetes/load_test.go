@@ -54,7 +54,7 @@ func (s *shell) startOutsideLoad() *load {
 	l.createTopics()
 	s.run(`touch outside.log`)
 	s.start(`port=$(kubectl get service/logs -o jsonpath='{.spec.ports[0].nodePort}')
-		exec "$ROOT/bin/containers/load" -api https://$NODE:$port -kafka $NODE:30090 -prefix outside- \
+		exec "$ROOT/bin/containers/load" -api https://$NODE:$port -kafka $NODE:30070 -prefix outside- \
 			-key-file admin.key -tls-ca trusted.crt >> outside.log 2>&1`)
 	l.awaitProgress()
 	return l

@@ -70,7 +70,7 @@ func rotateSecrets(s *shell) {
 		kubectl exec minio-0 -- mc admin user remove minio first-key
 		kubectl exec registry-0 -- malachi key revoke brokers $(cat registry/first.hash)`)
 	useCredentials(s, "second")
-	s.wantRefusal(signIn("first"), "401")
+	s.wantRefusal(signIn("first"), "error: 401")
 	s.awaitHealth()
 	s.run(`helm uninstall registry`)
 }
