@@ -141,20 +141,25 @@ func (l *load) verify() {
 		}
 		total += len(h.acknowledged[topic])
 	}
-	var later history
+	if later := l.awaitConsumers(h.acknowledged); len(later.failures) > 0 {
+		l.Errorf("clients saw errors:\n%s", strings.Join(later.failures, ""))
+	}
+	l.step(fmt.Sprintf("compared %d acknowledged records", total))
+}
+
+// awaitConsumers waits until the consumer groups have received their topics' records.
+func (l *load) awaitConsumers(records map[string][]int) (now history) {
+	l.Helper()
 	l.poll("the consumer groups get every record", func() error {
-		later = l.history()
+		now = l.history()
 		for _, topic := range []string{l.prefix + "native", l.prefix + "kafka"} {
-			if missing := subtract(h.acknowledged[topic], later.consumed[topic]); len(missing) > 0 {
+			if missing := subtract(records[topic], now.consumed[topic]); len(missing) > 0 {
 				return fmt.Errorf("%s lacks %v", topic, missing)
 			}
 		}
 		return nil
 	})
-	if len(later.failures) > 0 {
-		l.Errorf("clients saw errors:\n%s", strings.Join(later.failures, ""))
-	}
-	l.step(fmt.Sprintf("compared %d acknowledged records", total))
+	return now
 }
 
 // compare checks that each acknowledged record is stored once, and in the order of its key.

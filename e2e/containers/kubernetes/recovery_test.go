@@ -49,13 +49,27 @@ func recoverQuorum(s *shell, clients *load) map[string][]int {
 		if strings.Contains(plan, "topic "+topic+", segment") {
 			lost = subtract(beforeRecovery.acknowledged[topic], slices.Concat(uploaded.acknowledged[topic], stored))
 		}
+		if !strings.HasSuffix(topic, "transactions") { // a recovery can resume a later transaction
+			wantLossOnlyAtEnd(s, lost, subtract(beforeRecovery.acknowledged[topic], lost))
+		}
 		kept[topic] = subtract(acknowledged, lost)
 		if err := compare(kept[topic], stored); err != nil {
 			s.Errorf("topic %s: %v. The plan was:\n%s", topic, err, plan)
 		}
 		s.step(fmt.Sprintf("topic %s lost %d of %d records", topic, len(lost), len(acknowledged)))
 	}
+	clients.awaitConsumers(kept)
 	return kept
+}
+
+// wantLossOnlyAtEnd checks that no surviving record follows a lost one of the same key.
+func wantLossOnlyAtEnd(s *shell, lost, surviving []int) {
+	s.Helper()
+	for _, n := range lost {
+		if slices.ContainsFunc(surviving, func(later int) bool { return later > n && later%keys == n%keys }) {
+			s.Errorf("record %d is lost, but a later one of its key is not", n)
+		}
+	}
 }
 
 // restore replaces the whole cluster with one in another namespace.
@@ -66,7 +80,7 @@ func restore(old *shell, records map[string][]int) {
 		return "s3://logs/" + prefix + "?region=us-east-1&path_style=true&endpoint=http://minio." + old.namespace + ":9000"
 	}
 	s := newShell(old.T)
-	s.install("current", "--set 'config.bucket="+bucket("b")+"'")
+	s.install("current", "--set 'ports.kafka=null,config.bucket="+bucket("b")+"'")
 	s.follow("Restore from a bucket", 0, "s3://my-logs/malachi?region=eu-central-1", bucket("a"))
 	for topic, acknowledged := range records {
 		if err := compare(acknowledged, s.consume(topic)); err != nil {

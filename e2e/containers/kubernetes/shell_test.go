@@ -126,16 +126,14 @@ func (s *shell) run(script string) string {
 	return out
 }
 
-// start runs a script until the test ends or stop is called.
-func (s *shell) start(script string) (stop func()) {
+// start runs a script until the test ends.
+func (s *shell) start(script string) {
 	s.Helper()
-	ctx, stop := context.WithCancel(s.Context())
-	cmd := s.command(ctx, script)
+	cmd := s.command(s.Context(), script)
 	if err := cmd.Start(); err != nil {
 		s.Fatal(err)
 	}
 	s.Cleanup(func() { cmd.Wait() })
-	return stop
 }
 
 // wantRefusal checks that a script fails with a message that contains text.
