@@ -119,23 +119,20 @@ type step struct {
 }
 
 func (r *release) steps() []step {
-	steps := []step{
-		{"binaries", r.binaries},
-		{"licences and bill of materials", r.materials},
-		{"images", r.images},
-		{"chart", r.chart},
-	}
+	build := []step{{"binaries", r.binaries}, {"licences and bill of materials", r.materials}}
+	containers := []step{{"images", r.images}, {"chart", r.chart}}
 	if r.imageAndChart {
-		return steps
+		return slices.Concat(build, containers)
 	}
-	return append(steps, []step{
+	return slices.Concat(build, []step{
 		{"vulnerabilities", r.vulnerabilities},
 		{"manual and completions", r.manual},
 		{"archives", r.archives},
 		{"packages", r.packages},
+	}, containers, []step{
 		{"SDK packages", r.sdks},
 		{"checksums", r.checksums},
-	}...)
+	})
 }
 
 // describe reads the version file, and takes the commit and its time from git.
