@@ -16,6 +16,8 @@ type load struct {
 	*shell
 	prefix string // of its topics
 	output string // a script that prints its output
+	// excusedRejoins is how many of the first rejoins a lost quorum explains.
+	excusedRejoins int
 }
 
 func (l *load) topics() []string {
@@ -63,7 +65,7 @@ func (s *shell) startOutsideLoad() *load {
 // history is what the clients have reported. The maps hold the records' numbers by topic.
 type history struct {
 	acknowledged, consumed map[string][]int
-	failures               []string
+	rejoins, failures      []string
 }
 
 func (l *load) history() history {
@@ -78,6 +80,8 @@ func (l *load) history() history {
 			h.acknowledged[topic] = append(h.acknowledged[topic], number)
 		case "consumed":
 			h.consumed[topic] = append(h.consumed[topic], number)
+		case "rejoining":
+			h.rejoins = append(h.rejoins, line)
 		case "failed":
 			h.failures = append(h.failures, line)
 		}
@@ -141,10 +145,22 @@ func (l *load) verify() {
 		}
 		total += len(h.acknowledged[topic])
 	}
-	if later := l.awaitConsumers(h.acknowledged); len(later.failures) > 0 {
-		l.Errorf("clients saw errors:\n%s", strings.Join(later.failures, ""))
+	later := l.awaitConsumers(h.acknowledged)
+	if seen := slices.Concat(later.failures, later.rejoins[l.excusedRejoins:]); len(seen) > 0 {
+		l.Errorf("clients saw errors:\n%s", strings.Join(seen, ""))
 	}
 	l.step(fmt.Sprintf("compared %d acknowledged records", total))
+}
+
+// awaitQuorum waits until all clients have resumed after a loss of the quorum, and excuses the
+// rejoins so far. Call verify before the loss, so that this excuses no earlier ones.
+//
+// Without a quorum, a group has no coordinator. If franz-go asks a stopped broker for the
+// coordinator and its next attempt fails too, it reports the refused connection and rejoins.
+func (l *load) awaitQuorum() {
+	l.Helper()
+	resumed := l.awaitConsumers(l.awaitProgress().acknowledged)
+	l.excusedRejoins = len(resumed.rejoins)
 }
 
 // awaitConsumers waits until the consumer groups have received their topics' records.

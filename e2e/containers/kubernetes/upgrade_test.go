@@ -57,7 +57,7 @@ func failAndRollBack(s *shell, clients *load) {
 
 	s.step("crash a broker that the upgrade has not reached")
 	s.crash("logs-0")
-	clients.awaitProgress() // needs logs-0, because logs-2 is down
+	clients.awaitQuorum() // needs logs-0, because logs-2 is down
 
 	s.step("roll back")
 	s.run(`helm rollback logs --wait`)

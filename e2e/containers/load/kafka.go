@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
@@ -56,8 +57,11 @@ func (to *target) consumeKafka(ctx context.Context, s *stream) error {
 	for {
 		fetches := c.PollFetches(ctx)
 		fetches.EachRecord(func(r *kgo.Record) { s.reportConsumed(r.Value) })
-		if err := fetches.Err(); err != nil {
-			return err
+		for _, failure := range fetches.Errors() {
+			if _, isRejoining := errors.AsType[*kgo.ErrGroupSession](failure.Err); !isRejoining {
+				return failure.Err
+			}
+			s.reportRejoining(failure.Err)
 		}
 	}
 }

@@ -4,6 +4,7 @@
 //
 //	acknowledged TOPIC NUMBER
 //	consumed TOPIC NUMBER
+//	rejoining TOPIC ERROR
 //	failed TOPIC ERROR
 package main
 
@@ -110,4 +111,9 @@ func (s *stream) write(count int, send func([]record) error) error {
 
 func (s *stream) reportConsumed(value []byte) {
 	fmt.Printf("consumed %s %s\n", s.topic, value)
+}
+
+// reportRejoining reports an error after which a consumer joins its group again automatically.
+func (s *stream) reportRejoining(cause error) {
+	fmt.Printf("rejoining %s %q\n", s.topic, cause)
 }
