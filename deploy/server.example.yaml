@@ -56,6 +56,10 @@ gossip: 127.0.0.1:4044
 # Create a missing topic when a Kafka client with the `manage` grant asks for it.
 kafka_auto_create: false
 
+# Partitions of a topic that a Kafka client creates without a count, like Kafka's `num.partitions`.
+# Use the same value on all brokers.
+kafka_default_partitions: 1
+
 # Accept a Kafka topic that asks for more replicas, or a longer tombstone retention, than its policy
 # gives. The topic gets only what the policy gives.
 kafka_ignore_guarantees: false

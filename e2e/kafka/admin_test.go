@@ -141,7 +141,7 @@ func TestAdminCallsManageTopics(t *testing.T) {
 	check(t, dry.create("t", -1))
 	wantError(t, a.create("t", 0), kerr.InvalidPartitions)
 	wantError(t, a.create("a b", 1), kerr.InvalidTopicException)
-	for _, bad := range []string{"retention.ms=7d", "unknown=1", "max.compaction.lag.ms=5", "cleanup.policy="} {
+	for _, bad := range []string{"retention.ms=7d", "unknown=1", "max.compaction.lag.ms=0", "cleanup.policy="} {
 		wantError(t, a.create("t", 1, bad), kerr.InvalidConfig)
 	}
 	check(t, a.create("t", 2, "retention.ms=900000", "segment.bytes=1000", "message.timestamp.type=CreateTime"))

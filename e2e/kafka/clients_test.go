@@ -13,11 +13,11 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 )
 
-// Each client gets a broker, the name of a topic and group, and a first number. It produces 100
-// numbers, prints the next 100 records of its group, and commits.
-func TestClientsResumeInAGroup(t *testing.T) {
+// listGroupClients returns programs that get a broker, the name of a topic and group, and a first
+// number. Each produces 100 numbers, prints the next 100 records of its group, and commits.
+func listGroupClients(t *testing.T) map[string][]string {
 	python := findTool(t, "kafka-python") + "/bin/python"
-	clients := map[string][]string{
+	return map[string][]string{
 		"kcat":            {"testdata/kcat.sh"},
 		"confluent-kafka": {python, "testdata/client.py", "confluent-kafka"},
 		"kafka-python":    {python, "testdata/client.py", "kafka-python"},
@@ -30,6 +30,10 @@ func TestClientsResumeInAGroup(t *testing.T) {
 		"sarama": {findTool(t, "sarama")},
 		"java":   append(findJava(t, "kafka-java"), "testdata/Client.java"),
 	}
+}
+
+func TestClientsResumeInAGroup(t *testing.T) {
+	clients := listGroupClients(t)
 	c := start(t, testcluster.New(t, 3))
 	for name, command := range clients {
 		c.createPartitioned(name, 3)

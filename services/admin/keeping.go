@@ -140,6 +140,9 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 		out = append(out, fmt.Sprintf("these Kafka settings of topic %s have no effect: %s",
 			t.Name, strings.Join(names, ", ")))
 	}
+	for _, text := range t.Overrides.Declared.ListWarnings() {
+		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, text))
+	}
 	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, s.Text))
 	}

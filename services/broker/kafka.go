@@ -20,6 +20,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	}
 	b.kafka = kafka.New(kafka.Config{
 		Self: b.self, Advertise: b.KafkaAddr(), Named: b.cfg.NamedListeners(), AutoCreate: b.cfg.KafkaAutoCreate,
+		DefaultPartitions: int32(b.cfg.KafkaDefaultPartitions),
 	}, kafka.Deps{
 		SetIdle:    connlimit.SetIdle,
 		Supervisor: b.supervisor,

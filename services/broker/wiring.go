@@ -319,6 +319,7 @@ func (b *Broker) registerGauges() error {
 
 		KafkaConnections: b.kafka.Connections,
 		KafkaJumps:       b.kafka.Jumps,
+		KafkaKeyless:     b.kafka.KeylessRecords,
 	})
 }
 

@@ -108,7 +108,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 			break
 		}
 	}
-	f.finish(ctx)
+	f.finish(ctx, res.Version)
 	f.sendAway(ctx)
 	f.respond(res, incremental)
 	return nil
@@ -400,7 +400,7 @@ func (f *fetchCall) reportJump(ctx context.Context, r *read) {
 }
 
 // finish converts the pages, and completes the entries of the response.
-func (f *fetchCall) finish(ctx context.Context) {
+func (f *fetchCall) finish(ctx context.Context, version int16) {
 	size, charge := 0, 0
 	for _, r := range f.reads {
 		size, charge = size+r.bytes, charge+r.charge
@@ -410,7 +410,7 @@ func (f *fetchCall) finish(ctx context.Context) {
 	free := f.borrow(size)
 	f.conn.passedOver = pipeline.Partition{}
 	for _, r := range f.reads {
-		data, err := r.export(&exporter, free[:0:r.bytes])
+		data, err := f.export(r, &exporter, free[:0:r.bytes], version)
 		free = free[r.bytes:]
 		isTooLarge := r.filled && len(data) == 0 && err == nil
 		if isTooLarge && f.conn.passedOver == (pipeline.Partition{}) {
@@ -475,11 +475,20 @@ func (f *fetchCall) respond(res *kmsg.FetchResponse, incremental bool) {
 	}
 }
 
-// export appends the page to dst, up to the first batch that cannot be decoded.
-func (r *read) export(e *records.Exporter, dst []byte) (_ []byte, err error) {
+// export appends a page to dst, up to the first batch that cannot be decoded.
+func (f *fetchCall) export(r *read, e *records.Exporter, dst []byte, version int16) (_ []byte, err error) {
+	if len(r.batches) == 0 { // the topic may be unknown
+		return dst, nil
+	}
+	codecs, compresses := chooseCodecs(f.conn.library, version, r.topic.Overrides.Declared)
 	for _, b := range r.batches {
-		if dst, err = e.Append(dst, b.Data, b.from, b.base, r.format); err != nil {
+		start := len(dst)
+		dst, err = e.Append(dst, b.Data, b.from, b.base, r.format)
+		if err != nil {
 			return dst, err
+		}
+		if compresses {
+			dst = dst[:start+f.server.compressors.Compress(dst[start:], &b.Header, codecs)]
 		}
 	}
 	return dst, nil

@@ -5,14 +5,15 @@
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
 //   - portions.go reads a Produce request in portions, scanner.go decodes them, workspace.go
-//     converts their batches, and produce.go appends those.
+//     converts their batches, and produce.go appends those. topicrules.go applies the topic's
+//     settings to them.
 //   - overlap.go lets consecutive Produce requests share an fsync, and refusals.go keeps their
 //     order after a failure.
 //   - transactions.go coordinates transactions, staging.go takes their batches, and
 //     transactionlist.go describes them.
 //   - unsupported.go refuses the calls without a handler, and oversized.go those above their limit.
 //   - partitions.go resolves partitions, fetch.go reads them, offsets.go finds their offsets, and
-//     search.go searches them by time.
+//     search.go searches them by time. compression.go chooses the codecs of a fetch.
 //   - subscription.go finds the partitions that a fetch must read, and sessions.go keeps them
 //     between its requests.
 //   - errors.go assigns Kafka's error codes.
@@ -42,6 +43,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/produce"
@@ -59,6 +61,8 @@ type Config struct {
 	Named []listeners.Listener
 	// AutoCreate lets a Metadata request create a topic.
 	AutoCreate bool
+	// DefaultPartitions is the partition count of a topic that is created without one. 0 means 1.
+	DefaultPartitions int32
 }
 
 // ControlPlane provides the metadata.
@@ -100,9 +104,11 @@ type Server struct {
 	deps        Deps
 	apis        map[kmsg.Key]*API
 	decoders    decompress.Pool
+	compressors records.Compressors
 	listeners   map[string]*listener // by name; read-only
 	connections atomic.Int64
 	jumps       atomic.Uint64
+	keyless     atomic.Uint64
 	warnings    pause.Limiter
 	latencies   sync.Map       // *latency by storage.BrokerID
 	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
@@ -118,10 +124,12 @@ type Server struct {
 
 // New returns a server with the APIs for producers and consumers. It starts nothing.
 func New(cfg Config, deps Deps) *Server {
+	cfg.DefaultPartitions = max(cfg.DefaultPartitions, 1)
 	s := &Server{
 		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
 		warnings: pause.Limiter{MaxSubjects: maxWarnedTopics}, topicSeed: maphash.MakeSeed(),
-		listeners: map[string]*listener{listeners.Main: {advertise: cfg.Advertise}},
+		listeners:   map[string]*listener{listeners.Main: {advertise: cfg.Advertise}},
+		compressors: records.NewCompressors(),
 	}
 	for _, l := range cfg.Named {
 		s.listeners[l.Name] = &listener{advertise: l.Advertise}
@@ -188,6 +196,9 @@ func (s *Server) Connections() int64 {
 	}
 	return s.connections.Load()
 }
+
+// DefaultPartitions returns the partition count of a topic that is created without one.
+func (s *Server) DefaultPartitions() int32 { return s.cfg.DefaultPartitions }
 
 // Jumps returns how often a consumer has skipped lost or expired offsets. It is 0 for a nil Server.
 func (s *Server) Jumps() uint64 {

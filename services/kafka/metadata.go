@@ -222,7 +222,7 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, cr
 	}
 	req := &v1.CreateTopicRequest{Name: name, IfNotExists: true}
 	if s.deps.ControlPlane.CachedState().Level >= partition.Level {
-		req.KafkaPartitions = 1
+		req.KafkaPartitions = s.cfg.DefaultPartitions
 	}
 	if _, err := CallNative(ctx, c, malachiv1connect.AdminServiceCreateTopicProcedure, s.deps.Admin.CreateTopic,
 		req); err != nil {

@@ -71,6 +71,7 @@ type write struct {
 	routedTo   *metadata.Range
 	batch      []byte // as it was sent, until it is converted
 	order      batchOrder
+	keyless    int // records without a key, once it is converted
 	idempotent bool
 	place      pipeline.Batch // if it is idempotent
 	response   kmsg.ProduceResponseTopicPartition
@@ -198,6 +199,7 @@ func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postpone
 		p.convertBatches(space, writes)
 		p.appendBatches(ctx, writes)
 	}
+	p.confirmRefusals(ctx, writes)
 	for _, w := range writes {
 		if errors.Is(w.err, errPostponed) {
 			w.err = nil
@@ -221,6 +223,8 @@ func (p *produceCall) addResponses(ctx context.Context, res *kmsg.ProduceRespons
 			if w.err != nil {
 				p.reportFailure(ctx, w)
 				w.nameInvalidRecord()
+			} else if w.keyless > 0 {
+				p.reportKeyless(ctx, w)
 			}
 			entry.Partitions = append(entry.Partitions, w.response)
 		}

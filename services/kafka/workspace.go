@@ -61,6 +61,7 @@ func (s *workspace) convert(w *write, to records.Target) {
 		w.err = errPostponed
 		return
 	}
+	to.Timestamps = findTimestampRules(w.target.Overrides.Declared)
 	converted, err := s.importer.Import(w.batch, to)
 	if errors.Is(err, errPostponed) {
 		s.isFull = true
@@ -69,6 +70,7 @@ func (s *workspace) convert(w *write, to records.Target) {
 		return
 	}
 	s.wanted = 0
+	w.keyless = s.importer.Keyless
 	w.batch, w.err = converted, wrapBatchError(err)
 }
 

@@ -39,6 +39,9 @@ type Gauges struct {
 	KafkaConnections func() int64
 	// KafkaJumps counts the gaps that Kafka consumers have crossed. KafkaConnections requires it.
 	KafkaJumps func() uint64
+	// KafkaKeyless counts the records without a key that Kafka producers have written to compacted
+	// topics. KafkaConnections requires it.
+	KafkaKeyless func() uint64
 	// AccessMode says whether grants are checked.
 	AccessMode func() access.Mode
 	// Users returns what each user has been charged.
@@ -274,6 +277,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 		s.addCounter("malachi.kafka.offset_jumps", "{jump}",
 			"Times that a Kafka consumer skipped lost or expired offsets without an error.",
 			func(*snapshot) uint64 { return g.KafkaJumps() })
+		s.addCounter("malachi.kafka.keyless_records", "{record}",
+			"Records without a key that Kafka producers wrote to compacted topics. Compaction never removes them.",
+			func(*snapshot) uint64 { return g.KafkaKeyless() })
 	}
 	if g.Transactions != nil {
 		s.addTransactions(g.Transactions)

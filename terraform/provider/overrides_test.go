@@ -22,7 +22,8 @@ func TestOnlyOverridesThatDeleteRecordsGetAWarning(t *testing.T) {
 }
 
 func TestOverridesAreNormalizedAsByTheBroker(t *testing.T) {
-	for _, name := range override.ListNames() {
+	for _, setting := range override.ListSettings() {
+		name := setting.Name
 		for _, value := range []string{
 			"", "1", " +01 ", "-1", "-2", "1d", "true", "TRUE", "delete, compact", "delete,delete", "compact,",
 		} {

@@ -10,103 +10,22 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/tiering"
 )
 
 // LevelDeclared is the feature level that introduced Declared.
 const LevelDeclared storage.Level = 18
 
-// LevelKafka44 is the feature level that introduced NameKeyIndex, NameChangelog, and the settings
-// of Kafka 4.4.
+// LevelKafka44 is the feature level that introduced NameKeyIndex, NameChangelog, the settings of
+// Kafka 4.4, NameMaxCompactionLag, and the limits on timestamps.
 const LevelKafka44 storage.Level = 21
 
 // maxDeclaredBytes limits the declared settings of a topic.
 const maxDeclaredBytes = 2 << 10
 
-// The names of the declared settings that Malachi interprets.
-const (
-	NameCompactionLag = "min.compaction.lag.ms"
-	NameTimestampType = "message.timestamp.type"
-
-	// These three ask for a guarantee, which only the policy can give.
-	NameReplicas   = "replication.factor"
-	NameInSync     = "min.insync.replicas"
-	NameTombstones = "delete.retention.ms"
-
-	// These two replace the policy's validate_keys and validate_values, from schema.Level.
-	NameValidateKeys   = "confluent.key.schema.validation"
-	NameValidateValues = "confluent.value.schema.validation"
-
-	// NameKeyIndex replaces the policy's key_index. Kafka has no such setting.
-	NameKeyIndex = "key.index"
-
-	// NameChangelog says whether applications restore exactly-once state from the topic, so that
-	// its end offsets must wait for transactions. Kafka has no such setting.
-	NameChangelog = "transaction.changelog"
-
-	// NameCleanupText is a tool's own spelling of NameCleanup, such as "delete,compact".
-	NameCleanupText = "cleanup.policy.text"
-)
-
-// Unlimited is the value with which Kafka turns a limit in milliseconds off.
-const Unlimited = "9223372036854775807"
-
-const createTime, appendTime = "CreateTime", "LogAppendTime"
-
-// setting describes a name that can be declared.
-type setting struct {
-	// values are the only valid ones. If it is nil, least is the lowest valid number.
-	values []string
-	least  int64
-	// inert means that any value is valid, and has no effect.
-	inert bool
-	// level is set if the name needs more than LevelDeclared.
-	level storage.Level
-}
-
-var settings = func() map[string]setting {
-	all := map[string]setting{
-		NameCompactionLag: {}, NameTombstones: {}, NameReplicas: {least: 1}, NameInSync: {least: 1},
-		NameKeyIndex:       {values: []string{"true", "false"}, level: LevelKafka44},
-		NameChangelog:      {values: []string{"true", "false"}, level: LevelKafka44},
-		NameTimestampType:  {values: []string{createTime, appendTime}},
-		NameValidateKeys:   {values: []string{"true", "false"}, level: schema.Level},
-		NameValidateValues: {values: []string{"true", "false"}, level: schema.Level},
-	}
-	// An application can depend on these limits, which Malachi does not enforce.
-	for name := range strings.FieldsSeq(`max.compaction.lag.ms message.timestamp.after.max.ms
-		message.timestamp.before.max.ms message.timestamp.difference.max.ms`) {
-		all[name] = setting{values: []string{Unlimited}}
-	}
-	for name := range strings.FieldsSeq(NameCleanupText + ` compression.gzip.level compression.lz4.level
-		compression.type compression.zstd.level file.delete.delay.ms flush.messages flush.ms
-		follower.replication.throttled.replicas index.interval.bytes leader.replication.throttled.replicas
-		local.retention.bytes local.retention.ms max.message.bytes message.downconversion.enable
-		message.format.version min.cleanable.dirty.ratio preallocate remote.log.copy.disable
-		remote.log.delete.on.disable remote.storage.enable segment.bytes segment.index.bytes segment.jitter.ms
-		segment.ms unclean.leader.election.enable`) {
-		all[name] = setting{inert: true}
-	}
-	for name := range strings.FieldsSeq(`errors.deadletterqueue.group.enable max.decompressed.message.bytes
-		remote.copy.lag.bytes remote.copy.lag.ms`) {
-		all[name] = setting{inert: true, level: LevelKafka44}
-	}
-	for _, part := range []string{"key", "value"} {
-		all["confluent."+part+".subject.name.strategy"] = setting{
-			values: []string{"io.confluent.kafka.serializers.subject.TopicNameStrategy"}, level: LevelKafka44,
-		}
-	}
-	return all
-}()
-
-// ListNames returns the names that Set.With accepts.
-func ListNames() []string {
-	return append(slices.Sorted(maps.Keys(settings)), NameCleanup, NameMillis, NameBytes)
-}
-
-// IsInert reports whether a name is one of Kafka's settings that never have an effect.
-func IsInert(name string) bool { return settings[name].inert }
+// LeastMaxCompactionLag is the shortest NameMaxCompactionLag that takes effect. It bounds how often
+// a topic's owner can have the brokers rewrite the topic.
+const LeastMaxCompactionLag = 20 * time.Minute
 
 // Declared holds Kafka's other topic settings, as sorted lines of NAME=VALUE. Tools read back the
 // exact values that they have declared, also those without an effect.
@@ -150,15 +69,37 @@ func (d Declared) Bool(name string, inherited bool) bool {
 // Level returns the feature level that d requires, unless it is empty.
 func (d Declared) Level() storage.Level {
 	level := LevelDeclared
-	for name := range d.All {
-		level = max(level, settings[name].level)
+	for name, value := range d.All {
+		s, _ := FindSetting(name)
+		level = max(level, s.LevelOf(value))
 	}
 	return level
 }
 
+// Limit returns the value of a setting whose default is Unlimited.
+func (d Declared) Limit(name string) int64 {
+	if d.Find(name) == "" {
+		return math.MaxInt64
+	}
+	return d.Number(name)
+}
+
+// toDuration saturates instead of overflowing.
+func toDuration(millis int64) time.Duration {
+	return time.Duration(min(millis, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond
+}
+
 // CompactionLag returns how long compaction leaves a record alone.
-func (d Declared) CompactionLag() time.Duration {
-	return time.Duration(min(d.Number(NameCompactionLag), math.MaxInt64/int64(time.Millisecond))) * time.Millisecond
+func (d Declared) CompactionLag() time.Duration { return toDuration(d.Number(NameCompactionLag)) }
+
+// MaxCompactionLag returns the age at which a record is due for compaction however few records are
+// new, or 0 if there is none.
+func (d Declared) MaxCompactionLag() time.Duration {
+	millis := d.Limit(NameMaxCompactionLag)
+	if millis == math.MaxInt64 {
+		return 0
+	}
+	return max(toDuration(millis), LeastMaxCompactionLag)
 }
 
 // ShowsAppendTime reports whether Kafka clients get the append time as a record's timestamp.
@@ -166,8 +107,8 @@ func (d Declared) ShowsAppendTime() bool { return d.Find(NameTimestampType) == a
 
 func (d Declared) with(name, value string) (Declared, error) {
 	all := maps.Collect(d.All)
-	s, known := settings[name]
-	switch n, err := strconv.ParseInt(strings.TrimSpace(value), 10, 64); {
+	s, known := FindSetting(name)
+	switch wanted := s.describeWanted(value); {
 	case !known:
 		return d, invalid("%.60q is not a supported topic setting, such as %s, %s or %s: remove it",
 			name, NameCleanup, NameMillis, NameBytes)
@@ -175,10 +116,8 @@ func (d Declared) with(name, value string) (Declared, error) {
 		delete(all, name)
 	case strings.ContainsFunc(value, func(r rune) bool { return r < ' ' || r > '~' }):
 		return d, invalid("%s %.40q: want printable ASCII", name, value)
-	case s.values != nil && !slices.Contains(s.values, value):
-		return d, invalid("Malachi supports only %s=%s", name, strings.Join(s.values, " or "))
-	case s.values == nil && !s.inert && (err != nil || n < s.least):
-		return d, invalid("%s %.40q: want a whole number of at least %d", name, value, s.least)
+	case wanted != "" && !s.isLenient:
+		return d, invalid("%s %.40q: want %s", name, value, wanted)
 	default:
 		all[name] = value
 	}
@@ -192,6 +131,15 @@ func (d Declared) with(name, value string) (Declared, error) {
 	return Declared(out.String()), nil
 }
 
+// checkTogether checks the rules that span several settings.
+func (d Declared) checkTogether() error {
+	least, most := d.Number(NameCompactionLag), d.Limit(NameMaxCompactionLag)
+	if least > most {
+		return invalid("%s is %d: want at most the %s of %d", NameCompactionLag, least, NameMaxCompactionLag, most)
+	}
+	return nil
+}
+
 func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...)
 }
@@ -200,6 +148,8 @@ func invalid(format string, args ...any) error {
 type Guarantees struct {
 	Replicas, Quorum int
 	Tombstones       tiering.Limit[time.Duration]
+	// UploadDelay is how long a sealed segment waits before it can be compacted.
+	UploadDelay time.Duration
 }
 
 // Shortfall is a declared setting that asks for more than the policy gives.
@@ -218,15 +168,35 @@ func (d Declared) ListShortfalls(g Guarantees) (out []Shortfall) {
 	if g.Tombstones.On {
 		compare(NameTombstones, g.Tombstones.Value.Milliseconds(), "tombstone_retention")
 	}
+	// The first half of the lag is for sealing the segment.
+	if lag := d.MaxCompactionLag(); lag > 0 && g.UploadDelay > lag/2 {
+		const format = "%s is less than twice the policy's tiering_delay of %v: raise it, or shorten that delay"
+		out = append(out, Shortfall{NameMaxCompactionLag, fmt.Sprintf(format, NameMaxCompactionLag, g.UploadDelay)})
+	}
 	return out
 }
 
-// ListInert returns the declared names that have no effect, apart from NameCleanupText.
+// ListInert returns the names that Kafka clients have declared, and that have no effect.
 func (d Declared) ListInert() (names []string) {
 	for name := range d.All {
-		if IsInert(name) && name != NameCleanupText {
+		if s, _ := FindSetting(name); s.IsInert && s.Scope != Native {
 			names = append(names, name)
 		}
 	}
 	return names
+}
+
+// ListWarnings describes the values that were accepted, but do not apply as they were declared.
+func (d Declared) ListWarnings() (texts []string) {
+	for name, value := range d.All {
+		s, _ := FindSetting(name)
+		if wanted := s.describeWanted(value); wanted != "" {
+			texts = append(texts, fmt.Sprintf("%s %.40q is invalid, and is ignored: want %s", name, value, wanted))
+		}
+	}
+	if millis := d.Limit(NameMaxCompactionLag); millis < LeastMaxCompactionLag.Milliseconds() {
+		texts = append(texts, fmt.Sprintf("%s is %d, but the shortest lag that applies is %d",
+			NameMaxCompactionLag, millis, LeastMaxCompactionLag.Milliseconds()))
+	}
+	return texts
 }

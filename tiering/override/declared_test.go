@@ -31,8 +31,8 @@ func TestDeclaredSettingsReadBackUnchanged(t *testing.T) {
 	if !s.Extends(tiering.Policy{Compaction: true}) || s.Extends(tiering.Policy{}) {
 		t.Error("a lag keeps records longer exactly if the policy compacts")
 	}
-	for _, name := range ListNames() {
-		want[name] = Inherit
+	for _, setting := range ListSettings() {
+		want[setting.Name] = Inherit
 	}
 	if s, err = s.With(want); err != nil || !s.IsZero() {
 		t.Errorf("%+v remains: %v", s, err)
@@ -43,11 +43,57 @@ func TestInvalidDeclarationsAreRefused(t *testing.T) {
 	for name, value := range map[string]string{
 		"segment.mss": "1", "segment.ms": "1\nmin.compaction.lag.ms=5", "flush.ms": strings.Repeat("1", maxDeclaredBytes),
 		NameCompactionLag: "-1", NameInSync: "0", NameTombstones: "1d", NameTimestampType: "logappendtime",
-		"max.compaction.lag.ms": "1000",
+		NameMaxCompactionLag: "0", NameTimestampAfter: "-1",
 	} {
 		if _, err := (Set{}).With(map[string]string{name: value}); !errors.Is(err, storage.ErrInvalid) ||
 			!strings.Contains(err.Error(), name) {
 			t.Errorf("%s=%.30q: %v", name, value, err)
 		}
+	}
+}
+
+func TestEveryDefaultIsValidAndNeedsNoNewLevel(t *testing.T) {
+	for _, setting := range ListSettings() {
+		if setting.Default == "" {
+			continue
+		}
+		s, err := Set{}.With(map[string]string{setting.Name: setting.Default})
+		if err != nil || s.Declared.ListWarnings() != nil || s.Declared.Level() != max(setting.level, LevelDeclared) {
+			t.Errorf("%s: %v, %q, level %d", setting.Name, err, s.Declared.ListWarnings(), s.Declared.Level())
+		}
+	}
+}
+
+func TestValuesThatDoNotApplyAreStoredWithAWarning(t *testing.T) {
+	for name, value := range map[string]string{
+		NameCompression: "banana", "segment.ms": "abc", "preallocate": "yes", "min.cleanable.dirty.ratio": "2",
+		NameMaxCompactionLag: "1",
+	} {
+		s, err := Set{}.With(map[string]string{name: value})
+		warnings := s.Declared.ListWarnings()
+		if err != nil || s.Declared.Find(name) != value || len(warnings) != 1 || !strings.Contains(warnings[0], name) {
+			t.Errorf("%s=%s: %v, %q", name, value, err, warnings)
+		}
+	}
+}
+
+func TestMaximumCompactionLag(t *testing.T) {
+	for value, want := range map[string]time.Duration{
+		Inherit: 0, Unlimited: 0, "1": LeastMaxCompactionLag, "7200000": 2 * time.Hour,
+	} {
+		s, err := Set{}.With(map[string]string{NameMaxCompactionLag: value})
+		if got := s.Declared.MaxCompactionLag(); err != nil || got != want {
+			t.Errorf("%s: %v, %v", value, got, err)
+		}
+		if isNew := s.Declared.Level() == LevelKafka44; isNew != (want > 0) {
+			t.Errorf("%s needs level %d", value, s.Declared.Level())
+		}
+		if unmet := s.Declared.ListShortfalls(Guarantees{UploadDelay: time.Hour}); (len(unmet) > 0) != (value == "1") {
+			t.Errorf("%s with a tiering delay: %v", value, unmet)
+		}
+	}
+	_, err := Set{}.With(map[string]string{NameMaxCompactionLag: "5", NameCompactionLag: "6"})
+	if !errors.Is(err, storage.ErrInvalid) {
+		t.Errorf("a maximum below the minimum: %v", err)
 	}
 }

@@ -129,6 +129,9 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 			return Set{}, err
 		}
 	}
+	if err := s.Declared.checkTogether(); err != nil {
+		return Set{}, err
+	}
 	if s.Bytes != before {
 		s.FormerPartitions = 0
 	}

@@ -54,6 +54,9 @@ type Config struct {
 	KafkaListeners []string
 	// KafkaAutoCreate lets Kafka clients create a topic by asking for its metadata.
 	KafkaAutoCreate bool
+	// KafkaDefaultPartitions is the partition count of a topic that a Kafka client creates without
+	// one. 0 means 1.
+	KafkaDefaultPartitions int
 	// KafkaIgnoreGuarantees accepts Kafka topic settings that ask for more than the policy gives.
 	KafkaIgnoreGuarantees bool
 	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/listeners"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // endpoint is a port that the broker listens on.
@@ -99,6 +100,9 @@ func (c Config) validateKafka() (faults []error) {
 	}
 	if c.Kafka == "" && (c.KafkaAdvertise != "" || c.KafkaAutoCreate) {
 		fault("kafka_advertise and kafka_auto_create need the listener: set kafka, for example to 127.0.0.1:9092")
+	}
+	if c.KafkaDefaultPartitions < 0 || c.KafkaDefaultPartitions > partition.Max {
+		fault("kafka_default_partitions %d: want 1 to %d", c.KafkaDefaultPartitions, partition.Max)
 	}
 	// All versions choose group coordinators among the brokers that have the main listener.
 	if c.Kafka == "" && len(c.KafkaListeners) > 0 {

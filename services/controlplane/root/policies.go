@@ -56,6 +56,10 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 }
 
 func (p *Policy) applyDeclared(d override.Declared) {
+	// A record spends at most half of the lag in an open segment, which compaction cannot read.
+	if lag := d.MaxCompactionLag(); lag > 0 && p.Compaction {
+		p.SegmentMaxAge = min(p.SegmentMaxAge, lag/2)
+	}
 	p.KeyIndex = d.Bool(override.NameKeyIndex, p.KeyIndex)
 	p.ValidateKeys = d.Bool(override.NameValidateKeys, p.ValidateKeys)
 	p.ValidateValues = d.Bool(override.NameValidateValues, p.ValidateValues)
@@ -109,7 +113,10 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 
 // Guarantees returns what a topic's declared settings are compared with.
 func (p Policy) Guarantees() override.Guarantees {
-	return override.Guarantees{Replicas: p.ReplicationFactor, Quorum: p.Quorum(), Tombstones: p.TombstoneRetention}
+	return override.Guarantees{
+		Replicas: p.ReplicationFactor, Quorum: p.Quorum(), Tombstones: p.TombstoneRetention,
+		UploadDelay: p.TieringDelay,
+	}
 }
 
 // NamedPolicy looks up a policy by name; "" means "default".

@@ -25,8 +25,8 @@ type changes map[string]string
 
 // isHidden reports whether an override is not a part of the configuration that clients see.
 func isHidden(name string) bool {
-	return name == override.NameReplicas || name == override.NameCleanupText || name == override.NameKeyIndex ||
-		name == override.NameChangelog
+	s, _ := override.FindSetting(name)
+	return s.Scope == override.Native
 }
 
 // add translates one entry of a topic's configuration.
@@ -80,6 +80,11 @@ func (s service) plan(
 	}
 	if set, err = c.applyTo(t.Overrides); err != nil {
 		return set, err
+	}
+	for _, text := range set.Declared.ListWarnings() {
+		if !slices.Contains(t.Overrides.Declared.ListWarnings(), text) {
+			call.Warn(ctx, "accepted a topic setting that does not apply as declared", "topic", t.Name, "cause", text)
+		}
 	}
 	policy, _ := state.PolicyOf(t)
 	for _, short := range set.Declared.ListShortfalls(policy.Guarantees()) {
@@ -142,9 +147,10 @@ func (s service) replaceConfigs(
 				all.Configs = append(all.Configs, entry{Name: e.Name, Value: e.Value})
 			}
 		}
-		for _, name := range override.ListNames() {
-			if !isHidden(name) && !slices.ContainsFunc(all.Configs, func(e entry) bool { return e.Name == name }) {
-				all.Configs = append(all.Configs, entry{Name: name, Op: kmsg.IncrementalAlterConfigOpDelete})
+		for _, setting := range override.ListSettings() {
+			isNamed := slices.ContainsFunc(all.Configs, func(e entry) bool { return e.Name == setting.Name })
+			if !isNamed && setting.Scope != override.Native {
+				all.Configs = append(all.Configs, entry{Name: setting.Name, Op: kmsg.IncrementalAlterConfigOpDelete})
 			}
 		}
 		out := kmsg.AlterConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
@@ -177,7 +183,7 @@ func (s service) alterTopic(
 	for _, e := range asked.Configs {
 		if e.Op == kmsg.IncrementalAlterConfigOpDelete {
 			// MirrorMaker resets every setting of its source, and each Kafka release adds some.
-			if !slices.Contains(override.ListNames(), e.Name) {
+			if _, isKnown := override.FindSetting(e.Name); !isKnown {
 				continue
 			}
 			e.Value = new(override.Inherit)

@@ -1,8 +1,9 @@
 package admin
 
 import (
+	"cmp"
 	"context"
-	"maps"
+	"math"
 	"slices"
 	"strconv"
 
@@ -23,13 +24,21 @@ const protocolVersion = "3.9-IV0"
 
 const noEffect = "Malachi stores this setting, but it has no effect."
 
-// maxResponseBytes is the size above which a request describes no more resources. That is about
-// 6,000 topics.
-const maxResponseBytes = 4 << 20
+const (
+	// maxDetailedBytes is the size above which a response omits synonyms, and the defaults of the
+	// settings without an effect. They would take most of a response about thousands of topics.
+	maxDetailedBytes = 2 << 20
+	// maxResponseBytes is the size above which a request describes no more resources. That is about
+	// 6,000 topics.
+	maxResponseBytes = 8 << 20
+)
 
 var errResponseFull = kafka.Fail(kerr.RequestTimedOut, "the response is full: describe fewer resources at a time")
 
-type config = kmsg.DescribeConfigsResponseResourceConfig
+type (
+	config  = kmsg.DescribeConfigsResponseResourceConfig
+	synonym = kmsg.DescribeConfigsResponseResourceConfigConfigSynonym
+)
 
 func (s service) describeConfigs(
 	ctx context.Context, c *kafka.Call, req *kmsg.DescribeConfigsRequest, res *kmsg.DescribeConfigsResponse,
@@ -44,9 +53,7 @@ func (s service) describeConfigs(
 			all, err = s.readConfigs(ctx, c, asked)
 		}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
-		out.Configs = slices.DeleteFunc(all, func(e config) bool {
-			return len(asked.ConfigNames) > 0 && !slices.Contains(asked.ConfigNames, e.Name)
-		})
+		out.Configs = selectConfigs(c, all, asked.ConfigNames, req.IncludeSynonyms)
 		if err := reserveConfigs(c, out.Configs); err != nil {
 			return err
 		}
@@ -55,12 +62,33 @@ func (s service) describeConfigs(
 	return nil
 }
 
-func reserveConfigs(c *kafka.Call, configs []config) error {
-	bytes := 0
-	for _, e := range configs {
-		bytes += len(e.Name) + len(*e.Value)
+// selectConfigs returns the named settings, or all if there are no names.
+func selectConfigs(c *kafka.Call, all []config, names []string, withSynonyms bool) (selected []config) {
+	isDetailed := c.ResponseBytes < maxDetailedBytes
+	for _, e := range all {
+		setting, _ := override.FindSetting(e.Name)
+		isDetail := e.IsDefault && setting.IsInert
+		isWanted := slices.Contains(names, e.Name) || (len(names) == 0 && (isDetailed || !isDetail))
+		if !withSynonyms || !isDetailed {
+			e.ConfigSynonyms = nil
+		}
+		if isWanted {
+			selected = append(selected, e)
+		}
 	}
-	return c.ReserveEntries(len(configs), bytes)
+	return selected
+}
+
+func reserveConfigs(c *kafka.Call, configs []config) error {
+	entries, bytes := len(configs), 0
+	for _, e := range configs {
+		bytes += len(e.Name) + len(*e.Value) + len(*cmp.Or(e.Documentation, new("")))
+		entries += len(e.ConfigSynonyms)
+		for _, synonym := range e.ConfigSynonyms {
+			bytes += len(synonym.Name) + len(*synonym.Value)
+		}
+	}
+	return c.ReserveEntries(entries, bytes)
 }
 
 // readConfigs shows values of a policy, so it needs a grant that DescribePolicy accepts.
@@ -72,7 +100,7 @@ func (s service) readConfigs(
 		if err := c.Ticket.Require(ctx, access.Need{Actions: actions, AnyName: true}); err != nil {
 			return nil, err
 		}
-		return s.listBrokerConfigs(), nil
+		return s.listBrokerConfigs(c, asked.ResourceName), nil
 	}
 	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return nil, kafka.Fail(kerr.InvalidRequest, "only topics and brokers have a configuration")
@@ -95,57 +123,87 @@ func completeOverrides(state *root.State, t *metadata.Topic) override.Set {
 }
 
 // listBrokerConfigs returns the settings that tools read, with the values of the default policy.
-func (s service) listBrokerConfigs() []config {
+func (s service) listBrokerConfigs(c *kafka.Call, nodeID string) []config {
 	state := s.ControlPlane.CachedState()
-	defaults := completeOverrides(state, &metadata.Topic{}).Texts()
-	return []config{
+	all := []config{
 		newConstant("auto.create.topics.enable", strconv.FormatBool(s.cfg.AutoCreate), kmsg.ConfigTypeBoolean),
 		newNumber("default.replication.factor", state.Policy.ReplicationFactor),
 		newConstant("delete.topic.enable", "true", kmsg.ConfigTypeBoolean),
 		newConstant("inter.broker.protocol.version", protocolVersion, kmsg.ConfigTypeString),
-		newConstant("log.cleanup.policy", defaults[override.NameCleanup], kmsg.ConfigTypeList),
-		newConstant("log.retention.ms", defaults[override.NameMillis], kmsg.ConfigTypeLong),
-		newNumber("message.max.bytes", storage.LimitRecord.Max),
-		newNumber(override.NameInSync, state.Policy.Quorum()),
-		newNumber("num.partitions", 1),
+		newNumber("num.partitions", int(s.Server.DefaultPartitions())),
 	}
+	for _, b := range c.Nodes().Brokers {
+		if b.Rack != nil && strconv.Itoa(int(b.NodeID)) == nodeID {
+			all = append(all, newConstant("broker.rack", *b.Rack, kmsg.ConfigTypeString))
+		}
+	}
+	defaults := listDefaults(state, &metadata.Topic{})
+	for _, setting := range override.ListSettings() {
+		if value, hasDefault := defaults[setting.Name]; hasDefault && setting.Synonym != "" {
+			all = append(all, newConstant(setting.Synonym, value, configTypes[setting.Type]))
+		}
+	}
+	slices.SortFunc(all, func(a, b config) int { return cmp.Compare(a.Name, b.Name) })
+	return all
+}
+
+var configTypes = map[override.Type]kmsg.ConfigType{
+	override.String: kmsg.ConfigTypeString, override.Boolean: kmsg.ConfigTypeBoolean,
+	override.Int: kmsg.ConfigTypeInt, override.Long: kmsg.ConfigTypeLong,
+	override.Ratio: kmsg.ConfigTypeDouble, override.List: kmsg.ConfigTypeList,
+}
+
+// listDefaults returns the value that each of Kafka's settings has if a topic does not declare it.
+func listDefaults(state *root.State, t *metadata.Topic) map[string]string {
+	policy, _ := state.PolicyOf(t)
+	named, _ := state.NamedPolicy(t.Policy)
+	defaults := override.Set{}.Complete(named.Tiers(), t.Partitions.Count).Texts()
+	defaults["max.message.bytes"] = strconv.Itoa(storage.LimitRecord.Max)
+	defaults["segment.bytes"] = strconv.FormatUint(min(policy.SegmentMaxBytes, math.MaxInt32), 10)
+	defaults["segment.ms"] = strconv.FormatInt(policy.SegmentMaxAge.Milliseconds(), 10)
+	defaults[override.NameInSync] = strconv.Itoa(min(policy.Quorum(), kafka.CountReplicas(state, t)))
+	defaults[override.NameTombstones] = override.Unlimited
+	if policy.TombstoneRetention.On {
+		defaults[override.NameTombstones] = strconv.FormatInt(policy.TombstoneRetention.Value.Milliseconds(), 10)
+	}
+	for _, setting := range override.ListSettings() {
+		// Some tools write back all that they have read, so the level must allow it.
+		isWritable := setting.LevelOf(setting.Default) <= max(state.Level, override.LevelDeclared)
+		if setting.Scope == override.Standard && isWritable {
+			defaults[setting.Name] = cmp.Or(defaults[setting.Name], setting.Default)
+		}
+	}
+	return defaults
 }
 
 // listTopicConfigs returns what was declared for a topic, and otherwise what applies to it.
-func listTopicConfigs(state *root.State, t *metadata.Topic) []config {
-	policy, _ := state.PolicyOf(t)
-	effective, tombstones := completeOverrides(state, t).Texts(), override.Unlimited
-	if policy.TombstoneRetention.On {
-		tombstones = strconv.FormatInt(policy.TombstoneRetention.Value.Milliseconds(), 10)
-	}
-	all := []config{
-		newConstant(override.NameCleanup, effective[override.NameCleanup], kmsg.ConfigTypeList),
-		newConstant(override.NameBytes, effective[override.NameBytes], kmsg.ConfigTypeLong),
-		newConstant(override.NameMillis, effective[override.NameMillis], kmsg.ConfigTypeLong),
-		newNumber("max.message.bytes", storage.LimitRecord.Max),
-		newConstant(override.NameTimestampType, "CreateTime", kmsg.ConfigTypeString),
-		newNumber(override.NameInSync, min(policy.Quorum(), kafka.CountReplicas(state, t))),
-		newConstant(override.NameCompactionLag, "0", kmsg.ConfigTypeLong),
-		newConstant(override.NameTombstones, tombstones, kmsg.ConfigTypeLong),
-	}
-	own := t.Overrides.Texts()
+func listTopicConfigs(state *root.State, t *metadata.Topic) (all []config) {
+	defaults, own := listDefaults(state, t), t.Overrides.Texts()
 	// A restore or a native client can have changed the cleanup policy since.
-	if spelled, err := t.Overrides.With(changes{override.NameCleanup: own[override.NameCleanupText]}); err == nil &&
-		spelled == t.Overrides {
+	spelled, err := t.Overrides.With(changes{override.NameCleanup: own[override.NameCleanupText]})
+	if err == nil && spelled == t.Overrides {
 		own[override.NameCleanup] = own[override.NameCleanupText]
 	}
-	for _, name := range slices.DeleteFunc(slices.Sorted(maps.Keys(own)), isHidden) {
-		i := slices.IndexFunc(all, func(e config) bool { return e.Name == name })
-		if i < 0 {
-			i, all = len(all), append(all, newConstant(name, "", kmsg.ConfigTypeString))
+	for _, setting := range override.ListSettings() {
+		inherited, hasDefault := defaults[setting.Name]
+		declared, isDeclared := own[setting.Name]
+		if setting.Scope == override.Native || (!hasDefault && !isDeclared) {
+			continue
 		}
-		all[i].Value, all[i].IsDefault, all[i].Source = new(own[name]), false, kmsg.ConfigSourceDynamicTopicConfig
-		if override.IsInert(name) {
-			all[i].Documentation = new(noEffect)
+		e := newConstant(setting.Name, inherited, configTypes[setting.Type])
+		e.ReadOnly = false
+		if isDeclared {
+			e.Value, e.IsDefault, e.Source = &declared, false, kmsg.ConfigSourceDynamicTopicConfig
+			e.ConfigSynonyms = []synonym{{Name: e.Name, Value: e.Value, Source: e.Source}}
 		}
-	}
-	for i := range all {
-		all[i].ReadOnly = false
+		if hasDefault && setting.Synonym != "" {
+			e.ConfigSynonyms = append(e.ConfigSynonyms,
+				synonym{Name: setting.Synonym, Value: &inherited, Source: kmsg.ConfigSourceDefaultConfig})
+		}
+		if setting.IsInert && isDeclared {
+			e.Documentation = new(noEffect)
+		}
+		all = append(all, e)
 	}
 	return all
 }

@@ -22,27 +22,51 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 )
 
+// concurrentChanges is how many topics of a request are created or deleted at a time.
+const concurrentChanges = 64
+
+// creation is one entry of a CreateTopics request.
+type creation struct {
+	topic   *metadata.Topic // with its partition count and overrides, and its UID once it exists
+	changes changes
+	err     error
+}
+
 func (s service) createTopics(
 	ctx context.Context, c *kafka.Call, req *kmsg.CreateTopicsRequest, res *kmsg.CreateTopicsResponse,
 ) error {
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
-	for _, asked := range req.Topics {
+	all := make([]creation, len(req.Topics))
+	started := map[string]bool{}
+	var creations each.ErrGroup
+	creations.SetLimit(concurrentChanges)
+	for i, asked := range req.Topics {
+		if started[asked.Topic] {
+			_ = creations.Wait() // so that the topic's first entry is the one that succeeds
+		}
+		entry := &all[i]
+		entry.topic, entry.changes, entry.err = s.planTopic(ctx, c, asked)
+		switch {
+		case entry.err != nil:
+		case req.ValidateOnly:
+			entry.err = gate.AuthorizeOverrides(ctx, s.ControlPlane, entry.topic.Policy, entry.topic.Overrides)
+		default:
+			started[asked.Topic] = true
+			creations.Go(func() error {
+				entry.err = s.createTopic(ctx, c, entry.topic, entry.changes)
+				return nil
+			})
+		}
+	}
+	_ = creations.Wait() // the errors are in the entries
+	for i, entry := range all {
 		out := kmsg.NewCreateTopicsResponseTopic()
-		out.Topic, out.Configs = asked.Topic, []kmsg.CreateTopicsResponseTopicConfig{} // Java fails on null
-		t, err := s.createTopic(ctx, c, asked, req.ValidateOnly)
-		if out.ErrorCode, out.ErrorMessage = report(ctx, c, err); err == nil {
-			state := s.ControlPlane.CachedState()
-			out.TopicID, out.NumPartitions = t.UID, int32(t.Partitions.Count)
-			out.ReplicationFactor = int16(kafka.CountReplicas(state, t))
-			configs := listTopicConfigs(state, t)
-			if err := reserveConfigs(c, configs); err != nil {
+		out.Topic, out.Configs = req.Topics[i].Topic, []kmsg.CreateTopicsResponseTopicConfig{} // Java fails on null
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, entry.err)
+		if entry.err == nil {
+			if err := s.describeCreated(c, entry.topic, &out); err != nil {
 				return err
-			}
-			for _, e := range configs {
-				out.Configs = append(out.Configs, kmsg.CreateTopicsResponseTopicConfig{
-					Name: e.Name, Value: e.Value, ReadOnly: e.ReadOnly, Source: int8(e.Source),
-				})
 			}
 		}
 		res.Topics = append(res.Topics, out)
@@ -50,30 +74,54 @@ func (s service) createTopics(
 	return nil
 }
 
-// createTopic returns the new topic's UID, partition count and overrides. The policy decides on the
+func (s service) describeCreated(c *kafka.Call, t *metadata.Topic, out *kmsg.CreateTopicsResponseTopic) error {
+	state := s.ControlPlane.CachedState()
+	out.TopicID, out.NumPartitions = t.UID, int32(t.Partitions.Count)
+	out.ReplicationFactor = int16(kafka.CountReplicas(state, t))
+	configs := selectConfigs(c, listTopicConfigs(state, t), nil, false)
+	for _, e := range configs {
+		out.Configs = append(out.Configs, kmsg.CreateTopicsResponseTopicConfig{
+			Name: e.Name, Value: e.Value, ReadOnly: e.ReadOnly, Source: int8(e.Source),
+		})
+	}
+	return reserveConfigs(c, configs)
+}
+
+// createTopic sets the UID of t. It can run concurrently for one call.
+func (s service) createTopic(ctx context.Context, c *kafka.Call, t *metadata.Topic, overrides changes) error {
+	created, err := kafka.CallNative(ctx, c, api.AdminServiceCreateTopicProcedure, s.Native.CreateTopic,
+		&v1.CreateTopicRequest{Name: t.Name, KafkaPartitions: int32(t.Partitions.Count), Overrides: overrides})
+	if err != nil {
+		return err
+	}
+	t.UID, err = storage.ParseTopicUID(created.GetTopic().GetUid())
+	return err
+}
+
+// planTopic checks an entry, and returns the topic that it describes. The policy decides on the
 // replicas, so an assignment gives only the numbers of partitions and replicas.
-func (s service) createTopic(
-	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic, dryRun bool,
-) (_ *metadata.Topic, err error) {
+func (s service) planTopic(
+	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic,
+) (*metadata.Topic, changes, error) {
 	if _, err := s.readTopic(ctx, c, asked.Topic, access.Manage); !errors.Is(err, storage.ErrTopicNotFound) {
-		return nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", asked.Topic))
+		return nil, nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", asked.Topic))
 	}
 	count := asked.NumPartitions
 	if count == -1 {
-		count = int32(max(len(asked.ReplicaAssignment), 1))
+		count = cmp.Or(int32(len(asked.ReplicaAssignment)), s.Server.DefaultPartitions())
 	}
 	if count < 1 || count > partition.Max {
-		return nil, kafka.Fail(kerr.InvalidPartitions, "%d partitions: want 1 to %d", count, partition.Max)
+		return nil, nil, kafka.Fail(kerr.InvalidPartitions, "%d partitions: want 1 to %d", count, partition.Max)
 	}
 	t, changes := &metadata.Topic{Name: asked.Topic, Partitions: partition.Topic{Count: int(count)}}, changes{}
 	for _, e := range asked.Configs {
 		if err := changes.add(e.Name, e.Value); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 	}
 	state, err := s.ControlPlane.ReadState(ctx)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	factor := int(asked.ReplicationFactor)
 	for _, assigned := range asked.ReplicaAssignment {
@@ -82,22 +130,9 @@ func (s service) createTopic(
 	if factor > 0 {
 		changes.setReplicas(state, t, factor)
 	}
-	if t.Overrides, err = s.plan(ctx, c, state, t, changes); err != nil {
-		return nil, err
-	}
-	if dryRun {
-		return t, gate.AuthorizeOverrides(ctx, s.ControlPlane, t.Policy, t.Overrides)
-	}
-	created, err := kafka.CallNative(ctx, c, api.AdminServiceCreateTopicProcedure, s.Native.CreateTopic,
-		&v1.CreateTopicRequest{Name: asked.Topic, KafkaPartitions: count, Overrides: changes})
-	if err == nil {
-		t.UID, err = storage.ParseTopicUID(created.GetTopic().GetUid())
-	}
-	return t, err
+	t.Overrides, err = s.plan(ctx, c, state, t, changes)
+	return t, changes, err
 }
-
-// concurrentDeletions is how many topics of a request are flushed and deleted at a time.
-const concurrentDeletions = 64
 
 func (s service) deleteTopics(
 	ctx context.Context, c *kafka.Call, req *kmsg.DeleteTopicsRequest, res *kmsg.DeleteTopicsResponse,
@@ -114,7 +149,7 @@ func (s service) deleteTopics(
 	errs := make([]error, len(req.Topics))
 	started := map[storage.TopicUID]bool{}
 	var deletions each.ErrGroup
-	deletions.SetLimit(concurrentDeletions)
+	deletions.SetLimit(concurrentChanges)
 	for i, asked := range req.Topics {
 		out := &res.Topics[i]
 		out.Topic, out.TopicID = asked.Topic, asked.TopicID

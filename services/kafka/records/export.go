@@ -142,13 +142,18 @@ func (w *writer) finish(attributes uint16) []byte {
 		b[i] = 0xff // the leader epoch, producer, epoch and sequence stay -1
 	}
 	be.PutUint64(b, uint64(w.first))
-	be.PutUint32(b[offLength:], uint32(len(b)-offLeaderEpoch))
 	b[offMagic] = magic
 	be.PutUint16(b[offAttributes:], attributes)
 	be.PutUint32(b[offLastDelta:], uint32(w.last-w.first))
 	be.PutUint64(b[offFirstTime:], uint64(w.firstTime))
 	be.PutUint64(b[offMaxTime:], uint64(w.maxTime))
 	be.PutUint32(b[offCount:], uint32(w.count))
-	be.PutUint32(b[offCRC:], crc32.Checksum(b[offAttributes:], castagnoli))
+	sealBatch(b)
 	return w.out
+}
+
+// sealBatch sets the length and the checksum of a Kafka batch.
+func sealBatch(b []byte) {
+	binary.BigEndian.PutUint32(b[offLength:], uint32(len(b)-offLeaderEpoch))
+	binary.BigEndian.PutUint32(b[offCRC:], crc32.Checksum(b[offAttributes:], castagnoli))
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"math"
 	"math/rand/v2"
 	"sync"
 
@@ -30,6 +29,8 @@ type Target struct {
 	Scope string
 	// StagedBy is the producer ID of a transactional batch, and zero for others.
 	StagedBy storage.ProducerID
+	// Timestamps are the topic's rules for the times of records.
+	Timestamps TimestampRules
 }
 
 // deriveID returns the stored ID of a Kafka producer, which numbers each partition separately.
@@ -77,6 +78,8 @@ type Importer struct {
 	Now storage.Time
 	// Decoded counts the uncompressed bytes so far, including those of refused batches.
 	Decoded int
+	// Keyless counts the records without a key in the last batch that was converted.
+	Keyless int
 
 	buffer []byte
 	record batch.Record
@@ -98,7 +101,10 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now, &im.record}
+	src := source{
+		payload: payload, count: int(be.Uint32(b[offCount:])), firstTime: int64(be.Uint64(b[offFirstTime:])),
+		now: im.Now, timestamps: to.Timestamps, record: &im.record,
+	}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
 		options.Slice = partition.WidestSlice(to.Partition)
@@ -148,7 +154,14 @@ func (im *Importer) build(w *workspace, src source, o batch.Options, keyless sto
 	}
 	w.builder.Reset()
 	w.builder.Grow(size)
-	switch err := src.forEach(func(r *batch.Record) error { return w.builder.Add(r, keyless) }); {
+	im.Keyless = 0
+	err := src.forEach(func(r *batch.Record) error {
+		if r.Key == nil {
+			im.Keyless++
+		}
+		return w.builder.Add(r, keyless)
+	})
+	switch {
 	case errors.Is(err, batch.ErrFull):
 		return nil, storage.LimitBatch.Exceeded(0)
 	case err != nil:
@@ -188,11 +201,12 @@ var errMalformed = invalid("the records of the batch are malformed")
 // source is the uncompressed records of a Kafka batch. They are not decoded with kmsg, which
 // allocates for each record, and for any number of headers that a record declares.
 type source struct {
-	payload   []byte
-	count     int
-	firstTime int64
-	now       storage.Time
-	record    *batch.Record // receives each record in turn
+	payload    []byte
+	count      int
+	firstTime  int64
+	now        storage.Time
+	timestamps TimestampRules
+	record     *batch.Record // receives each record in turn
 }
 
 // forEach visits the records. Each is valid only during its visit.
@@ -229,15 +243,10 @@ func (s source) decodeRecord(b []byte, r *batch.Record) error {
 		key, value := in.VarintBytes(), in.VarintBytes()
 		r.Headers = append(r.Headers, batch.RecordHeader{Key: key, Value: value, Null: value == nil})
 	}
-	switch {
-	case !in.Ok() || len(in.Src) > 0 || headers < 0:
+	if !in.Ok() || len(in.Src) > 0 || headers < 0 {
 		return errMalformed
-	case millis == noTimestamp:
-		r.Time = s.now
-	case millis < 0 || millis > math.MaxInt64/nanosPerMilli:
-		return ErrTimestamp
-	default:
-		r.Time = storage.Time(millis * nanosPerMilli)
 	}
-	return nil
+	var err error
+	r.Time, err = s.timestamps.convert(millis, s.now)
+	return err
 }

@@ -49,7 +49,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 var (
 	ErrChecksum  = invalid("the batch is truncated or fails its checksum")
 	ErrOldFormat = invalid("message formats before Kafka 0.11 are not supported: upgrade the client")
-	ErrTimestamp = invalid("the timestamp is not between the years 1970 and 2262: send Unix milliseconds")
+	ErrTimestamp = invalid("the timestamp is out of range")
 )
 
 func invalid(text string) error { return fmt.Errorf("%s: %w", text, storage.ErrInvalid) }

@@ -30,3 +30,25 @@ func TestCompactionLagKeepsYoungRecordsButDelaysNoErasure(t *testing.T) {
 		f.expect("-x", "a")
 	})
 }
+
+func TestMaximumLagCompactsAFewNewRecordsOnce(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.StartAll()
+		f.write("a", "b", "c", "d", "e", "f")
+		f.compact()
+		f.MustApply(&metadata.UpdateTopic{
+			Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
+			Overrides: &override.Set{Declared: "max.compaction.lag.ms=2400000\n"},
+		})
+		f.write("a")
+		Pass(15 * time.Minute)
+		f.expect("a", "b", "c", "d", "e", "f", "a")
+		Pass(10 * time.Minute) // half of the lag has passed since the seal
+		f.expect("b", "c", "d", "e", "f", "a")
+		passes := f.service().Counters.Passes.Load()
+		Pass(3 * time.Hour)
+		if idle := f.service().Counters.Passes.Load() - passes; idle > 0 {
+			t.Errorf("the idle topic had %d more passes", idle)
+		}
+	})
+}

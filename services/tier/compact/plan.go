@@ -71,7 +71,9 @@ type plan struct {
 type rangePlan struct {
 	*metadata.Range
 	branch compaction.Branch
-	wanted storage.Offset // an operator is waiting for the records before it
+	wanted storage.Offset // the records before it must not wait for minAge
+	// overdue is the end of the records that the maximum compaction lag wants compacted.
+	overdue storage.Offset
 	// horizon is the end of the segments that a pass may read and replace. It is 0 unless all
 	// ancestors are whole: sealed, and with the horizon at their end.
 	horizon storage.Offset
@@ -100,6 +102,7 @@ func makePlan(in planInput) *plan {
 		p.addRange(r)
 	}
 	p.findDueMarkers()
+	p.findOverdue()
 	p.markWanted()
 	for _, r := range p.ranges {
 		if !slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return !p.byID[from.Range].whole }) {
@@ -150,6 +153,25 @@ func (p *plan) locate(e *compaction.Erasure) (*rangePlan, storage.Offset) {
 	return r, e.Marker + 1
 }
 
+// findOverdue applies the maximum compaction lag. The policy seals a segment within the first half
+// of it, so the segment is due when the second half has passed too.
+func (p *plan) findOverdue() {
+	lag := p.topic.Overrides.Declared.MaxCompactionLag()
+	if lag == 0 || !p.policy.Compaction {
+		return
+	}
+	for _, r := range p.ranges {
+		for _, seg := range r.Closed {
+			// A pass can itself cause a segment with only a producer table. If that became due, an
+			// idle topic would be rewritten forever.
+			hasDirtyRecords := seg.End.Holds(r.FirstDirty()) && seg.CountWithData() > 0 && !seg.HasOnlyControls()
+			if hasDirtyRecords && p.hasElapsed(seg.SealTime, lag/2) {
+				r.overdue = seg.End.Next()
+			}
+		}
+	}
+}
+
 func (p *plan) markWanted() {
 	needed := map[*rangePlan]bool{}
 	for _, e := range p.topic.Compaction.Pending() {
@@ -159,6 +181,9 @@ func (p *plan) markWanted() {
 	for _, r := range slices.Backward(p.ranges) {
 		if p.policy.Compaction && r.Compaction.Wanted > r.FirstDirty() {
 			r.wanted, needed[r] = max(r.wanted, r.Compaction.Wanted), true
+		}
+		if r.overdue > 0 {
+			r.wanted, needed[r] = max(r.wanted, r.overdue), true
 		}
 		if r.searchEnd > r.Start {
 			r.wanted, needed[r] = max(r.wanted, r.searchEnd), true
@@ -280,7 +305,7 @@ func (p *plan) repairAncestors(r *rangePlan, key storage.Position, seen map[*ran
 }
 
 func (p *plan) planCompaction() {
-	requested := false
+	requested, isOverdue := false, false
 	for _, r := range p.ranges {
 		from := r.FirstDirty()
 		p.cleanBytes += r.CountBytes(r.Start, from)
@@ -288,6 +313,7 @@ func (p *plan) planCompaction() {
 			p.dirtyBytes += r.CountBytes(from, r.scanEnd)
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
+			isOverdue = isOverdue || from < r.overdue
 		}
 		aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention
 		if p.mayHaveMovedKeys(r) && (!keep.On || keep.Value < movedRetention) {
@@ -298,11 +324,16 @@ func (p *plan) planCompaction() {
 			r.purge = aging.Before
 		}
 	}
-	last := p.topic.Compaction.FinishTime
-	p.compacts = requested && p.waiting == "" || p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
-		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge)) &&
-		(p.hasElapsed(last, minInterval) || last > p.now || p.dirtyBytes >= p.scanLimit())
+	isWorthwhile := p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
+		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge))
+	p.compacts = (requested && p.waiting == "") || ((isWorthwhile || isOverdue) && p.mayStartAgain())
 	p.delayMovedPurges()
+}
+
+// mayStartAgain limits how often passes start automatically, unless they have a backlog.
+func (p *plan) mayStartAgain() bool {
+	last := p.topic.Compaction.FinishTime
+	return p.hasElapsed(last, minInterval) || last > p.now || p.dirtyBytes >= p.scanLimit()
 }
 
 // scanFactor keeps the cost of reading and writing the compacted segments again, in each pass of a

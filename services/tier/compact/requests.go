@@ -76,8 +76,9 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 // rollRanges gives the ranges that hold up a request or a purge one more sealed segment, with the
 // producer table in it.
 func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
-	if len(t.Compaction.Pending()) == 0 && !t.WantsPass() && t.Partitions.Epoch == 0 &&
-		!t.Transactions.Has(topicconfig.Output) { // it has no shadow tombstones and no lanes
+	isAwaited := len(t.Compaction.Pending()) > 0 || t.WantsPass() || t.Overrides.Declared.MaxCompactionLag() > 0
+	mayHaveShadows, hasLanes := t.Partitions.Epoch > 0, t.Transactions.Has(topicconfig.Output)
+	if !isAwaited && !mayHaveShadows && !hasLanes {
 		return nil
 	}
 	ranges := makePlan(s.inputOf(t)).roll

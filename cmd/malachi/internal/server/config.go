@@ -99,6 +99,7 @@ var settings = []setting{
 	{"kafka_advertise", stringSetter(func(c *serverConfig) *string { return &c.KafkaAdvertise })},
 	{"kafka_listeners", listSetter(func(c *serverConfig) *[]string { return &c.KafkaListeners })},
 	{"kafka_auto_create", boolSetter(func(c *serverConfig) *bool { return &c.KafkaAutoCreate })},
+	{"kafka_default_partitions", intSetter(func(c *serverConfig) *int { return &c.KafkaDefaultPartitions })},
 	{"kafka_ignore_guarantees", boolSetter(func(c *serverConfig) *bool { return &c.KafkaIgnoreGuarantees })},
 	{"bootstrap", boolSetter(func(c *serverConfig) *bool { return &c.Bootstrap })},
 	{"bootstrap_expect", intSetter(func(c *serverConfig) *int { return &c.BootstrapExpect })},
