@@ -50,6 +50,7 @@ var allowed = map[string]string{
 	"SplitVnode AddVnode CancelVnodeSplit ReclaimBucket MoveBucket":                  "",
 	"PlanRestore RestorePolicies RestoreTopic AdoptTopic UndeleteTopic":              "",
 	"PutUser DeleteUser ListUsers SetAccess GetAccessStatus":                         "",
+	"ChangeAcls ListAcls":  "",
 	"Transact":             "write", // its other grants have their own test
 	"GetTransaction":       "transaction view operate",
 	"ListDeletedTopics":    "view operate",

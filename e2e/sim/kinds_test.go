@@ -174,7 +174,8 @@ var omittedCalls = map[string]string{
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
-	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
+	"CreateToken DeleteUser SetAccess":             "the users of a run never change; see e2e/access",
+	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the access of a run never changes; see e2e/kafka",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",

@@ -57,6 +57,10 @@ type Caller struct {
 	Users []*User
 	// KeyExpires is the expiry of Proof.Key, or 0.
 	KeyExpires storage.Time
+
+	// acls has an entry for each of the caller's principals that has any. As in Kafka, the ACLs of
+	// different principals do not combine.
+	acls []ACLs
 }
 
 // Identify returns the caller for a proof. adminKeys are admins whatever the state says. Errors:
@@ -94,7 +98,27 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Cal
 			return c, Unauthenticated("the API key %s has expired: ask an admin for a new one", p.Key.ID())
 		}
 	}
+	if err == nil && len(s.acls) > 0 {
+		c.acls = s.findACLs(c)
+	}
 	return c, err
+}
+
+// findACLs returns the ACLs of a caller's users. A certificate's subject is a principal only for
+// the caller that has presented it.
+func (s *State) findACLs(c Caller) (found []ACLs) {
+	add := func(name string) {
+		if own := s.acls.ofName(name); len(own) > 0 {
+			found = append(found, own)
+		}
+	}
+	for _, u := range c.Users {
+		add(namePrincipal(u.Name))
+	}
+	if c.Kind == ByCertificate {
+		add(c.Subject)
+	}
+	return found
 }
 
 // Name returns the name of the caller's first user, or "" if it has none.
@@ -109,7 +133,31 @@ func (c Caller) Name() string {
 func (c Caller) May(n Need) bool { return c.userMay(n) && (c.Kind != ByToken || c.scope.Meet(n)) }
 
 func (c Caller) userMay(n Need) bool {
-	return slices.ContainsFunc(c.Users, func(u *User) bool { return u.Grants.Meet(n) })
+	return slices.ContainsFunc(c.Users, func(u *User) bool { return u.Grants.Meet(n) }) || c.aclsMeet(n)
+}
+
+func (c Caller) aclsMeet(n Need) bool {
+	return slices.ContainsFunc(c.acls, func(own ACLs) bool { return own.meet(n) })
+}
+
+// CheckGiving returns a *Denial if an ACL allows more than the caller has, so that the right to
+// change ACLs gains nothing else. An admin can give any.
+func (c Caller) CheckGiving(a ACL) error {
+	isAdmin := c.May(Need{Actions: []Action{Admin}})
+	if isAdmin || slices.ContainsFunc(c.ACLs(), func(own ACLs) bool { return own.covers(a) }) {
+		return nil
+	}
+	return &Denial{Cause: NotPermitted, Text: fmt.Sprintf(
+		"the user %s cannot allow %s, because it has no such ACL itself: ask an admin to create it", c.Name(), a)}
+}
+
+// ACLs returns the ACLs of each of the caller's principals. A token with only some grants gets
+// none, although they can allow its calls.
+func (c Caller) ACLs() []ACLs {
+	if c.Kind == ByToken && !c.scope.Meet(Need{Actions: []Action{Admin}}) {
+		return nil
+	}
+	return c.acls
 }
 
 // Check returns nil if the caller meets a need, and otherwise a *Denial that names the grant.
@@ -128,6 +176,12 @@ func (c Caller) Check(n Need) error {
 		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`; "+
 			"`malachi whoami` shows the claims", Quote(c.Subject), d.Grant)
 		return d
+	case len(c.acls) > 0 && n.describeACLs() != "": // its access is managed with Kafka's tools
+		d.Text = fmt.Sprintf("the user %s has no ACLs that allow %s: ask an admin to add them",
+			c.Name(), n.describeACLs())
+		if n.AnyName {
+			return d
+		}
 	case n.AnyName && !d.Grant.Action.OnCluster(): // the grant for all names would be far too much
 		d.Text = fmt.Sprintf("the user %s has no `%s` grant: ask an admin for one", c.Name(), d.Grant.Action)
 		return d
@@ -146,9 +200,15 @@ func (c Caller) CheckSignedIn() error {
 	return nil
 }
 
-// Grants returns what the caller may do.
+// Grants returns what the caller may do, apart from its ACLs. A token also has the grants whose
+// main use its user's ACLs allow.
 func (c Caller) Grants() Grants {
 	var out Grants
+	for _, g := range c.scope {
+		if c.aclsMeet(g.Need()) {
+			out = append(out, g)
+		}
+	}
 	for _, u := range c.Users {
 		if c.Kind != ByToken {
 			out = append(out, u.Grants...)

@@ -14,6 +14,7 @@ var errMalformed = fmt.Errorf("malformed access record: %w", storage.ErrCorrupt)
 func (c Change) Record() *intrav1.ChangeAccess {
 	r := &intrav1.ChangeAccess{
 		ExpectVersion: c.ExpectVersion, Delete: c.Delete, Mode: uint32(c.Mode), Secret: c.Secret.Bytes(),
+		CreateAcls: aclRecords(c.CreateACLs), DeleteAcls: aclRecords(c.DeleteACLs),
 	}
 	if c.Put != nil {
 		r.Put = c.Put.record()
@@ -24,6 +25,7 @@ func (c Change) Record() *intrav1.ChangeAccess {
 // ChangeOf is the inverse of Change.Record. Errors: storage.ErrCorrupt.
 func ChangeOf(r *intrav1.ChangeAccess) (c Change, err error) {
 	c = Change{ExpectVersion: r.GetExpectVersion(), Delete: r.GetDelete(), Mode: Mode(clampToByte(r.GetMode()))}
+	c.CreateACLs, c.DeleteACLs = aclsOf(r.GetCreateAcls()), aclsOf(r.GetDeleteAcls())
 	if c.Secret, err = SecretOf(r.GetSecret()); err == nil && r.GetPut() != nil {
 		c.Put, err = userOf(r.GetPut())
 	}
@@ -39,6 +41,7 @@ func (s *State) Record() *intrav1.AccessRecord {
 	for _, u := range s.users {
 		r.Users = append(r.Users, u.record())
 	}
+	r.Acls = aclRecords(s.acls)
 	return r
 }
 
@@ -54,6 +57,9 @@ func StateOf(r *intrav1.AccessRecord) (State, error) {
 		if err != nil || s.User(u.Name) != nil || u.Version > s.version || s.add(u.sorted()) != nil {
 			return State{}, errMalformed
 		}
+	}
+	if s.changeACLs(aclsOf(r.GetAcls()), nil) != nil {
+		return State{}, errMalformed
 	}
 	return s, nil
 }
@@ -125,6 +131,26 @@ func (gs Grants) records() (out []*intrav1.GrantRecord) {
 func grantsOf(records []*intrav1.GrantRecord) (out Grants) {
 	for _, r := range records {
 		out = append(out, Grant{Action: Action(clampToByte(r.GetAction())), Name: r.GetName(), Group: r.GetGroup()})
+	}
+	return out
+}
+
+func aclRecords(all []ACL) (out []*intrav1.AclRecord) {
+	for _, a := range all {
+		out = append(out, &intrav1.AclRecord{
+			Principal: a.Principal, Resource: uint32(a.Resource), Prefixed: a.Prefixed, Name: a.Name,
+			Operation: uint32(a.Operation),
+		})
+	}
+	return out
+}
+
+func aclsOf(records []*intrav1.AclRecord) (out []ACL) {
+	for _, r := range records {
+		out = append(out, ACL{
+			Principal: r.GetPrincipal(), Resource: Resource(clampToByte(r.GetResource())), Prefixed: r.GetPrefixed(),
+			Name: r.GetName(), Operation: Operation(clampToByte(r.GetOperation())),
+		})
 	}
 	return out
 }

@@ -1,5 +1,5 @@
-// Package access decides who a caller is and what it may do. It defines users, grants, API keys and
-// tokens, and the part of the root group's state that holds them.
+// Package access decides who a caller is and what it may do. It defines users, grants, Kafka's ACLs,
+// API keys and tokens, and the part of the root group's state that holds them.
 //
 // The package is pure: the caller supplies time and randomness, and a State is immutable. Package
 // gate applies its decisions to calls.
@@ -181,7 +181,8 @@ func intersect(a, b Grant) (Grant, bool) {
 	return both, a.Covers(both) && b.Covers(both)
 }
 
-// Need is what a call requires: any one of Actions on a name. Denials suggest the first.
+// Need is what a call requires: any one of Actions on a name. Denials suggest the first, which must
+// be the action of a grant.
 type Need struct {
 	Actions []Action
 	// The name of a group, in either field, must be from EscapeGroup.

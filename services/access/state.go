@@ -29,6 +29,7 @@ type State struct {
 	mode    Mode
 	secret  Secret
 	users   []*User // by name
+	acls    ACLs
 	bytes   int
 
 	byKey   map[KeyHash]*User
@@ -70,6 +71,12 @@ func (s *State) User(name string) *User {
 // Owner returns the user that has a key, or nil.
 func (s *State) Owner(key KeyHash) *User { return s.byKey[key] }
 
+// Allows reports whether a user's grants or ACLs meet a need, with any of its credentials.
+func (s *State) Allows(u *User, n Need) bool {
+	return u.Grants.Meet(n) || s.acls.ofName(namePrincipal(u.Name)).meet(n) ||
+		slices.ContainsFunc(u.Certificates, func(subject string) bool { return s.acls.ofName(subject).meet(n) })
+}
+
 func (s *State) index(name string) (int, bool) {
 	return slices.BinarySearchFunc(s.users, name, func(u *User, name string) int {
 		return strings.Compare(u.Name, name)
@@ -85,6 +92,20 @@ type Change struct {
 	Delete        string
 	Mode          Mode
 	Secret        Secret
+	// DeleteACLs need not exist, and CreateACLs may. Deletions apply first.
+	CreateACLs, DeleteACLs []ACL
+}
+
+// Level returns the feature level that the change requires.
+func (c Change) Level() storage.Level {
+	level := Level
+	if c.Put != nil {
+		level = c.Put.Level()
+	}
+	if len(c.CreateACLs)+len(c.DeleteACLs) > 0 {
+		level = max(level, LevelACLs)
+	}
+	return level
 }
 
 // Apply returns the state after a change. Errors: storage.ErrConflict if the version differs,
@@ -107,6 +128,9 @@ func (s *State) Apply(c Change) (State, error) {
 	next.users, next.byKey, next.byClaim = slices.Clone(s.users), maps.Clone(s.byKey), maps.Clone(s.byClaim)
 	next.bySubject, next.shapes = maps.Clone(s.bySubject), maps.Clone(s.shapes)
 	next.remove(c.Delete)
+	if err := next.changeACLs(c.CreateACLs, c.DeleteACLs); err != nil {
+		return State{}, err
+	}
 	if c.Put != nil {
 		u := c.Put.sorted()
 		u.Version = next.version

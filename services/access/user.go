@@ -19,8 +19,10 @@ const (
 	MaxKeys     = 8   // of one user
 	MaxClaims   = 32  // OIDC conditions of one user
 	MaxClaim    = 512 // bytes of one condition
-	// MaxStateBytes bounds the names, patterns and credentials of all users together.
+	// MaxStateBytes bounds the names, patterns and credentials of all users, and all ACLs, together.
 	MaxStateBytes = 32 << 20
+	// entryOverhead is what each entry counts against MaxStateBytes, besides its text.
+	entryOverhead = 16
 )
 
 // Anonymous is the user of callers without a credential. It has no grants unless it is created.
@@ -183,16 +185,15 @@ func containsAll[T comparable](all, some []T) bool {
 
 // size is what the user counts against MaxStateBytes.
 func (u *User) size() int {
-	const overhead = 16
-	n := len(u.Name) + len(u.Keys)*(len(KeyHash{})+overhead)
+	n := len(u.Name) + len(u.Keys)*(len(KeyHash{})+entryOverhead)
 	for _, g := range u.Grants {
-		n += len(g.Name) + len(g.Group) + overhead
+		n += len(g.Name) + len(g.Group) + entryOverhead
 	}
 	for _, c := range slices.Concat(u.Claims, u.Certificates) {
-		n += len(c) + overhead
+		n += len(c) + entryOverhead
 	}
 	for _, p := range u.Passwords {
-		n += len(p.Salt) + len(p.StoredKey) + len(p.ServerKey) + overhead
+		n += len(p.Salt) + len(p.StoredKey) + len(p.ServerKey) + entryOverhead
 	}
 	return n
 }

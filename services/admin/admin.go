@@ -15,6 +15,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -87,6 +88,7 @@ type Deps struct {
 	Restore      Restore
 	Undeleter    Undeleter
 	Compactor    Compactor
+	Kafka        Kafka
 	Examiner     *Examiner
 	ClusterName  string
 	Logger       *slog.Logger
@@ -156,7 +158,7 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CreateTopicResponse{Topic: s.describeTopic(t), Existed: existed}, nil
+	return &v1.CreateTopicResponse{Topic: s.describeTopic(ctx, t), Existed: existed}, nil
 }
 
 // nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.
@@ -168,9 +170,18 @@ func nonceOf(s string) (n metadata.Nonce) {
 	return n
 }
 
-func (s *Service) describeTopic(t *metadata.Topic) *v1.Topic {
+// toSeeSettings has every grant that shows a topic, but only one ACL, as in Kafka.
+var toSeeSettings = []access.Action{access.Read, access.Write, access.Manage, access.View, access.TopicDescribeConfigs}
+
+func (s *Service) describeTopic(ctx context.Context, t *metadata.Topic) *v1.Topic {
 	out := topicToProto(t)
+	if !admission.From(ctx).Permits(access.Need{Actions: toSeeSettings, Name: t.Name}) {
+		out.Overrides = nil
+		return out
+	}
 	st := s.deps.ControlPlane.CachedState()
+	policy, _ := st.PolicyOf(t)
+	out.Compacted = policy.Compaction
 	addKeeping(out, st, t)
 	out.Warnings = append(out.Warnings, s.listCleanupObstacles(st, t)...)
 	return out
@@ -213,7 +224,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 	}
 	out := &v1.ListTopicsResponse{}
 	for _, t := range topics {
-		out.Topics = append(out.Topics, s.describeTopic(t))
+		out.Topics = append(out.Topics, s.describeTopic(ctx, t))
 	}
 	if more && len(topics) > 0 {
 		out.NextPageToken = rpc.PageToken("t:", topics[len(topics)-1].Name)
@@ -242,7 +253,12 @@ func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicReques
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.DescribeTopicResponse{Topic: s.describeTopic(t), NextPageToken: next, Ranges: s.rangesOf(ctx, t, ranges)}
+	out := &v1.DescribeTopicResponse{
+		Topic: s.describeTopic(ctx, t), NextPageToken: next, Ranges: s.rangesOf(ctx, t, ranges),
+	}
+	if req.GetWithKafka() && t.Partitions.Count > 0 {
+		out.Kafka = s.describeKafka(ctx, t, out.GetRanges())
+	}
 	if vnode, ok := s.deps.ControlPlane.VnodeOfTopic(t.UID); ok {
 		out.Vnode = new(int32(vnode))
 	}

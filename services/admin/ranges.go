@@ -7,7 +7,9 @@ import (
 	"strconv"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admin/resize"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -110,6 +112,12 @@ func (s *Service) checkNoOpenTransaction(ctx context.Context, t *metadata.Topic)
 func (s *Service) resizeTopic(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (*v1.UpdateTopicResponse, error) {
+	// An ACL allows adding partitions, but not a conversion. Its request has changed nothing yet.
+	if req.GetKafkaPartitions() > 0 && t.Partitions.Count == 0 {
+		if err := admission.From(ctx).Authorize(ctx, access.Manage, t.Name); err != nil {
+			return nil, err
+		}
+	}
 	if n := int(req.GetKafkaPartitions()); n > t.Partitions.Count { // before any range is merged
 		if err := s.deps.ControlPlane.CheckPartitions(ctx, t.Name, n); err != nil {
 			return nil, err
@@ -135,7 +143,7 @@ func (s *Service) resizeTopic(
 		return nil, err
 	}
 	return &v1.UpdateTopicResponse{
-		Topic: s.describeTopic(job.Topic), Splits: job.Splits, Merges: job.Merges,
+		Topic: s.describeTopic(ctx, job.Topic), Splits: job.Splits, Merges: job.Merges,
 		OrderWarning: describeMovedKeys(t, job.Topic, req.Partitioner != nil),
 	}, nil
 }

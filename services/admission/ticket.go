@@ -216,8 +216,8 @@ func (t *Ticket) Received(ctx context.Context, request any) error {
 	return nil
 }
 
-// Authorize returns nil if the caller may take an action on a topic. It costs little if the call
-// has been authorized for that already.
+// Authorize returns nil if the caller has a grant for an action on a name. ACLs do not count. It
+// costs little if the call has been authorized for that already.
 func (t *Ticket) Authorize(ctx context.Context, action access.Action, topic string) error {
 	return t.pass.Authorize(ctx, access.Need{Actions: []access.Action{action}, Name: topic})
 }

@@ -3,14 +3,18 @@ package broker
 import (
 	"cmp"
 	"context"
+	"net"
+	"strconv"
 	"sync"
 
+	native "github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/kafka/admin"
 	"github.com/malachilog/malachi/services/kafka/groups"
 	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage"
 )
 
 // wireKafka creates the Kafka listener's server, if it is configured. The public API must exist.
@@ -40,6 +44,23 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 			MeasureRanges: b.stats.MeasureRanges,
 		},
 	)
+}
+
+// viewKafka lets the native API show what Kafka clients see. The listener is wired after that API.
+func (b *Broker) viewKafka() native.Kafka {
+	findLeader := func(topic storage.TopicUID, partition int32) (storage.BrokerID, string) {
+		if b.kafka == nil {
+			return 0, ""
+		}
+		nodes := b.kafka.Nodes()
+		leader := nodes.Leader(topic, partition)
+		node, found := nodes.Find(leader)
+		if !found {
+			return 0, ""
+		}
+		return leader, net.JoinHostPort(node.Host, strconv.Itoa(int(node.Port)))
+	}
+	return native.Kafka{FindLeader: findLeader, ListSettings: admin.ListSettings}
 }
 
 func (b *Broker) serveKafka(ctx context.Context) {

@@ -230,6 +230,7 @@ func (b *Broker) wireAPI() {
 		Stats:        b.stats,
 		Peers:        view,
 		Local:        view,
+		Kafka:        b.viewKafka(),
 		Examiner:     b.examiner,
 		ClusterName:  b.cfg.ClusterName,
 		Tier:         b.tier,

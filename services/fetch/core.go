@@ -88,7 +88,7 @@ type Result struct {
 func (s *Service) Read(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, o Options, sink Sink,
 ) (Result, error) {
-	if err := ticket.Authorize(ctx, access.Read, t.Name); err != nil {
+	if err := ticket.Require(ctx, access.Need{Actions: access.ToRead, Name: t.Name}); err != nil {
 		return Result{}, err
 	}
 	began, b := time.Now(), &pageBuilder{}

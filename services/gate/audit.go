@@ -213,10 +213,20 @@ func (a *auditLog) list(st *access.State) []Denial {
 		if !d.Grantable {
 			return false
 		}
-		return cmp.Or(st.User(d.User), &access.User{}).Grants.Meet(d.need) ||
+		return st.Allows(cmp.Or(st.User(d.User), &access.User{Name: d.User}), d.need) ||
 			slices.ContainsFunc(all, func(other Denial) bool {
 				return other.Grantable && other.User == d.User && other.Grant != d.Grant &&
-					len(other.need.Actions) < len(d.need.Actions) && (access.Grants{other.Grant}).Meet(d.need)
+					countGrants(other.need) < countGrants(d.need) && (access.Grants{other.Grant}).Meet(d.need)
 			})
 	})
+}
+
+// countGrants returns how many kinds of grants can meet a need.
+func countGrants(n access.Need) (count int) {
+	for _, action := range n.Actions {
+		if !action.IsOfACLs() {
+			count++
+		}
+	}
+	return count
 }

@@ -64,10 +64,14 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 	if p.rule.everyMode {
 		ctx = context.WithValue(ctx, callerKey{}, p)
 	}
+	listed := p.rule.lists
 	if p.rule.listsTopics {
+		listed = p.rule.actions
+	}
+	if listed != nil {
 		ctx = admission.WithListFilter(ctx, func(topic, group string) bool {
 			return p.mode != access.Enforce || p.caller.May(access.Need{ // topic can be a Kafka group
-				Actions: p.rule.actions, Name: access.EscapeGroup(topic), Group: access.EscapeGroup(group),
+				Actions: listed, Name: access.EscapeGroup(topic), Group: access.EscapeGroup(group),
 				AnyGroup: group == "",
 			})
 		})
@@ -184,6 +188,9 @@ func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 // authorizeItem decides and audits one need on its own. A read keeps those that were met, because
 // Sending checks them again. The caller holds mu.
 func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
+	if p.rule.byACL != nil {
+		need.Actions = append(slices.Clip(need.Actions), p.rule.byACL(need))
+	}
 	met := p.needs
 	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
 	err := p.authorize(ctx)

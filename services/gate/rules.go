@@ -12,7 +12,6 @@ import (
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/transaction"
@@ -20,8 +19,8 @@ import (
 
 // rule says who may use an RPC or an HTTP route. The zero value admits any valid credential.
 type rule struct {
-	// actions are the grants that can allow the call. Denials suggest the first, so for a call that
-	// only reads, it must be one that cannot delete.
+	// actions are those of the grants and ACLs that can allow the call. Denials suggest the first,
+	// so for a call that only reads, it must be a grant that cannot delete.
 	actions []access.Action
 	// needs derives from a request what the caller must have. It is nil if a credential is enough.
 	needs needsFunc
@@ -31,6 +30,10 @@ type rule struct {
 	// details are the grants for an optional part of the response. The handler applies the list
 	// filter.
 	details []access.Action
+	// lists is listsTopics for a call whose lists need other actions than the call itself.
+	lists []access.Action
+	// byACL, if not nil, adds an action of ACLs to each item whose handler names only grants.
+	byACL func(access.Need) access.Action
 
 	public      bool // no credential is needed
 	everyMode   bool // enforced in the open and audit modes too
@@ -57,9 +60,11 @@ const (
 func anyOf(actions ...access.Action) []access.Action { return actions }
 
 var (
-	// onAnyTopicGrant allows a caller to know a topic.
-	onAnyTopicGrant = anyOf(access.Read, access.Write, access.Manage, access.View)
-	seeGroup        = anyOf(access.View, access.Consume, access.Manage)
+	seeGroup = anyOf(access.View, access.Consume, access.Manage, access.OffsetsDescribe)
+	consume  = anyOf(access.Consume, access.OffsetsCommit)
+	transact = anyOf(access.Transaction, access.TransactionWrite)
+	// useRecords allows knowing the schemas of a topic, without which its records cannot be used.
+	useRecords = anyOf(access.Read, access.Write, access.Manage, access.View, access.TopicRead, access.TopicWrite)
 
 	signedIn = &rule{}
 	view     = &rule{actions: anyOf(access.View), needs: onCluster}
@@ -69,32 +74,47 @@ var (
 	admin = &rule{actions: anyOf(access.Admin), needs: onCluster, audited: true}
 
 	manage      = &rule{actions: anyOf(access.Manage), needs: onTopic, audited: true}
-	bindPolicy  = &rule{actions: anyOf(access.Manage), needs: onTopicAndPolicy, audited: true}
+	remove      = &rule{actions: anyOf(access.Manage, access.TopicDelete), needs: onTopic, audited: true}
 	maintain    = &rule{actions: anyOf(access.Manage, access.Operate), needs: onTopic, audited: true}
 	inspect     = &rule{actions: anyOf(access.View, access.Manage), needs: onTopic}
 	seePolicies = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
 	// kafkaAdmin makes its changes through native calls, which are audited.
-	kafkaAdmin = &rule{actions: manage.actions, needs: perItem, itemized: true}
+	kafkaAdmin = &rule{
+		actions: anyOf(access.Manage, access.TopicCreate, access.TopicDelete, access.TopicAlter,
+			access.TopicAlterConfigs, access.ClusterCreate, access.ClusterAlter),
+		needs: perItem, itemized: true,
+	}
 	// kafkaAny is for calls that any Kafka client may make.
-	kafkaAny = &rule{actions: onAnyTopicGrant, needs: perItem, itemized: true}
+	kafkaAny = &rule{actions: useKafka, needs: perItem, itemized: true}
+	useKafka = slices.Concat(access.ToSeeTopic, anyOf(access.GroupDescribe, access.TransactionDescribe,
+		access.TopicCreate, access.TopicDescribeConfigs, access.ClusterCreate, access.ClusterDescribe,
+		access.ClusterDescribeConfigs))
 
-	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
-	exportLogs  = &rule{actions: anyOf(access.Write), needs: ifNamed(onTopicHeader), flow: writes}
-	member      = &rule{actions: anyOf(access.Consume), needs: onTopic}
-	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
-	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
+	read       = &rule{actions: access.ToRead, needs: onTopic, flow: reads}
+	exportLogs = &rule{actions: access.ToWrite, needs: ifNamed(onTopicHeader), flow: writes}
+	member     = &rule{actions: consume, needs: onTopic}
+	session    = &rule{actions: consume, needs: onTopic, flow: unlimited}
+	moveGroup  = anyOf(access.Consume, access.Manage, access.OffsetsCommit)
 
 	// Joins are unlimited too: a rebalance ends only when those of all members are open together.
 	// The handlers charge what they add to the metadata.
-	kafkaMember    = &rule{actions: anyOf(access.Group), needs: perItem, itemized: true, flow: unlimited}
-	seeKafkaGroups = &rule{actions: anyOf(access.View, access.Group), needs: perItem, itemized: true, listsTopics: true}
+	kafkaMember = &rule{
+		actions: anyOf(access.Group, access.GroupRead), needs: perItem, itemized: true, flow: unlimited,
+	}
+	seeKafkaGroups = &rule{
+		actions: anyOf(access.View, access.Group, access.GroupDescribe, access.ClusterDescribe), needs: perItem,
+		itemized: true, listsTopics: true,
+	}
+	deleteKafkaGroups = &rule{actions: anyOf(access.Group, access.GroupDelete), needs: perItem, itemized: true}
 
 	// Like a member's calls, those that end a transaction are never refused for load.
-	kafkaTransaction    = &rule{actions: anyOf(access.Transaction), needs: perItem, itemized: true, flow: unlimited}
-	seeKafkaTransaction = &rule{actions: anyOf(access.View, access.Transaction), needs: perItem, itemized: true}
+	kafkaTransaction    = &rule{actions: transact, needs: perItem, itemized: true, flow: unlimited}
+	seeKafkaTransaction = &rule{
+		actions: anyOf(access.View, access.Transaction, access.TransactionDescribe), needs: perItem, itemized: true,
+	}
 
 	// The handlers show only the subjects that the caller may see.
-	useSchema = &rule{actions: append(slices.Clone(onAnyTopicGrant), access.Subject), needs: onAnyName, flow: reads}
+	useSchema = &rule{actions: append(slices.Clone(useRecords), access.Subject), needs: onAnyName, flow: reads}
 
 	// The schema registry. Its handlers authorize the subjects that they show. A registration needs
 	// the subject's grant only if it adds a version.
@@ -102,7 +122,7 @@ var (
 		actions: useSchema.actions, needs: onAnyName, flow: reads, itemized: true, onlyReads: true, takesBasic: true,
 	}
 	registerSchema = &rule{
-		actions: append(anyOf(access.Subject), onAnyTopicGrant...), needs: onAnyName, flow: reads, itemized: true,
+		actions: append(anyOf(access.Subject), useRecords...), needs: onAnyName, flow: reads, itemized: true,
 		audited: true, takesBasic: true,
 	}
 	changeSubject  = &rule{actions: anyOf(access.Subject), needs: onSubject, audited: true, takesBasic: true}
@@ -110,28 +130,38 @@ var (
 
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
 	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
+
+	// Like users, ACLs are protected in every mode, or anyone could prepare access for later.
+	changeACLs = &rule{
+		actions: anyOf(access.Admin, access.ClusterAlter), needs: onCluster, check: checkNewACLs, everyMode: true,
+		audited: true,
+	}
+	seeACLs = &rule{
+		actions: anyOf(access.Admin, access.ClusterDescribe), needs: onCluster, everyMode: true, onlyReads: true,
+	}
 )
 
 // rules has an entry for every RPC and HTTP route that is not in Unguarded. Others are refused.
 var rules = map[string]*rule{
 	api.ProduceServiceProduceProcedure: {
-		actions: anyOf(access.Write), needs: onTopic, check: checkBatches, flow: writes,
+		actions: access.ToWrite, needs: onTopic, check: checkBatches, flow: writes,
 	},
 	api.BundleServiceProduceManyProcedure: {
-		actions: anyOf(access.Write), needs: onEachTopic, check: checkBatches, flow: writes,
+		actions: access.ToWrite, needs: onEachTopic, check: checkBatches, flow: writes,
 	},
 	api.ConditionalServiceProduceIfProcedure: {
-		actions: anyOf(access.Write), needs: onReadableTopic, check: checkAllKeys, flow: writes,
+		actions: access.ToWrite, needs: onReadableTopic, check: checkAllKeys, flow: writes,
 	},
 	api.ProduceServiceGetRoutesProcedure: {
-		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: ifNamed(onTopic),
+		actions: anyOf(access.Write, access.Read, access.Manage, access.View, access.TopicDescribe),
+		needs:   ifNamed(onTopic),
 	},
 
 	api.TransactionServiceTransactProcedure: {
-		actions: anyOf(access.Write, access.Consume), needs: onTransaction, flow: writes,
+		actions: slices.Concat(access.ToWrite, consume), needs: onTransaction, flow: writes,
 	},
 	api.TransactionServiceGetTransactionProcedure: {
-		actions: anyOf(access.View, access.Transaction, access.Write, access.Consume), needs: onTransactionalID,
+		actions: slices.Concat(seeKafkaTransaction.actions, access.ToWrite, consume), needs: onTransactionalID,
 	},
 	api.TransactionServiceListTransactionsProcedure:  view,
 	api.TransactionServiceAbortTransactionProcedure:  operate,
@@ -177,7 +207,7 @@ var rules = map[string]*rule{
 	"PUT /mode":                                     changeRegistry,
 	"DELETE /mode":                                  changeRegistry,
 
-	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
+	"POST /v1/topics/{topic}/records": {actions: access.ToWrite, needs: onTopic, flow: writes},
 	"POST /v1/logs":                   exportLogs,
 	"/opentelemetry.proto.collector.logs.v1.LogsService/Export": exportLogs,
 
@@ -185,10 +215,10 @@ var rules = map[string]*rule{
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
 	api.FetchServiceReadLastProcedure:  read,
-	api.FetchServiceGetCursorProcedure: {actions: anyOf(access.Read), needs: onTopic},
+	api.FetchServiceGetCursorProcedure: {actions: access.ToRead, needs: onTopic},
 
 	api.GroupServicePollProcedure: {
-		actions: anyOf(access.Consume),
+		actions: consume,
 		needs:   onTopic,
 		flow:    reads,
 		commits: true,
@@ -198,19 +228,26 @@ var rules = map[string]*rule{
 	api.GroupServiceHeartbeatProcedure:     session,
 	api.GroupServiceCommitProcedure:        session,
 	api.GroupServiceLeaveProcedure:         session,
-	api.GroupServiceReconcileProcedure:     {actions: anyOf(access.Consume, access.Manage), needs: onTopic},
-	api.GroupServiceResetGroupProcedure:    changeGroup,
-	api.GroupServiceDeleteGroupProcedure:   changeGroup,
+	api.GroupServiceReconcileProcedure:     {actions: moveGroup, needs: onTopic},
+	api.GroupServiceResetGroupProcedure:    {actions: moveGroup, needs: onTopic, audited: true},
 	api.GroupServiceDescribeGroupProcedure: {actions: seeGroup, needs: onTopic},
 	api.GroupServiceListGroupsProcedure:    {actions: seeGroup, needs: ifNamed(onAnyGroup), listsTopics: true},
+	api.GroupServiceDeleteGroupProcedure: {
+		actions: anyOf(access.Consume, access.Manage, access.OffsetsDeleteWithGroup), needs: onDeletedGroup,
+		audited: true,
+	},
 
-	api.AdminServiceListTopicsProcedure:    {actions: onAnyTopicGrant, listsTopics: true},
-	api.AdminServiceDescribeTopicProcedure: {actions: onAnyTopicGrant, needs: onTopic},
-	api.AdminServiceGetTopicStatsProcedure: {actions: onAnyTopicGrant, needs: onEachTopic},
-	api.AdminServiceCreateTopicProcedure:   bindPolicy,
-	api.AdminServiceUpdateTopicProcedure:   bindPolicy,
-	api.AdminServiceDeleteTopicProcedure:   manage,
-	api.AdminServiceTrimTopicProcedure:     manage,
+	api.AdminServiceCreateTopicProcedure: {actions: access.ToCreateTopic, needs: onNewTopic, audited: true},
+	api.AdminServiceUpdateTopicProcedure: {
+		actions: anyOf(access.Manage, access.TopicAlter, access.TopicAlterConfigs, access.ClusterAlter),
+		needs:   onTopicUpdate, audited: true,
+	},
+
+	api.AdminServiceListTopicsProcedure:    {actions: access.ToSeeTopic, listsTopics: true},
+	api.AdminServiceDescribeTopicProcedure: {actions: access.ToSeeTopic, needs: onTopic},
+	api.AdminServiceGetTopicStatsProcedure: {actions: access.ToSeeTopic, needs: onEachTopic},
+	api.AdminServiceDeleteTopicProcedure:   remove,
+	api.AdminServiceTrimTopicProcedure:     remove,
 	api.AdminServiceListSegmentsProcedure:  {actions: inspect.actions, needs: onTopic, seesStaging: true},
 	api.AdminServiceGetStorageMapProcedure: inspect,
 	api.AdminServiceRollTopicProcedure:     maintain,
@@ -268,6 +305,8 @@ var rules = map[string]*rule{
 	api.AccessServiceSetAccessProcedure:       changeAccess,
 	api.AccessServiceListUsersProcedure:       seeAccess,
 	api.AccessServiceGetAccessStatusProcedure: seeAccess,
+	api.AccessServiceChangeAclsProcedure:      changeACLs,
+	api.AccessServiceListAclsProcedure:        seeACLs,
 
 	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      signedIn,
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": signedIn,
@@ -276,16 +315,24 @@ var rules = map[string]*rule{
 	SCRAMRoute:                           {flow: unlimited, everyMode: true},
 	"kafka/DescribeUserSCRAMCredentials": {actions: admin.actions, needs: perItem, itemized: true, onlyReads: true},
 	"kafka/AlterUserSCRAMCredentials":    {actions: admin.actions, needs: perItem, itemized: true},
-	"kafka/DescribeClientQuotas":         {actions: onAnyTopicGrant, needs: perItem, itemized: true},
+	"kafka/DescribeClientQuotas":         kafkaAny,
+
+	// Kafka's ACLs. The handlers make native calls, which are authorized in every mode.
+	"kafka/DescribeACLs": kafkaAny,
+	"kafka/CreateACLs":   {actions: changeACLs.actions, needs: perItem, itemized: true},
+	"kafka/DeleteACLs":   {actions: changeACLs.actions, needs: perItem, itemized: true},
 
 	// The Kafka listener. ApiVersions and SaslHandshake precede authentication.
 	"kafka/SASLAuthenticate": {flow: unlimited},
-	"kafka/Metadata":         {actions: onAnyTopicGrant, needs: perItem, itemized: true, listsTopics: true},
-	"kafka/InitProducerID":   {actions: anyOf(access.Write, access.Transaction), needs: perItem, itemized: true},
-	"kafka/Produce":          {actions: anyOf(access.Write), needs: perItem, itemized: true, flow: writes},
+	"kafka/Metadata":         {actions: useKafka, needs: perItem, itemized: true, lists: access.ToSeeTopic},
+	"kafka/Produce":          {actions: access.ToWrite, needs: perItem, itemized: true, flow: writes},
 	"kafka/Fetch":            {actions: read.actions, needs: perItem, itemized: true, flow: reads},
-	"kafka/ListOffsets":      {actions: onAnyTopicGrant, needs: perItem, itemized: true, flow: reads},
+	"kafka/ListOffsets":      {actions: access.ToSeeTopic, needs: perItem, itemized: true, flow: reads},
 
+	"kafka/InitProducerID": {
+		actions: slices.Concat(access.ToWrite, transact, anyOf(access.ClusterIdempotentWrite)), needs: perItem,
+		itemized: true,
+	},
 	"kafka/AddPartitionsToTxn":   kafkaTransaction,
 	"kafka/AddOffsetsToTxn":      kafkaTransaction,
 	"kafka/TxnOffsetCommit":      kafkaTransaction,
@@ -297,21 +344,22 @@ var rules = map[string]*rule{
 	},
 
 	"kafka/FindCoordinator": {
-		actions: append(anyOf(access.Group, access.Transaction), onAnyTopicGrant...), needs: perItem, itemized: true,
+		actions: append(anyOf(access.Group, access.Transaction), useKafka...), needs: perItem, itemized: true,
 	},
 	"kafka/JoinGroup":      kafkaMember,
 	"kafka/SyncGroup":      kafkaMember,
 	"kafka/Heartbeat":      kafkaMember,
 	"kafka/LeaveGroup":     kafkaMember,
 	"kafka/OffsetCommit":   kafkaMember,
-	"kafka/OffsetFetch":    {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
 	"kafka/ListGroups":     seeKafkaGroups,
 	"kafka/DescribeGroups": seeKafkaGroups,
-	"kafka/OffsetDelete":   {actions: kafkaMember.actions, needs: perItem, itemized: true},
-	"kafka/DeleteGroups":   {actions: kafkaMember.actions, needs: perItem, itemized: true},
+	"kafka/OffsetDelete":   deleteKafkaGroups,
+	"kafka/DeleteGroups":   deleteKafkaGroups,
+	"kafka/OffsetFetch": {
+		actions: append(slices.Clone(seeGroup), access.GroupDescribe), needs: perItem, itemized: true, lists: seeGroup,
+	},
 
 	"kafka/DescribeCluster":         kafkaAny,
-	"kafka/DescribeConfigs":         {actions: inspect.actions, needs: perItem, itemized: true},
 	"kafka/CreateTopics":            kafkaAdmin,
 	"kafka/DeleteTopics":            kafkaAdmin,
 	"kafka/CreatePartitions":        kafkaAdmin,
@@ -321,9 +369,15 @@ var rules = map[string]*rule{
 
 	"kafka/AlterPartitionAssignments":  kafkaAdmin,
 	"kafka/ListPartitionReassignments": kafkaAny,
-	"kafka/DescribeLogDirs":            {actions: inspect.actions, needs: perItem, itemized: true, listsTopics: true},
-	"kafka/DescribeACLs":               kafkaAny, // it calls ListUsers
 	"kafka/Unsupported":                kafkaAny,
+	"kafka/DescribeConfigs": {
+		actions: anyOf(access.View, access.Manage, access.TopicDescribeConfigs, access.ClusterDescribeConfigs),
+		needs:   perItem, itemized: true, byACL: chooseConfigsAction,
+	},
+	"kafka/DescribeLogDirs": {
+		actions: anyOf(access.View, access.Manage, access.ClusterDescribe), needs: perItem, itemized: true,
+		listsTopics: true,
+	},
 
 	// The operations port.
 	"GET /metrics":  view,
@@ -410,12 +464,12 @@ func onEachTopic(actions []access.Action, request any, _ admission.Call) (needs 
 func onTransaction(_ []access.Action, request any, call admission.Call) (needs []access.Need) {
 	r := request.(*v1.TransactRequest)
 	for _, w := range r.GetWrites()[:min(len(r.GetWrites()), storage.LimitTransactionTopics.Max+1)] { // or it fails
-		needs = append(needs, access.Need{Actions: anyOf(access.Write), Name: w.GetTopic()})
+		needs = append(needs, access.Need{Actions: access.ToWrite, Name: w.GetTopic()})
 	}
 	if r.GetPosition() != nil {
 		needs = append(needs, onTopic(member.actions, r.GetPosition(), call)...)
 	}
-	return append(needs, needTransactionalID(anyOf(access.Transaction), r.GetProducer())...)
+	return append(needs, needTransactionalID(transact, r.GetProducer())...)
 }
 
 func onTransactionalID(_ []access.Action, request any, _ admission.Call) []access.Need {
@@ -462,14 +516,6 @@ func onTopicOrCluster(actions []access.Action, request any, call admission.Call)
 	return needs
 }
 
-func onTopicAndPolicy(actions []access.Action, request any, call admission.Call) []access.Need {
-	needs := onTopic(actions, request, call)
-	if name := request.(interface{ GetPolicy() string }).GetPolicy(); name != "" && name != root.DefaultPolicy {
-		needs = append(needs, access.Need{Actions: anyOf(access.Policy), Name: name})
-	}
-	return needs
-}
-
 // checkBatches keeps tokens from sending batches. A batch carries a producer ID of the sender's
 // choice, with which it could fence another producer or make its records count as duplicates.
 func checkBatches(caller access.Caller, request any) error {
@@ -489,7 +535,7 @@ func checkTokenRequest(caller access.Caller, request any) error {
 	}
 	grants, _, _ := ParseTokenScope(request.(*v1.CreateTokenRequest)) // the handler reports errors
 	for _, g := range grants {
-		if err := caller.Check(access.Need{Actions: anyOf(g.Action), Name: g.Name, Group: g.Group}); err != nil {
+		if err := caller.Check(g.Need()); err != nil {
 			return err
 		}
 	}

@@ -138,7 +138,7 @@ func (f *fetchCall) findSource(ctx context.Context, from *source, version int16)
 	if err = cmp.Or(f.checkServing(from.name), err); err != nil {
 		return nil, err
 	}
-	return f.FindTopic(ctx, from.name, access.Read)
+	return f.FindTopic(ctx, from.name, access.ToRead...)
 }
 
 // listRemoteSegments returns the open segments whose ends must be read from other brokers.

@@ -88,6 +88,7 @@ func (s *Server) describeTopics(
 	nodes := c.Nodes()
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
 	res.ControllerID = nodes.Controller
+	defer c.addOperations(req, res)
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
 		return c.addPartitioned(ctx, res, nodes)
 	}
@@ -209,7 +210,7 @@ func (s *Server) ListTopics(ctx context.Context) (topics []*metadata.Topic, comp
 }
 
 func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, create bool) (*metadata.Topic, error) {
-	t, err := c.FindTopic(ctx, name, access.Read, access.Write, access.Manage, access.View)
+	t, err := c.FindTopic(ctx, name, access.ToSeeTopic...)
 	// Tools take a topic with one of these names for Kafka's own.
 	if !create || !errors.Is(err, storage.ErrTopicNotFound) ||
 		name == "__consumer_offsets" || name == "__transaction_state" {

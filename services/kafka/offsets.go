@@ -74,9 +74,9 @@ func (s *Server) prepareLookups(
 	waiting, cancel := context.WithTimeout(ctx, changelogWait)
 	defer cancel()
 	for _, topic := range req.Topics {
-		actions := []access.Action{access.Read, access.Write, access.Manage, access.View} // as for DescribeTopic
+		actions := access.ToSeeTopic
 		if slices.ContainsFunc(topic.Partitions, readsRecords) {
-			actions = actions[:1]
+			actions = []access.Action{access.Read, access.TopicDescribe} // Kafka asks no more for a search
 		}
 		t, err := c.FindTopic(ctx, topic.Topic, actions...)
 		if err = cmp.Or(c.checkServing(topic.Topic), err); err == nil {

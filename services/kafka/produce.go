@@ -50,7 +50,7 @@ func (s *Server) initProducer(
 		res.ErrorCode, _ = c.Report(ctx, s.initTransactions(ctx, c, req, res))
 		return nil
 	}
-	err := c.Ticket.Require(ctx, access.Need{Actions: []access.Action{access.Write}, AnyName: true})
+	err := c.Ticket.Require(ctx, idempotentWrite)
 	switch _, denied := errors.AsType[*access.Denial](err); {
 	case denied:
 		err = kerr.ClusterAuthorizationFailed
@@ -350,7 +350,7 @@ func (p *produceCall) findTarget(ctx context.Context, topic topicWrites) (name s
 	if err = cmp.Or(p.checkServing(name), err); err != nil {
 		return name, nil, err
 	}
-	t, err = p.FindTopic(ctx, name, access.Write)
+	t, err = p.FindTopic(ctx, name, access.ToWrite...)
 	isUnknown := func(w *write) bool { return w.response.Partition >= countShown(t) }
 	if err == nil && slices.ContainsFunc(topic.writes, isUnknown) {
 		t, err = p.server.ReadTopic(ctx, name)

@@ -87,7 +87,8 @@ func (s *Server) describeTransactions(
 	table, failure := s.readTransactions(ctx, kerr.CoordinatorLoadInProgress)
 	for _, id := range req.TransactionalIDs {
 		out := kmsg.DescribeTransactionsResponseTransactionState{TransactionalID: id, StartTimestamp: -1}
-		r, err := table.Find(id), cmp.Or(c.AuthorizeTransaction(ctx, id, access.View), failure)
+		r := table.Find(id)
+		err := cmp.Or(c.AuthorizeTransaction(ctx, id, access.View, access.TransactionDescribe), failure)
 		if err == nil && (r.Native || r.Producer == 0) {
 			err = kerr.TransactionalIDNotFound
 		}
@@ -101,7 +102,12 @@ func (s *Server) describeTransactions(
 			if r.Began != 0 {
 				out.StartTimestamp = toMillis(r.Began)
 			}
+			// A grant shows all topics of the transaction. An ACL for its ID shows none, as in Kafka.
+			seesAll := c.permits(id, access.Transaction, access.View)
 			for _, t := range r.Targets {
+				if !seesAll && !c.permits(t.Name, access.ToSeeTopic...) {
+					continue
+				}
 				if len(t.Partitions) == 0 { // an elastic topic shows one
 					t.Partitions = []int32{0}
 				}
@@ -121,7 +127,7 @@ func (s *Server) describeProducers(
 ) error {
 	table, failure := s.readTransactions(ctx, kerr.NotLeaderForPartition)
 	for _, asked := range req.Topics {
-		t, err := c.FindTopic(ctx, asked.Topic, access.Read, access.Write, access.Manage, access.View)
+		t, err := c.FindTopic(ctx, asked.Topic, access.Read, access.Write, access.Manage, access.View, access.TopicRead)
 		if err = cmp.Or(err, failure); err == nil {
 			t, err = s.ReadTopic(ctx, t.Name)
 		}

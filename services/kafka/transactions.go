@@ -51,8 +51,8 @@ func (s *Server) advertiseTransactions(res *kmsg.ApiVersionsResponse) {
 	}
 }
 
-// AuthorizeTransaction checks a transactional ID, and that the caller has the transaction grant or
-// one of the others.
+// AuthorizeTransaction checks a transactional ID, and that the caller may use it or has one of the
+// other actions.
 func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...access.Action) error {
 	if id == "" || len(id) > storage.LimitTransactionalID.Max || !utf8.ValidString(id) ||
 		strings.HasPrefix(id, transaction.PrivatePrefix) {
@@ -61,7 +61,7 @@ func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...ac
 		c.Warn(ctx, "refused the transactional.id of a Kafka client", "error", text)
 		return Fail(kerr.InvalidRequest, "%s", text)
 	}
-	actions := append([]access.Action{access.Transaction}, others...)
+	actions := append([]access.Action{access.Transaction, access.TransactionWrite}, others...)
 	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(id)})
 	if denial, ok := errors.AsType[*access.Denial](err); ok {
 		return Fail(kerr.TransactionalIDAuthorizationFailed, "%s", denial.Text)
@@ -73,7 +73,7 @@ func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...ac
 // serves any ID, so brokers need not agree on it.
 func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.BrokerID, error) {
 	s := c.conn.server
-	if err := c.AuthorizeTransaction(ctx, id, access.View); err != nil {
+	if err := c.AuthorizeTransaction(ctx, id, access.View, access.TransactionDescribe); err != nil {
 		return 0, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
@@ -203,7 +203,7 @@ func (s *Server) addPartitions(
 	err := s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2, func(ctx context.Context) error {
 		addition := transaction.Addition{Targets: make([]transaction.Target, len(req.Topics)), Begins: true}
 		for i, asked := range req.Topics {
-			t, err := c.FindTopic(ctx, asked.Topic, access.Write)
+			t, err := c.FindTopic(ctx, asked.Topic, access.ToWrite...)
 			if err == nil {
 				t, err = s.ReadTopic(ctx, t.Name) // a publication would skip a deleted topic of this name
 			}

@@ -41,11 +41,8 @@ func (s *Server) findAPI(key kmsg.Key, version int16) *API {
 func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
 	key := kmsg.Key(req.Key())
 	text := fmt.Sprintf("Malachi does not support the Kafka call %s in version %d", key.Name(), req.GetVersion())
-	switch key {
-	case kmsg.ConsumerGroupHeartbeat:
+	if key == kmsg.ConsumerGroupHeartbeat {
 		text = "Malachi does not support group.protocol=consumer: set group.protocol=classic"
-	case kmsg.CreateACLs, kmsg.DeleteACLs:
-		text = "Malachi has grants instead of ACLs: change them with `malachi user`"
 	}
 	c.Warn(ctx, "refused an unsupported Kafka call", "error", text)
 	c.failure = kerr.UnsupportedVersion

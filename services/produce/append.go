@@ -296,7 +296,7 @@ func (s *Service) prepareWrites(
 // checkWritable admits an append. Checking a compressed batch decompresses it, so its decoded size
 // is reserved and charged first, even if it turns out to be invalid.
 func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, topic string, req *Request) error {
-	if err := ticket.Authorize(ctx, access.Write, topic); err != nil {
+	if err := ticket.Require(ctx, access.Need{Actions: access.ToWrite, Name: topic}); err != nil {
 		return err
 	}
 	if err := ticket.CheckHealth(); err != nil || len(req.Batches) == 0 && req.Transcoded == nil {

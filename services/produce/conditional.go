@@ -51,7 +51,8 @@ type conditional struct {
 // ProduceIf appends records if their key has not changed. The proto file documents the contract.
 func (s *Service) ProduceIf(ctx context.Context, req *v1.ProduceIfRequest) (*v1.ProduceIfResponse, error) {
 	ticket := admission.From(ctx)
-	if err := ticket.Authorize(ctx, access.Read, req.GetTopic()); err != nil { // the outcome describes a record
+	// The outcome describes a record.
+	if err := ticket.Require(ctx, access.Need{Actions: access.ToRead, Name: req.GetTopic()}); err != nil {
 		return nil, err
 	}
 	key, err := parseConditional(req)

@@ -88,7 +88,7 @@ func (s *Service) UsesOutside() bool { return s.deps.Outside != nil }
 
 var (
 	onSubject = []access.Action{access.Subject, access.View}
-	onTopic   = []access.Action{access.Read, access.Write, access.Manage}
+	onTopic   = []access.Action{access.Read, access.Write, access.Manage, access.TopicRead, access.TopicWrite}
 )
 
 // MaySee reports whether the caller may know a subject and its schemas. That takes a grant for the

@@ -1,4 +1,4 @@
-// Package users implements the AccessService: users, tokens, the access mode and its status.
+// Package users implements the AccessService: users, ACLs, tokens, the access mode and its status.
 //
 // Package gate has authorized each call before it arrives here. Changes are durable in the root
 // group when they return. The service keeps no state, and its goroutines end with their call.
@@ -10,6 +10,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -92,6 +93,7 @@ func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIRe
 	for _, u := range c.Users {
 		out.Users = append(out.Users, u.Name)
 	}
+	out.Acls = gate.ACLsToProto(access.SortACLs(slices.Concat(c.ACLs()...)))
 	if c.Key != (access.KeyHash{}) {
 		out.KeyId = c.Key.ID()
 	}
@@ -212,7 +214,7 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.PutUserResponse{User: userToProto(st.User(user.Name))}
+	out := &v1.PutUserResponse{User: userToProto(st, st.User(user.Name))}
 	if revokes {
 		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
 	}
@@ -275,7 +277,11 @@ func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v
 			return nil, err
 		}
 		proposed = true
-		return &access.Change{Delete: old.Name}, nil
+		change := &access.Change{Delete: old.Name}
+		if req.GetWithAcls() {
+			change.DeleteACLs = st.ACLsOf(old)
+		}
+		return change, nil
 	})
 	if err != nil {
 		return nil, err
@@ -308,7 +314,7 @@ func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.
 			out.NextPageToken = rpc.PageToken("u:", users[i-1].Name)
 			break
 		}
-		out.Users = append(out.Users, userToProto(u))
+		out.Users = append(out.Users, userToProto(&st.Access, u))
 		bytes += proto.Size(out.Users[i])
 	}
 	return out, nil
@@ -371,18 +377,20 @@ func parseUser(m *v1.User) (*access.User, error) {
 	return u, u.Validate()
 }
 
-// ListUsersOf lists all users of a state, which need not be the current one.
+// ListUsersOf returns a backup of the users and ACLs of a state, which need not be the current one.
 func ListUsersOf(st *access.State) *v1.ListUsersResponse {
 	out := &v1.ListUsersResponse{}
 	for _, u := range st.Users("") {
-		out.Users = append(out.Users, userToProto(u))
+		out.Users = append(out.Users, userToProto(st, u))
 	}
+	out.OtherAcls = gate.FindOtherACLs(gate.ACLsToProto(st.ACLs()), out.GetUsers())
 	return out
 }
 
-func userToProto(u *access.User) *v1.User {
+func userToProto(st *access.State, u *access.User) *v1.User {
 	m := &v1.User{
 		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,
+		Acls: gate.ACLsToProto(st.ACLsOf(u)),
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: u.Limits.WriteRate, ReadBytesPerSecond: u.Limits.ReadRate,
 			OpenCalls: u.Limits.OpenCalls, Ranges: u.Limits.Ranges,

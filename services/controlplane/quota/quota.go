@@ -69,7 +69,7 @@ func (r *Ranges) Apply(
 		return nil, err
 	}
 	for _, u := range users {
-		if err := c.check(u, all.Topics()); err != nil {
+		if err := c.check(&st.Access, u, all.Topics()); err != nil {
 			return nil, err
 		}
 	}
@@ -82,22 +82,24 @@ func findLimited(st *access.State, topic string) (users []*access.User) {
 		return nil
 	}
 	for _, u := range st.Users("") {
-		if u.Limits.Ranges > 0 && manages(u, topic) {
+		if u.Limits.Ranges > 0 && manages(st, u, topic) {
 			users = append(users, u)
 		}
 	}
 	return users
 }
 
-func manages(u *access.User, topic string) bool {
-	return u.Grants.Meet(access.Need{Actions: []access.Action{access.Manage}, Name: topic})
+// manages reports whether a user can add ranges to a topic, by a grant or an ACL.
+func manages(st *access.State, u *access.User, topic string) bool {
+	actions := []access.Action{access.Manage, access.TopicCreate, access.TopicAlter, access.ClusterCreate}
+	return st.Allows(u, access.Need{Actions: actions, Name: topic})
 }
 
 // check lets the repetition of an applied change pass, because it adds nothing.
-func (c Change) check(u *access.User, topics iter.Seq[*metadata.Topic]) error {
+func (c Change) check(st *access.State, u *access.User, topics iter.Seq[*metadata.Topic]) error {
 	active, added := 0, c.Initial
 	for t := range topics {
-		if manages(u, t.Name) && !t.IsStaging() {
+		if manages(st, u, t.Name) && !t.IsStaging() {
 			active += len(t.Owners())
 		}
 		if t.Name != c.Topic {

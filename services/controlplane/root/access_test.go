@@ -115,6 +115,31 @@ func TestKafkaCredentialsNeedTheirLevel(t *testing.T) {
 	}
 }
 
+func goldenACLCommands() []Command {
+	found := founding(2)
+	found.Level, found.AccessSecret = 21, access.Secret{1}
+	read := access.ACL{Principal: "User:app", Resource: access.ResourceTopic, Name: "t", Operation: access.OpRead}
+	all := access.ACL{
+		Principal: "User:CN=etl", Resource: access.ResourceGroup, Prefixed: true, Name: "etl-", Operation: access.OpAll,
+	}
+	everyone := read
+	everyone.Principal = "User:*"
+	return []Command{
+		found,
+		&ChangeAccess{access.Change{ExpectVersion: 1, CreateACLs: []access.ACL{read, all}}},
+		&ChangeAccess{access.Change{ExpectVersion: 2, CreateACLs: []access.ACL{everyone}}}, // it is refused
+		&ChangeAccess{access.Change{ExpectVersion: 2, Delete: "app", DeleteACLs: []access.ACL{read}}},
+	}
+}
+
+func TestACLsNeedTheirLevel(t *testing.T) {
+	for i, c := range goldenACLCommands()[1:] {
+		if level := LevelOf(c); level != 21 {
+			t.Errorf("command %d has level %d", i, level)
+		}
+	}
+}
+
 func TestRangeLimitNeedsItsLevel(t *testing.T) {
 	if level := LevelOf(goldenRangeLimitCommands()[1]); level != 7 {
 		t.Errorf("level %d", level)

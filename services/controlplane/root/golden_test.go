@@ -113,6 +113,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
 	golden(t, "testdata/level18-credentials.golden", goldenCredentialCommands())
+	golden(t, "testdata/level21-acls.golden", goldenACLCommands())
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 }

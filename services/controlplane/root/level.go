@@ -42,10 +42,7 @@ func LevelOf(cmd Command) storage.Level {
 	case *GiveUpBrokers:
 		return 2
 	case *ChangeAccess:
-		if c.Put != nil {
-			return c.Put.Level()
-		}
-		return access.Level
+		return c.Level()
 	case *Found:
 		if c.AccessSecret != (access.Secret{}) {
 			return access.Level

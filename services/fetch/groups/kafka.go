@@ -187,7 +187,9 @@ func (s *Service) resetPartitions(
 	switch {
 	case err != nil:
 	case g == nil || s.awaitsKafka(t, g): // the names of Kafka groups are cluster-wide
-		err = admission.From(ctx).Authorize(ctx, access.Group, access.EscapeGroup(req.GetGroup()))
+		err = admission.From(ctx).Require(ctx, access.Need{
+			Actions: []access.Action{access.Group, access.GroupRead}, Name: access.EscapeGroup(req.GetGroup()),
+		})
 	case !g.IsKafka():
 		err = rpc.Fail(v1.Reason_CONFLICT, nil, "group %.250q is a native group, which has no Kafka offsets: "+
 			"reset it to a time or a cursor", req.GetGroup())

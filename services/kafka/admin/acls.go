@@ -3,8 +3,6 @@ package admin
 import (
 	"context"
 	"errors"
-	"net/url"
-	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -14,20 +12,15 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
 )
 
-// resource is what an ACL applies to.
-type resource struct {
-	kind    kmsg.ACLResourceType
-	pattern kmsg.ACLResourcePatternType
-	name    string
-}
+// aclPageSize is how many ACLs one native call lists.
+const aclPageSize = 1000
 
-// acl allows one operation to a user, from any host.
-type acl struct {
-	resource
-	operation kmsg.ACLOperation
-	principal string
+func isDenial(err error) bool {
+	_, denied := errors.AsType[*access.Denial](err)
+	return denied
 }
 
 // denyCluster gives a denial the code of calls about the whole cluster.
@@ -38,118 +31,222 @@ func denyCluster(err error) error {
 	return err
 }
 
-// describeACLs shows the grants of all users to an admin. Others get an empty list unless the
-// cluster enforces access control, since no grant restricts them then.
+// reportOnACL is report for an error about ACLs.
+func reportOnACL(ctx context.Context, c *kafka.Call, err error) (int16, *string) {
+	if errors.Is(err, storage.ErrTooLarge) {
+		err = kafka.Fail(kerr.PolicyViolation, "%s", storage.Text(err))
+	}
+	return report(ctx, c, denyCluster(err))
+}
+
+// visitACLs calls visit once for each ACL that the caller sees: the declared ones, and for an admin
+// also those that stand for grants. It stops at the first error.
+func (s service) visitACLs(ctx context.Context, c *kafka.Call, visit func(shownACL) error) error {
+	page := &v1.PageRequest{PageSize: aclPageSize}
+	for more := true; more; more = page.GetPageToken() != "" {
+		listed, err := kafka.CallNative(ctx, c, api.AccessServiceListAclsProcedure, s.Access.ListAcls,
+			&v1.ListAclsRequest{Page: page})
+		if err != nil {
+			return err
+		}
+		for _, m := range listed.GetAcls() {
+			if err := visit(shownACL{ACL: gate.ACLOf(m)}); err != nil {
+				return err
+			}
+		}
+		page.PageToken = listed.GetNextPageToken()
+	}
+	if !c.Ticket.Permits(access.Need{Actions: []access.Action{access.Admin}}) {
+		return nil
+	}
+	var failure error
+	err := listUsers(ctx, c, s.Access, "", func(u *v1.User) {
+		for _, a := range translateGrants(u) {
+			if failure == nil {
+				failure = visit(a)
+			}
+		}
+	})
+	if isDenial(err) { // Permits allows everything unless the cluster enforces access control
+		err = nil
+	}
+	return errors.Join(failure, err)
+}
+
+// describeACLs serves DescribeAcls. A caller who may not see ACLs gets an empty list unless the
+// cluster enforces access control, since none restricts it then.
 func (s service) describeACLs(
 	ctx context.Context, c *kafka.Call, req *kmsg.DescribeACLsRequest, res *kmsg.DescribeACLsResponse,
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	indexes := map[resource]int{}
-	for page := new(v1.PageRequest); ; {
-		listed, err := kafka.CallNative(ctx, c, api.AccessServiceListUsersProcedure, s.Access.ListUsers,
-			&v1.ListUsersRequest{Page: page})
-		if _, denied := errors.AsType[*access.Denial](err); denied &&
-			s.ControlPlane.CachedState().Access.Mode() != access.Enforce {
-			return nil
-		}
-		if res.ErrorCode, res.ErrorMessage = report(ctx, c, denyCluster(err)); err != nil {
-			res.Resources = nil
-			return nil
-		}
-		for _, user := range listed.GetUsers() {
-			for _, a := range listACLs(user) {
-				if !a.passes(req) {
-					continue
-				}
-				if err := c.ReserveEntries(1, len(a.name)+len(a.principal)); err != nil {
-					return err
-				}
-				i, known := indexes[a.resource]
-				if !known {
-					i, indexes[a.resource] = len(res.Resources), len(res.Resources)
-					res.Resources = append(res.Resources, kmsg.DescribeACLsResponseResource{
-						ResourceType: a.kind, ResourceName: a.name, ResourcePatternType: a.pattern,
-					})
-				}
-				res.Resources[i].ACLs = append(res.Resources[i].ACLs, kmsg.DescribeACLsResponseResourceACL{
-					Principal:      a.principal,
-					Host:           "*",
-					Operation:      a.operation,
-					PermissionType: kmsg.ACLPermissionTypeAllow,
-				})
-			}
-		}
-		if page.PageToken = listed.GetNextPageToken(); page.PageToken == "" {
-			return nil
-		}
+	filter := aclFilter{
+		ResourceType: req.ResourceType, ResourceName: req.ResourceName, ResourcePatternType: req.ResourcePatternType,
+		Principal: req.Principal, Host: req.Host, Operation: req.Operation, PermissionType: req.PermissionType,
 	}
+	indexes := map[access.ACL]int{} // by resource
+	err := s.visitACLs(ctx, c, func(a shownACL) error {
+		if !filter.matches(a.ACL) {
+			return nil
+		}
+		resource := access.ACL{Resource: a.Resource, Prefixed: a.Prefixed, Name: a.Name}
+		i, known := indexes[resource]
+		if !known {
+			i = len(res.Resources)
+			indexes[resource] = i
+			res.Resources = append(res.Resources, kmsg.DescribeACLsResponseResource{
+				ResourceType: kmsg.ACLResourceType(a.Resource), ResourceName: a.Name,
+				ResourcePatternType: patternOf(a.ACL),
+			})
+		}
+		res.Resources[i].ACLs = append(res.Resources[i].ACLs, kmsg.DescribeACLsResponseResourceACL{
+			Principal: a.Principal, Host: anyHost, Operation: kmsg.ACLOperation(a.Operation),
+			PermissionType: kmsg.ACLPermissionTypeAllow,
+		})
+		return c.ReserveEntries(1, len(a.Name)+len(a.Principal))
+	})
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, kafka.ErrNoMemory):
+		return err
+	case !isDenial(err) || s.ControlPlane.CachedState().Access.Mode() == access.Enforce:
+		res.ErrorCode, res.ErrorMessage = reportOnACL(ctx, c, err)
+	}
+	res.Resources = nil
+	return nil
 }
 
-// listACLs translates a user's grants into the closest ACLs. A policy grant has none.
-func listACLs(user *v1.User) (out []acl) {
-	principal, seen := "User:"+user.GetName(), map[acl]bool{}
-	if user.GetName() == access.Anonymous {
-		principal = "User:ANONYMOUS"
+// parseCreation refuses an ACL that Malachi cannot honor. Storing a part of it, such as an ACL
+// without its host, would allow more than it does in Kafka.
+func parseCreation(asked kmsg.CreateACLsRequestCreation) (access.ACL, error) {
+	a := access.ACL{
+		Principal: asked.Principal, Resource: access.Resource(asked.ResourceType), Name: asked.ResourceName,
+		Prefixed:  asked.ResourcePatternType == kmsg.ACLResourcePatternTypePrefixed,
+		Operation: access.Operation(asked.Operation),
 	}
-	allow := func(kind kmsg.ACLResourceType, pattern string, operations ...kmsg.ACLOperation) {
-		on := resource{kind, kmsg.ACLResourcePatternTypeLiteral, pattern}
-		if prefix, ok := strings.CutSuffix(pattern, "*"); ok && prefix != "" {
-			on.pattern, on.name = kmsg.ACLResourcePatternTypePrefixed, prefix
-		}
-		on.name, _ = url.PathUnescape(on.name) // the grant is valid
-		for _, operation := range operations {
-			if a := (acl{on, operation, principal}); !seen[a] {
-				seen[a], out = true, append(out, a)
-			}
-		}
+	switch {
+	case asked.PermissionType != kmsg.ACLPermissionTypeAllow:
+		return a, kafka.Fail(kerr.InvalidRequest, "permission %s: ACLs in Malachi only allow: "+
+			"narrow the ALLOW ACLs of the principal instead", asked.PermissionType)
+	case asked.Host != anyHost:
+		return a, kafka.Fail(kerr.InvalidRequest, "host %s: ACLs in Malachi apply to every host: "+
+			"use *, and restrict addresses with a firewall", access.Quote(asked.Host))
+	case !a.Prefixed && asked.ResourcePatternType != kmsg.ACLResourcePatternTypeLiteral:
+		return a, kafka.Fail(kerr.InvalidRequest, "pattern type %s: want LITERAL or PREFIXED",
+			asked.ResourcePatternType)
 	}
-	const topic, group, cluster = kmsg.ACLResourceTypeTopic, kmsg.ACLResourceTypeGroup, kmsg.ACLResourceTypeCluster
-	const transactionalID = kmsg.ACLResourceTypeTransactionalId
-	grants, _ := gate.ParseGrants(user.GetGrants()) // they are stored, and so valid
-	for _, g := range grants {
-		switch g.Action {
-		case access.Write:
-			allow(topic, g.Name, kmsg.ACLOperationWrite)
-		case access.Read, access.Consume:
-			allow(topic, g.Name, kmsg.ACLOperationRead)
-		case access.Manage:
-			allow(topic, g.Name, kmsg.ACLOperationCreate, kmsg.ACLOperationDelete, kmsg.ACLOperationAlter,
-				kmsg.ACLOperationAlterConfigs)
-		case access.Group:
-			allow(group, g.Name, kmsg.ACLOperationRead, kmsg.ACLOperationDelete)
-		case access.Transaction:
-			allow(transactionalID, g.Name, kmsg.ACLOperationWrite, kmsg.ACLOperationDescribe)
-		case access.View, access.Operate:
-			allow(cluster, "kafka-cluster", kmsg.ACLOperationDescribe, kmsg.ACLOperationDescribeConfigs)
-			allow(topic, "*", kmsg.ACLOperationDescribe, kmsg.ACLOperationDescribeConfigs)
-			allow(group, "*", kmsg.ACLOperationDescribe)
-			allow(transactionalID, "*", kmsg.ACLOperationDescribe)
-		case access.Admin:
-			allow(cluster, "kafka-cluster", kmsg.ACLOperationAll)
-			allow(topic, "*", kmsg.ACLOperationAll)
-			allow(group, "*", kmsg.ACLOperationAll)
-			allow(transactionalID, "*", kmsg.ACLOperationAll)
-		case access.Policy:
-		}
+	if err := a.Validate(); err != nil {
+		return a, kafka.Fail(kerr.InvalidRequest, "%s", storage.Text(err))
 	}
-	return out
+	return a, nil
 }
 
-// passes reports whether an ACL meets the filter of a request.
-func (a acl) passes(f *kmsg.DescribeACLsRequest) bool {
-	is := func(filter *string, value string) bool { return filter == nil || *filter == value }
-	named := is(f.ResourceName, a.name)
-	switch f.ResourcePatternType {
-	case kmsg.ACLResourcePatternTypeAny:
-	case kmsg.ACLResourcePatternTypeMatch: // all that apply to the name
-		named = named || a.name == "*" ||
-			a.pattern == kmsg.ACLResourcePatternTypePrefixed && strings.HasPrefix(*f.ResourceName, a.name)
-	default:
-		named = named && f.ResourcePatternType == a.pattern
+// createACLs serves CreateAcls. It creates all the ACLs that can be honored, or none of them.
+func (s service) createACLs(
+	ctx context.Context, c *kafka.Call, req *kmsg.CreateACLsRequest, res *kmsg.CreateACLsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, 0)
+	defer cancel()
+	var valid []access.ACL
+	refusals, denied := make([]error, len(req.Creations)), map[string]bool{}
+	for _, asked := range req.Creations {
+		denied[asked.Principal] = denied[asked.Principal] || asked.PermissionType == kmsg.ACLPermissionTypeDeny
 	}
-	return named && is(f.Principal, a.principal) && is(f.Host, "*") &&
-		(f.ResourceType == kmsg.ACLResourceTypeAny || f.ResourceType == a.kind) &&
-		(f.Operation == kmsg.ACLOperationAny || f.Operation == a.operation) &&
-		(f.PermissionType == kmsg.ACLPermissionTypeAny || f.PermissionType == kmsg.ACLPermissionTypeAllow)
+	for i, asked := range req.Creations {
+		a, err := parseCreation(asked)
+		if err == nil && (denied[a.Principal] || denied[access.PrincipalPrefix+"*"]) {
+			err = kafka.Fail(kerr.InvalidRequest, "the request also has a DENY ACL for the principal, which "+
+				"Malachi refuses, and this ACL could allow too much without it: remove the DENY ACL")
+		}
+		if err == nil {
+			valid = append(valid, a)
+		}
+		refusals[i] = err
+	}
+	_, err := kafka.CallNative(ctx, c, api.AccessServiceChangeAclsProcedure, s.Access.ChangeAcls,
+		&v1.ChangeAclsRequest{Create: gate.ACLsToProto(valid)})
+	res.Results = make([]kmsg.CreateACLsResponseResult, len(refusals))
+	for i, failure := range refusals {
+		if failure == nil || isDenial(err) {
+			failure = err
+		}
+		res.Results[i].ErrorCode, res.Results[i].ErrorMessage = reportOnACL(ctx, c, failure)
+	}
+	return nil
+}
+
+// deleteACLs serves DeleteAcls. It deletes the matches of all filters, or none. Those are the ACLs
+// that it has read, so an ACL that is created meanwhile stays, as if it had come later.
+func (s service) deleteACLs(
+	ctx context.Context, c *kafka.Call, req *kmsg.DeleteACLsRequest, res *kmsg.DeleteACLsResponse,
+) error {
+	ctx, cancel := withTimeout(ctx, 0)
+	defer cancel()
+	res.Results = make([]kmsg.DeleteACLsResponseResult, len(req.Filters))
+	// Matching many filters is costly, so a caller who may only see ACLs is refused first.
+	err := c.Ticket.Require(ctx, access.Need{Actions: []access.Action{access.Admin, access.ClusterAlter}})
+	var declared []access.ACL
+	if err == nil {
+		declared, err = s.matchFilters(ctx, c, req.Filters, res.Results)
+	}
+	if errors.Is(err, kafka.ErrNoMemory) {
+		return err
+	}
+	if err == nil {
+		err = s.revokeACLs(ctx, c, declared)
+	}
+	for i, f := range req.Filters {
+		failure := err
+		if failure == nil {
+			failure = aclFilter(f).validate()
+		}
+		if failure != nil {
+			res.Results[i].ErrorCode, res.Results[i].ErrorMessage = reportOnACL(ctx, c, failure)
+			res.Results[i].MatchingACLs = nil
+		}
+	}
+	return nil
+}
+
+// matchFilters lists the matches of each filter in its result, and returns the declared ones. A
+// match that stands for a grant gets an error, so that no tool takes the access for revoked.
+func (s service) matchFilters(
+	ctx context.Context, c *kafka.Call, filters []kmsg.DeleteACLsRequestFilter, results []kmsg.DeleteACLsResponseResult,
+) (declared []access.ACL, _ error) {
+	err := s.visitACLs(ctx, c, func(a shownACL) error {
+		for i, f := range filters {
+			if !aclFilter(f).matches(a.ACL) {
+				continue
+			}
+			match := kmsg.DeleteACLsResponseResultMatchingACL{
+				ResourceType: kmsg.ACLResourceType(a.Resource), ResourceName: a.Name,
+				ResourcePatternType: patternOf(a.ACL), Principal: a.Principal, Host: anyHost,
+				Operation: kmsg.ACLOperation(a.Operation), PermissionType: kmsg.ACLPermissionTypeAllow,
+			}
+			if a.grant == (access.Grant{}) {
+				declared = append(declared, a.ACL)
+			} else {
+				match.ErrorCode, match.ErrorMessage = c.Report(ctx, kafka.Fail(kerr.PolicyViolation,
+					"this ACL stands for the grant `%s` of %s: remove it with `malachi user revoke`",
+					a.grant, a.Principal))
+			}
+			results[i].MatchingACLs = append(results[i].MatchingACLs, match)
+			if err := c.ReserveEntries(1, len(a.Name)+len(a.Principal)); err != nil {
+				return err
+			}
+		}
+		return ctx.Err()
+	})
+	return access.SortACLs(declared), err
+}
+
+func (s service) revokeACLs(ctx context.Context, c *kafka.Call, all []access.ACL) error {
+	changed, err := kafka.CallNative(ctx, c, api.AccessServiceChangeAclsProcedure, s.Access.ChangeAcls,
+		&v1.ChangeAclsRequest{Delete: gate.ACLsToProto(all)})
+	if brokers := changed.GetUnconfirmedBrokers(); len(brokers) > 0 {
+		c.Warn(ctx, "some brokers did not confirm deleted ACLs, and may honor them until they reconnect",
+			"brokers", brokers)
+	}
+	return err
 }

@@ -1,6 +1,6 @@
-// Package admin serves Kafka's admin calls for topics and the cluster. Each change is a call of the
-// native AdminService, with its grants, limits and audit event. The package has no goroutines or
-// state.
+// Package admin serves Kafka's admin calls for topics, ACLs, passwords and the cluster. Each change
+// is a call of the native API, with its grants, limits and audit event. The package has no
+// goroutines or state.
 package admin
 
 import (
@@ -79,6 +79,8 @@ func Register(cfg Config, deps Deps) {
 	kafka.Register(s.Server, kafka.API{}, listReassignments)
 	kafka.Register(s.Server, kafka.API{Max: 5}, s.describeLogDirs)
 	kafka.Register(s.Server, kafka.API{Max: 3}, s.describeACLs)
+	kafka.Register(s.Server, kafka.API{Max: 3}, s.createACLs)
+	kafka.Register(s.Server, kafka.API{Max: 3}, s.deleteACLs)
 }
 
 func (s service) describeCluster(
@@ -92,6 +94,9 @@ func (s service) describeCluster(
 	nodes := c.Nodes()
 	res.ClusterID = s.ControlPlane.CachedState().Cluster.String()
 	res.ControllerID = nodes.Controller
+	if req.IncludeClusterAuthorizedOperations {
+		res.ClusterAuthorizedOperations = c.ListClusterOperations()
+	}
 	for _, b := range nodes.Brokers {
 		res.Brokers = append(res.Brokers,
 			kmsg.DescribeClusterResponseBroker{NodeID: b.NodeID, Host: b.Host, Port: b.Port, Rack: b.Rack})
@@ -136,11 +141,12 @@ func noteArrival[T any](s service, c *kafka.Call, asked []T, nameOf func(T) stri
 }
 
 // readTopicToChange is readTopic for a request that must not apply to a topic which was created
-// while it waited. After a shorter wait than any client's timeout, the cache was only stale.
+// while it waited. After a shorter wait than any client's timeout, the cache was only stale. The
+// caller needs the manage grant, or ACLs that allow byACL.
 func (s service) readTopicToChange(
-	ctx context.Context, c *kafka.Call, a arrival, name string,
+	ctx context.Context, c *kafka.Call, a arrival, name string, byACL access.Action,
 ) (*metadata.Topic, error) {
-	t, err := s.readTopic(ctx, c, name, access.Manage)
+	t, err := s.readTopic(ctx, c, name, access.Manage, byACL)
 	if err == nil && t.UID != a.uids[name] && time.Since(a.time) > shortWait {
 		// Clients retry this code, and the cache is now current.
 		return nil, kafka.Fail(kerr.NotController, "topic %s may be newer than the request: repeat it", name)

@@ -11,6 +11,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -170,7 +171,7 @@ func (s service) alterTopic(
 			"only topics can be configured: for defaults, run `malachi policy update`",
 		)
 	}
-	t, err := s.readTopicToChange(ctx, c, arrived, asked.ResourceName)
+	t, err := s.readTopicToChange(ctx, c, arrived, asked.ResourceName, access.TopicAlterConfigs)
 	if err != nil {
 		return err
 	}

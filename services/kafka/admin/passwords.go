@@ -57,9 +57,11 @@ func reportOnUser(ctx context.Context, c *kafka.Call, err error) (int16, *string
 }
 
 // listUsers calls visit for one user if it exists, or for all if name is empty.
-func (p passwords) listUsers(ctx context.Context, c *kafka.Call, name string, visit func(*v1.User)) error {
+func listUsers(
+	ctx context.Context, c *kafka.Call, native api.AccessServiceHandler, name string, visit func(*v1.User),
+) error {
 	for req := (&v1.ListUsersRequest{Name: name, Page: &v1.PageRequest{}}); ; {
-		page, err := kafka.CallNative(ctx, c, api.AccessServiceListUsersProcedure, p.native.ListUsers, req)
+		page, err := kafka.CallNative(ctx, c, api.AccessServiceListUsersProcedure, native.ListUsers, req)
 		if reasonOf(err) == v1.Reason_USER_NOT_FOUND {
 			return nil
 		}
@@ -90,7 +92,7 @@ func (p passwords) describe(
 	}
 	type info = kmsg.DescribeUserSCRAMCredentialsResponseResultCredentialInfo
 	found := map[string][]info{}
-	err := p.listUsers(ctx, c, only, func(u *v1.User) {
+	err := listUsers(ctx, c, p.native, only, func(u *v1.User) {
 		for _, v := range u.GetPasswords().GetScram() {
 			found[u.GetName()] = append(found[u.GetName()],
 				info{Mechanism: int8(v.GetMechanism()), Iterations: int32(v.GetIterations())})
@@ -191,7 +193,7 @@ func (p passwords) apply(ctx context.Context, c *kafka.Call, change *passwordCha
 	)
 	for {
 		user := &v1.User{Name: change.name}
-		if err := p.listUsers(ctx, c, change.name, func(stored *v1.User) { user = stored }); err != nil {
+		if err := listUsers(ctx, c, p.native, change.name, func(stored *v1.User) { user = stored }); err != nil {
 			return err
 		}
 		if conflict != nil && user.GetVersion() == version { // not a race, but the feature level

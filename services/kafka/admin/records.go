@@ -10,6 +10,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/tiering/override"
@@ -52,7 +53,7 @@ func (s service) deleteRecords(
 func (s service) trimTopic(
 	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
 ) (*metadata.Topic, error) {
-	t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
+	t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.TopicDelete)
 	if err != nil {
 		return nil, err
 	}

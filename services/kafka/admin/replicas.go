@@ -39,7 +39,7 @@ func (s service) reassignPartitions(
 	arrived := noteArrival(s, c, req.Topics,
 		func(t kmsg.AlterPartitionAssignmentsRequestTopic) string { return t.Topic })
 	for _, asked := range req.Topics {
-		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
+		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.ClusterAlter)
 		if err == nil {
 			err = s.reassignTopic(ctx, c, t, asked.Partitions, req.AllowReplicationFactorChange)
 		}
@@ -107,7 +107,7 @@ func (s service) describeLogDirs(
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	need := access.Need{Actions: []access.Action{access.View, access.Manage}, AnyName: true}
+	need := access.Need{Actions: []access.Action{access.View, access.Manage, access.ClusterDescribe}, AnyName: true}
 	if err := c.Ticket.Require(ctx, need); err != nil {
 		res.ErrorCode, _ = report(ctx, c, denyCluster(err))
 		return nil

@@ -78,6 +78,10 @@ func (s service) describeCreated(c *kafka.Call, t *metadata.Topic, out *kmsg.Cre
 	state := s.ControlPlane.CachedState()
 	out.TopicID, out.NumPartitions = t.UID, int32(t.Partitions.Count)
 	out.ReplicationFactor = int16(kafka.CountReplicas(state, t))
+	if !c.Ticket.Permits(access.Need{Actions: access.ToDescribeConfigs, Name: t.Name}) {
+		out.ConfigErrorCode = kerr.TopicAuthorizationFailed.Code
+		return c.ReserveEntries(1, len(t.Name))
+	}
 	configs := selectConfigs(c, listTopicConfigs(state, t), nil, false)
 	for _, e := range configs {
 		out.Configs = append(out.Configs, kmsg.CreateTopicsResponseTopicConfig{
@@ -103,7 +107,7 @@ func (s service) createTopic(ctx context.Context, c *kafka.Call, t *metadata.Top
 func (s service) planTopic(
 	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic,
 ) (*metadata.Topic, changes, error) {
-	if _, err := s.readTopic(ctx, c, asked.Topic, access.Manage); !errors.Is(err, storage.ErrTopicNotFound) {
+	if _, err := s.readTopic(ctx, c, asked.Topic, access.ToCreateTopic...); !errors.Is(err, storage.ErrTopicNotFound) {
 		return nil, nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", asked.Topic))
 	}
 	count := asked.NumPartitions
@@ -186,13 +190,13 @@ func (s service) findTopicToDelete(
 		if !id.IsZero() {
 			return nil, kafka.Fail(kerr.InvalidRequest, "give either the name or the ID of a topic")
 		}
-		return s.readTopicToChange(ctx, c, arrived, *asked.Topic)
+		return s.readTopicToChange(ctx, c, arrived, *asked.Topic, access.TopicDelete)
 	}
 	name, err := c.NameTopic(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	t, err := s.readTopic(ctx, c, name, access.Manage)
+	t, err := s.readTopic(ctx, c, name, access.Manage, access.TopicDelete)
 	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != id {
 		return nil, kerr.UnknownTopicID
 	}
@@ -206,7 +210,7 @@ func (s service) createPartitions(
 	defer cancel()
 	arrived := noteArrival(s, c, req.Topics, func(t kmsg.CreatePartitionsRequestTopic) string { return t.Topic })
 	for _, asked := range req.Topics {
-		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic)
+		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.TopicAlter)
 		switch {
 		case err != nil:
 		case t.Partitions.Count == 0: // some frameworks add partitions whenever they start

@@ -99,12 +99,22 @@ func New(self storage.BrokerID, deps Deps) *Service {
 	return s
 }
 
-// authorize checks a group's name, and that the caller has the group grant or one of the others.
+// authorize checks a group's name, and that the caller may join it or has one of the other actions.
 func (s *Service) authorize(ctx context.Context, c *kafka.Call, name string, others ...access.Action) error {
+	return s.require(ctx, c, name, append([]access.Action{access.Group, access.GroupRead}, others...))
+}
+
+// The actions that allow seeing and deleting a group. An ACL for joining does not allow deletion.
+var (
+	toDescribe = []access.Action{access.Group, access.View, access.GroupDescribe}
+	toDelete   = []access.Action{access.Group, access.GroupDelete}
+)
+
+// require checks a group's name, and that the caller has one of the actions.
+func (s *Service) require(ctx context.Context, c *kafka.Call, name string, actions []access.Action) error {
 	if err := s.checkName(ctx, c, name); err != nil {
 		return err
 	}
-	actions := append([]access.Action{access.Group}, others...)
 	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(name)})
 	if denial, ok := errors.AsType[*access.Denial](err); ok {
 		return kafka.Fail(kerr.GroupAuthorizationFailed, "%s", denial.Text)

@@ -136,9 +136,9 @@ func (s *Service) newTopicLister(ctx context.Context, names []string) topicListe
 
 // findGroup is inspect for a client. A group exists if it has a membership or offsets.
 func (s *Service) findGroup(
-	ctx context.Context, c *kafka.Call, name string, listTopics topicLister, others ...access.Action,
+	ctx context.Context, c *kafka.Call, name string, listTopics topicLister, actions ...access.Action,
 ) (state classic.State, r classic.Record, err error) {
-	if err := s.authorize(ctx, c, name, others...); err != nil {
+	if err := s.require(ctx, c, name, actions); err != nil {
 		return "", r, err
 	}
 	if state, r, err = s.inspect(ctx, name); err != nil || state != classic.Empty || r.Generation != 0 {
@@ -158,7 +158,7 @@ func (s *Service) describeGroups(
 	defer cancel()
 	listTopics := s.newTopicLister(ctx, req.Groups)
 	for _, name := range req.Groups {
-		state, r, err := s.findGroup(ctx, c, name, listTopics, access.View)
+		state, r, err := s.findGroup(ctx, c, name, listTopics, toDescribe...)
 		if err == nil && state == dead && req.Version >= 6 {
 			err = kerr.GroupIDNotFound
 		} else if err == nil && c.ResponseBytes > maxResponseBytes {
@@ -166,6 +166,9 @@ func (s *Service) describeGroups(
 		}
 		out := kmsg.NewDescribeGroupsResponseGroup()
 		out.Group, out.ErrorCode = name, report(ctx, c, name, err)
+		if req.IncludeAuthorizedOperations && err == nil {
+			out.AuthorizedOperations = c.ListGroupOperations(name)
+		}
 		if out.State, out.ProtocolType = string(state), r.ProtocolType; state == classic.Stable {
 			out.Protocol = r.Protocol
 		}
@@ -205,7 +208,7 @@ func (s *Service) deleteGroups(
 
 // deleteGroup deletes the offsets and then the membership, so a retry finds what is left.
 func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string, listTopics topicLister) error {
-	switch state, _, err := s.findGroup(ctx, c, name, listTopics); {
+	switch state, _, err := s.findGroup(ctx, c, name, listTopics, toDelete...); {
 	case err != nil:
 		return err
 	case state == dead:
@@ -218,7 +221,8 @@ func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string, l
 		return err
 	}
 	for _, topic := range topics[name] { // a denial must delete nothing
-		if err := authorizeOffsets(ctx, c, topic, name, access.Manage); err != nil {
+		err := requireOffsets(ctx, c, topic, name, access.Consume, access.Manage, access.OffsetsDeleteWithGroup)
+		if err != nil {
 			return err
 		}
 	}
@@ -245,7 +249,7 @@ func (s *Service) deleteOffsets(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
 	defer cancel()
-	state, r, err := s.findGroup(ctx, c, req.Group, s.newTopicLister(ctx, []string{req.Group}))
+	state, r, err := s.findGroup(ctx, c, req.Group, s.newTopicLister(ctx, []string{req.Group}), toDelete...)
 	if err == nil && state == dead {
 		err = kerr.GroupIDNotFound
 	} else if err == nil && state != classic.Empty && r.ProtocolType != classic.ConsumerType {
@@ -254,7 +258,7 @@ func (s *Service) deleteOffsets(
 	for i := 0; i < len(req.Topics) && err == nil; i++ {
 		asked := req.Topics[i]
 		w := topicWork{name: asked.Topic}
-		failure := authorizeOffsets(ctx, c, asked.Topic, req.Group, access.Manage)
+		failure := requireOffsets(ctx, c, asked.Topic, req.Group, access.Consume, access.Manage, access.OffsetsDelete)
 		if failure == nil && len(r.ListConsumers(asked.Topic)) > 0 {
 			failure = kerr.GroupSubscribedToTopic
 		} else if failure == nil {

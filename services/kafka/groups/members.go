@@ -44,7 +44,7 @@ func (s *Service) describeCoordinator(
 	var err error
 	switch kind {
 	case ofGroup:
-		broker, err = s.locate(name), s.authorize(ctx, c, name, access.View)
+		broker, err = s.locate(name), s.require(ctx, c, name, toDescribe)
 	case ofTransaction:
 		broker, err = c.LocateTransaction(ctx, name)
 	default:

@@ -59,12 +59,18 @@ func prepareTopic(
 	return w
 }
 
-// authorizeOffsets checks the consume grant for a topic and a group, or one of the others.
+// authorizeOffsets checks that the caller may commit a group's offsets in a topic, or has one of
+// the other actions.
 func authorizeOffsets(ctx context.Context, c *kafka.Call, topic, name string, others ...access.Action) error {
+	return requireOffsets(ctx, c, topic, name, slices.Concat([]access.Action{access.Consume}, others,
+		[]access.Action{access.OffsetsCommit})...)
+}
+
+// requireOffsets checks that the caller has one of the actions for a topic and a group.
+func requireOffsets(ctx context.Context, c *kafka.Call, topic, name string, actions ...access.Action) error {
 	if metadata.ValidTopicName(topic) != nil {
 		return storage.ErrTopicNotFound
 	}
-	actions := append([]access.Action{access.Consume}, others...)
 	return c.Ticket.Require(ctx, access.Need{Actions: actions, Name: topic, Group: access.EscapeGroup(name)})
 }
 
@@ -286,7 +292,7 @@ func (s *Service) fetchGroupOffsets(
 	if req.RequireStable {
 		read = s.readStable
 	}
-	refusal := s.authorize(ctx, c, name, access.View)
+	refusal := s.require(ctx, c, name, toDescribe)
 	if refusal == nil && c.ResponseBytes > maxResponseBytes {
 		refusal = kerr.CoordinatorLoadInProgress
 	}
@@ -298,7 +304,7 @@ func (s *Service) fetchGroupOffsets(
 	topics := make([]topicWork, len(asked.Topics))
 	for i, t := range asked.Topics {
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
-			access.Manage, access.View)
+			access.Manage, access.View, access.OffsetsDescribe)
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error { return read(ctx, name, &topics[i]) })
 	for i, w := range topics {

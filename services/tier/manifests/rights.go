@@ -16,9 +16,9 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Rights has a digest of each user, credential and grant of an access state. A cluster recovery
-// revokes what a stale survivor has beyond them. Rights can grant nothing, so whoever can write to
-// the bucket gains no access. tiering/manifest/FORMAT.md describes the object.
+// Rights has a digest of each user, credential, grant and ACL of an access state. A cluster
+// recovery revokes what a stale survivor has beyond them. Rights can grant nothing, so whoever can
+// write to the bucket gains no access. tiering/manifest/FORMAT.md describes the object.
 type Rights struct {
 	// Version is that of the access state.
 	Version uint64
@@ -37,6 +37,11 @@ func computeDigest(b []byte) uint64 {
 
 func digestSecret(st *access.State) uint64 {
 	return computeDigest(fmt.Appendf(nil, "secret %x", st.Secret().Bytes()))
+}
+
+func digestACL(a access.ACL) uint64 {
+	return computeDigest(
+		fmt.Appendf(nil, "acl %x %d %t %x %d", a.Principal, a.Resource, a.Prefixed, a.Name, a.Operation))
 }
 
 // filterUser returns the parts of a user whose digests keep accepts, or nil if it refuses the user.
@@ -73,6 +78,9 @@ func encodeRights(st *access.State) []byte {
 			digests = append(digests, digest)
 			return true
 		})
+	}
+	for _, a := range st.ACLs() {
+		digests = append(digests, digestACL(a))
 	}
 	slices.Sort(digests)
 	out := []byte(rightsMagic)
@@ -136,7 +144,8 @@ func (r Rights) has(digest uint64) bool {
 }
 
 // Restrict returns an older state without what r lacks, in the stricter of the two modes, and names
-// the users that it has changed. If the token secret was replaced, the state gets fresh.
+// the users and principals that it has changed. If the token secret was replaced, the state gets
+// fresh.
 func (r Rights) Restrict(old access.State, fresh access.Secret) (_ access.State, changed []string, _ error) {
 	changes := []access.Change{{Mode: max(old.Mode(), r.mode)}}
 	if !r.has(digestSecret(&old)) {
@@ -148,6 +157,13 @@ func (r Rights) Restrict(old access.State, fresh access.Secret) (_ access.State,
 			changed = append(changed, u.Name)
 		}
 	}
+	for _, a := range old.ACLs() {
+		if !r.has(digestACL(a)) {
+			changes[0].DeleteACLs = append(changes[0].DeleteACLs, a)
+			changed = append(changed, a.Principal)
+		}
+	}
+	changed = slices.Compact(changed) // the ACLs of a principal are adjacent
 	next := old
 	var err error
 	for _, c := range changes {

@@ -38,9 +38,9 @@ func (m *merger) repeatRevocations(st *root.State) error {
 		return fmt.Errorf("repeat the revocations: %w", err)
 	}
 	m.notef("this broker has missed changes to access control. Revocations and a stricter mode are kept, but new " +
-		"users, credentials and grants are lost. If no admin can sign in, set admin_keys")
+		"users, credentials, grants and ACLs are lost. If no admin can sign in, set admin_keys")
 	if len(changed) > 0 {
-		m.notef("these users are deleted, or lose credentials or grants: %s", listSome(changed))
+		m.notef("these users are deleted, or lose credentials, grants or ACLs: %s", listSome(changed))
 	}
 	st.Access = next
 	return nil

@@ -190,6 +190,156 @@ func (ScramMechanism) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
 }
 
+// The numbers are Kafka's.
+type Acl_ResourceType int32
+
+const (
+	// Invalid.
+	Acl_RESOURCE_TYPE_UNSPECIFIED Acl_ResourceType = 0
+	// Topics.
+	Acl_TOPIC Acl_ResourceType = 2
+	// Consumer groups.
+	Acl_GROUP Acl_ResourceType = 3
+	// The cluster, whose name is `kafka-cluster`.
+	Acl_CLUSTER Acl_ResourceType = 4
+	// Transactional IDs.
+	Acl_TRANSACTIONAL_ID Acl_ResourceType = 5
+)
+
+// Enum value maps for Acl_ResourceType.
+var (
+	Acl_ResourceType_name = map[int32]string{
+		0: "RESOURCE_TYPE_UNSPECIFIED",
+		2: "TOPIC",
+		3: "GROUP",
+		4: "CLUSTER",
+		5: "TRANSACTIONAL_ID",
+	}
+	Acl_ResourceType_value = map[string]int32{
+		"RESOURCE_TYPE_UNSPECIFIED": 0,
+		"TOPIC":                     2,
+		"GROUP":                     3,
+		"CLUSTER":                   4,
+		"TRANSACTIONAL_ID":          5,
+	}
+)
+
+func (x Acl_ResourceType) Enum() *Acl_ResourceType {
+	p := new(Acl_ResourceType)
+	*p = x
+	return p
+}
+
+func (x Acl_ResourceType) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Acl_ResourceType) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_access_proto_enumTypes[3].Descriptor()
+}
+
+func (Acl_ResourceType) Type() protoreflect.EnumType {
+	return &file_malachi_v1_access_proto_enumTypes[3]
+}
+
+func (x Acl_ResourceType) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Acl_ResourceType.Descriptor instead.
+func (Acl_ResourceType) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2, 0}
+}
+
+// The numbers are Kafka's.
+type Acl_Operation int32
+
+const (
+	// Invalid.
+	Acl_OPERATION_UNSPECIFIED Acl_Operation = 0
+	// Every other operation.
+	Acl_ALL Acl_Operation = 2
+	// Read a topic, or join a group and commit its offsets. It includes DESCRIBE.
+	Acl_READ Acl_Operation = 3
+	// Write to a topic, or use a transactional ID. It includes DESCRIBE.
+	Acl_WRITE Acl_Operation = 4
+	// Create a topic.
+	Acl_CREATE Acl_Operation = 5
+	// Delete a topic or its records, or a group or its offsets. It includes DESCRIBE.
+	Acl_DELETE Acl_Operation = 6
+	// Add partitions to a topic, or change the cluster's ACLs. It includes DESCRIBE.
+	Acl_ALTER Acl_Operation = 7
+	// See the resource.
+	Acl_DESCRIBE Acl_Operation = 8
+	// It has no effect.
+	Acl_CLUSTER_ACTION Acl_Operation = 9
+	// See settings.
+	Acl_DESCRIBE_CONFIGS Acl_Operation = 10
+	// Change a topic's settings. It includes DESCRIBE_CONFIGS.
+	Acl_ALTER_CONFIGS Acl_Operation = 11
+	// Get a producer ID, which WRITE on any topic allows too.
+	Acl_IDEMPOTENT_WRITE Acl_Operation = 12
+)
+
+// Enum value maps for Acl_Operation.
+var (
+	Acl_Operation_name = map[int32]string{
+		0:  "OPERATION_UNSPECIFIED",
+		2:  "ALL",
+		3:  "READ",
+		4:  "WRITE",
+		5:  "CREATE",
+		6:  "DELETE",
+		7:  "ALTER",
+		8:  "DESCRIBE",
+		9:  "CLUSTER_ACTION",
+		10: "DESCRIBE_CONFIGS",
+		11: "ALTER_CONFIGS",
+		12: "IDEMPOTENT_WRITE",
+	}
+	Acl_Operation_value = map[string]int32{
+		"OPERATION_UNSPECIFIED": 0,
+		"ALL":                   2,
+		"READ":                  3,
+		"WRITE":                 4,
+		"CREATE":                5,
+		"DELETE":                6,
+		"ALTER":                 7,
+		"DESCRIBE":              8,
+		"CLUSTER_ACTION":        9,
+		"DESCRIBE_CONFIGS":      10,
+		"ALTER_CONFIGS":         11,
+		"IDEMPOTENT_WRITE":      12,
+	}
+)
+
+func (x Acl_Operation) Enum() *Acl_Operation {
+	p := new(Acl_Operation)
+	*p = x
+	return p
+}
+
+func (x Acl_Operation) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Acl_Operation) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_access_proto_enumTypes[4].Descriptor()
+}
+
+func (Acl_Operation) Type() protoreflect.EnumType {
+	return &file_malachi_v1_access_proto_enumTypes[4]
+}
+
+func (x Acl_Operation) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Acl_Operation.Descriptor instead.
+func (Acl_Operation) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2, 1}
+}
+
 type WhoAmIResponse_Credential int32
 
 const (
@@ -234,11 +384,11 @@ func (x WhoAmIResponse_Credential) String() string {
 }
 
 func (WhoAmIResponse_Credential) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_access_proto_enumTypes[3].Descriptor()
+	return file_malachi_v1_access_proto_enumTypes[5].Descriptor()
 }
 
 func (WhoAmIResponse_Credential) Type() protoreflect.EnumType {
-	return &file_malachi_v1_access_proto_enumTypes[3]
+	return &file_malachi_v1_access_proto_enumTypes[5]
 }
 
 func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
@@ -247,7 +397,7 @@ func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WhoAmIResponse_Credential.Descriptor instead.
 func (WhoAmIResponse_Credential) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8, 0}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9, 0}
 }
 
 // What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -392,7 +542,9 @@ type User struct {
 	Passwords *Passwords `protobuf:"bytes,7,opt,name=passwords,proto3" json:"passwords,omitempty"`
 	// Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
 	// message removes them. Needs feature level 18.
-	Certificates  *Certificates `protobuf:"bytes,8,opt,name=certificates,proto3" json:"certificates,omitempty"`
+	Certificates *Certificates `protobuf:"bytes,8,opt,name=certificates,proto3" json:"certificates,omitempty"`
+	// Output only. The Kafka ACLs of the user's name and of its certificates.
+	Acls          []*Acl `protobuf:"bytes,9,rep,name=acls,proto3" json:"acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,6 +635,95 @@ func (x *User) GetCertificates() *Certificates {
 	return nil
 }
 
+func (x *User) GetAcls() []*Acl {
+	if x != nil {
+		return x.Acls
+	}
+	return nil
+}
+
+// A Kafka ACL. It allows a principal one operation from any host, in addition to its user's grants.
+// It is stored apart from the user, which need not exist.
+type Acl struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `User:` and the name of a user or the subject of a certificate. `User:ANONYMOUS` stands for
+	// callers without a credential.
+	Principal    string           `protobuf:"bytes,1,opt,name=principal,proto3" json:"principal,omitempty"`
+	ResourceType Acl_ResourceType `protobuf:"varint,2,opt,name=resource_type,json=resourceType,proto3,enum=malachi.v1.Acl_ResourceType" json:"resource_type,omitempty"`
+	// Up to 1,024 bytes. Unless it is a prefix, `*` stands for all names.
+	ResourceName string `protobuf:"bytes,3,opt,name=resource_name,json=resourceName,proto3" json:"resource_name,omitempty"`
+	// Whether `resource_name` is a prefix.
+	Prefixed      bool          `protobuf:"varint,4,opt,name=prefixed,proto3" json:"prefixed,omitempty"`
+	Operation     Acl_Operation `protobuf:"varint,5,opt,name=operation,proto3,enum=malachi.v1.Acl_Operation" json:"operation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Acl) Reset() {
+	*x = Acl{}
+	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Acl) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Acl) ProtoMessage() {}
+
+func (x *Acl) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Acl.ProtoReflect.Descriptor instead.
+func (*Acl) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Acl) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
+func (x *Acl) GetResourceType() Acl_ResourceType {
+	if x != nil {
+		return x.ResourceType
+	}
+	return Acl_RESOURCE_TYPE_UNSPECIFIED
+}
+
+func (x *Acl) GetResourceName() string {
+	if x != nil {
+		return x.ResourceName
+	}
+	return ""
+}
+
+func (x *Acl) GetPrefixed() bool {
+	if x != nil {
+		return x.Prefixed
+	}
+	return false
+}
+
+func (x *Acl) GetOperation() Acl_Operation {
+	if x != nil {
+		return x.Operation
+	}
+	return Acl_OPERATION_UNSPECIFIED
+}
+
 // The passwords with which Kafka clients sign in under a user's name.
 type Passwords struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -497,7 +738,7 @@ type Passwords struct {
 
 func (x *Passwords) Reset() {
 	*x = Passwords{}
-	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	mi := &file_malachi_v1_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -509,7 +750,7 @@ func (x *Passwords) String() string {
 func (*Passwords) ProtoMessage() {}
 
 func (x *Passwords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[2]
+	mi := &file_malachi_v1_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -522,7 +763,7 @@ func (x *Passwords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Passwords.ProtoReflect.Descriptor instead.
 func (*Passwords) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Passwords) GetScram() []*ScramVerifier {
@@ -558,7 +799,7 @@ type ScramVerifier struct {
 
 func (x *ScramVerifier) Reset() {
 	*x = ScramVerifier{}
-	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	mi := &file_malachi_v1_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +811,7 @@ func (x *ScramVerifier) String() string {
 func (*ScramVerifier) ProtoMessage() {}
 
 func (x *ScramVerifier) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[3]
+	mi := &file_malachi_v1_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +824,7 @@ func (x *ScramVerifier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScramVerifier.ProtoReflect.Descriptor instead.
 func (*ScramVerifier) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ScramVerifier) GetMechanism() ScramMechanism {
@@ -633,7 +874,7 @@ type Certificates struct {
 
 func (x *Certificates) Reset() {
 	*x = Certificates{}
-	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	mi := &file_malachi_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -645,7 +886,7 @@ func (x *Certificates) String() string {
 func (*Certificates) ProtoMessage() {}
 
 func (x *Certificates) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[4]
+	mi := &file_malachi_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -658,7 +899,7 @@ func (x *Certificates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificates.ProtoReflect.Descriptor instead.
 func (*Certificates) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Certificates) GetSubjects() []string {
@@ -684,7 +925,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_malachi_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +937,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +950,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ApiKey) GetHash() string {
@@ -753,7 +994,7 @@ type UserLimits struct {
 
 func (x *UserLimits) Reset() {
 	*x = UserLimits{}
-	mi := &file_malachi_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -765,7 +1006,7 @@ func (x *UserLimits) String() string {
 func (*UserLimits) ProtoMessage() {}
 
 func (x *UserLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -778,7 +1019,7 @@ func (x *UserLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserLimits.ProtoReflect.Descriptor instead.
 func (*UserLimits) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UserLimits) GetWriteBytesPerSecond() uint64 {
@@ -817,7 +1058,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +1070,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +1083,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 type WhoAmIResponse struct {
@@ -869,14 +1110,17 @@ type WhoAmIResponse struct {
 	// Set if the credential is a token that can read only some record keys.
 	ReadKeys *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	// The broker's `cluster_name` setting. While the mode is ENFORCE, it needs a credential.
-	ClusterName   string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
+	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
+	// The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
+	// some grants.
+	Acls          []*Acl `protobuf:"bytes,13,rep,name=acls,proto3" json:"acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +1132,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +1145,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WhoAmIResponse) GetMode() AccessMode {
@@ -988,6 +1232,13 @@ func (x *WhoAmIResponse) GetClusterName() string {
 	return ""
 }
 
+func (x *WhoAmIResponse) GetAcls() []*Acl {
+	if x != nil {
+		return x.Acls
+	}
+	return nil
+}
+
 // How to sign in with OIDC.
 type OidcSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1009,7 +1260,7 @@ type OidcSettings struct {
 
 func (x *OidcSettings) Reset() {
 	*x = OidcSettings{}
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +1272,7 @@ func (x *OidcSettings) String() string {
 func (*OidcSettings) ProtoMessage() {}
 
 func (x *OidcSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +1285,7 @@ func (x *OidcSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OidcSettings.ProtoReflect.Descriptor instead.
 func (*OidcSettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *OidcSettings) GetIssuer() string {
@@ -1098,7 +1349,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1361,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1374,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateTokenRequest) GetGrants() *Grants {
@@ -1178,7 +1429,7 @@ type ReadKeys struct {
 
 func (x *ReadKeys) Reset() {
 	*x = ReadKeys{}
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1441,7 @@ func (x *ReadKeys) String() string {
 func (*ReadKeys) ProtoMessage() {}
 
 func (x *ReadKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1454,7 @@ func (x *ReadKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadKeys.ProtoReflect.Descriptor instead.
 func (*ReadKeys) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReadKeys) GetTopics() []string {
@@ -1268,7 +1519,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +1531,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +1544,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -1322,7 +1573,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1585,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1598,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -1377,7 +1628,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1640,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1653,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -1424,13 +1675,16 @@ type DeleteUserRequest struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// For compare-and-set: the stored user's version.
 	ExpectVersion *uint64 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3,oneof" json:"expect_version,omitempty"`
+	// Also delete the user's Kafka ACLs. Otherwise they stay, as in Kafka, and apply to the next user
+	// with its name or certificate.
+	WithAcls      bool `protobuf:"varint,3,opt,name=with_acls,json=withAcls,proto3" json:"with_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1442,7 +1696,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1455,7 +1709,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1472,6 +1726,13 @@ func (x *DeleteUserRequest) GetExpectVersion() uint64 {
 	return 0
 }
 
+func (x *DeleteUserRequest) GetWithAcls() bool {
+	if x != nil {
+		return x.WithAcls
+	}
+	return false
+}
+
 type DeleteUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The brokers that did not confirm the deletion within 5 seconds.
@@ -1482,7 +1743,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1755,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1768,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -1528,7 +1789,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1801,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1814,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -1575,13 +1836,15 @@ type ListUsersResponse struct {
 	Users []*User                `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// In a backup of users: the Kafka ACLs that belong to none of them. ListUsers leaves it empty.
+	OtherAcls     []*Acl `protobuf:"bytes,3,rep,name=other_acls,json=otherAcls,proto3" json:"other_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1856,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1869,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -1617,6 +1880,218 @@ func (x *ListUsersResponse) GetUsers() []*User {
 }
 
 func (x *ListUsersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ListUsersResponse) GetOtherAcls() []*Acl {
+	if x != nil {
+		return x.OtherAcls
+	}
+	return nil
+}
+
+type ChangeAclsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ACLs to create, unless they exist. Together with `delete`, at most 10,000.
+	Create []*Acl `protobuf:"bytes,1,rep,name=create,proto3" json:"create,omitempty"`
+	// ACLs to delete, if they exist. An ACL cannot be in both lists.
+	Delete        []*Acl `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeAclsRequest) Reset() {
+	*x = ChangeAclsRequest{}
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeAclsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeAclsRequest) ProtoMessage() {}
+
+func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeAclsRequest.ProtoReflect.Descriptor instead.
+func (*ChangeAclsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ChangeAclsRequest) GetCreate() []*Acl {
+	if x != nil {
+		return x.Create
+	}
+	return nil
+}
+
+func (x *ChangeAclsRequest) GetDelete() []*Acl {
+	if x != nil {
+		return x.Delete
+	}
+	return nil
+}
+
+type ChangeAclsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If the request deletes ACLs: the brokers that did not confirm it within 5 seconds.
+	UnconfirmedBrokers []string `protobuf:"bytes,1,rep,name=unconfirmed_brokers,json=unconfirmedBrokers,proto3" json:"unconfirmed_brokers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *ChangeAclsResponse) Reset() {
+	*x = ChangeAclsResponse{}
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeAclsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeAclsResponse) ProtoMessage() {}
+
+func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeAclsResponse.ProtoReflect.Descriptor instead.
+func (*ChangeAclsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ChangeAclsResponse) GetUnconfirmedBrokers() []string {
+	if x != nil {
+		return x.UnconfirmedBrokers
+	}
+	return nil
+}
+
+type ListAclsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Page  *PageRequest           `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	// If set, list only the ACLs of this principal, such as `User:billing`.
+	Principal     string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListAclsRequest) Reset() {
+	*x = ListAclsRequest{}
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListAclsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListAclsRequest) ProtoMessage() {}
+
+func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListAclsRequest.ProtoReflect.Descriptor instead.
+func (*ListAclsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *ListAclsRequest) GetPage() *PageRequest {
+	if x != nil {
+		return x.Page
+	}
+	return nil
+}
+
+func (x *ListAclsRequest) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
+type ListAclsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Acls  []*Acl                 `protobuf:"bytes,1,rep,name=acls,proto3" json:"acls,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListAclsResponse) Reset() {
+	*x = ListAclsResponse{}
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListAclsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListAclsResponse) ProtoMessage() {}
+
+func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListAclsResponse.ProtoReflect.Descriptor instead.
+func (*ListAclsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ListAclsResponse) GetAcls() []*Acl {
+	if x != nil {
+		return x.Acls
+	}
+	return nil
+}
+
+func (x *ListAclsResponse) GetNextPageToken() string {
 	if x != nil {
 		return x.NextPageToken
 	}
@@ -1634,7 +2109,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1646,7 +2121,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1659,7 +2134,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -1688,7 +2163,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1700,7 +2175,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1713,7 +2188,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -1738,7 +2213,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1750,7 +2225,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1763,7 +2238,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 type GetAccessStatusResponse struct {
@@ -1784,7 +2259,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +2271,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +2284,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -1868,7 +2343,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2355,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2368,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Denial) GetUser() string {
@@ -1957,7 +2432,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1969,7 +2444,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1982,7 +2457,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -2021,7 +2496,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\acluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\acluster\x12\x14\n" +
 	"\x05group\x18\a \x03(\tR\x05group\x12 \n" +
 	"\vtransaction\x18\b \x03(\tR\vtransaction\x12\x18\n" +
-	"\asubject\x18\t \x03(\tR\asubject\"\xbf\x02\n" +
+	"\asubject\x18\t \x03(\tR\asubject\"\xe4\x02\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x06grants\x18\x02 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12&\n" +
@@ -2030,7 +2505,36 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n" +
 	"\aversion\x18\x06 \x01(\x04R\aversion\x123\n" +
 	"\tpasswords\x18\a \x01(\v2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n" +
-	"\fcertificates\x18\b \x01(\v2\x18.malachi.v1.CertificatesR\fcertificates\"n\n" +
+	"\fcertificates\x18\b \x01(\v2\x18.malachi.v1.CertificatesR\fcertificates\x12#\n" +
+	"\x04acls\x18\t \x03(\v2\x0f.malachi.v1.AclR\x04acls\"\x93\x04\n" +
+	"\x03Acl\x12\x1c\n" +
+	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n" +
+	"\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\fresourceType\x12#\n" +
+	"\rresource_name\x18\x03 \x01(\tR\fresourceName\x12\x1a\n" +
+	"\bprefixed\x18\x04 \x01(\bR\bprefixed\x127\n" +
+	"\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation\"f\n" +
+	"\fResourceType\x12\x1d\n" +
+	"\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n" +
+	"\x05TOPIC\x10\x02\x12\t\n" +
+	"\x05GROUP\x10\x03\x12\v\n" +
+	"\aCLUSTER\x10\x04\x12\x14\n" +
+	"\x10TRANSACTIONAL_ID\x10\x05\"\xc8\x01\n" +
+	"\tOperation\x12\x19\n" +
+	"\x15OPERATION_UNSPECIFIED\x10\x00\x12\a\n" +
+	"\x03ALL\x10\x02\x12\b\n" +
+	"\x04READ\x10\x03\x12\t\n" +
+	"\x05WRITE\x10\x04\x12\n" +
+	"\n" +
+	"\x06CREATE\x10\x05\x12\n" +
+	"\n" +
+	"\x06DELETE\x10\x06\x12\t\n" +
+	"\x05ALTER\x10\a\x12\f\n" +
+	"\bDESCRIBE\x10\b\x12\x12\n" +
+	"\x0eCLUSTER_ACTION\x10\t\x12\x14\n" +
+	"\x10DESCRIBE_CONFIGS\x10\n" +
+	"\x12\x11\n" +
+	"\rALTER_CONFIGS\x10\v\x12\x14\n" +
+	"\x10IDEMPOTENT_WRITE\x10\f\"n\n" +
 	"\tPasswords\x12/\n" +
 	"\x05scram\x18\x01 \x03(\v2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n" +
 	"\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain\"\xbb\x01\n" +
@@ -2058,7 +2562,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
-	"\rWhoAmIRequest\"\xbe\x04\n" +
+	"\rWhoAmIRequest\"\xe3\x04\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -2075,7 +2579,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x05hints\x18\n" +
 	" \x03(\tR\x05hints\x121\n" +
 	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"W\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\x12#\n" +
+	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
@@ -2113,18 +2618,32 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x0f_expect_version\"h\n" +
 	"\x0fPutUserResponse\x12$\n" +
 	"\x04user\x18\x01 \x01(\v2\x10.malachi.v1.UserR\x04user\x12/\n" +
-	"\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers\"f\n" +
+	"\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers\"\x83\x01\n" +
 	"\x11DeleteUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
-	"\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n" +
+	"\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n" +
+	"\twith_acls\x18\x03 \x01(\bR\bwithAclsB\x11\n" +
 	"\x0f_expect_version\"E\n" +
 	"\x12DeleteUserResponse\x12/\n" +
 	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"S\n" +
 	"\x10ListUsersRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"c\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x93\x01\n" +
 	"\x11ListUsersResponse\x12&\n" +
 	"\x05users\x18\x01 \x03(\v2\x10.malachi.v1.UserR\x05users\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n" +
+	"\n" +
+	"other_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\totherAcls\"e\n" +
+	"\x11ChangeAclsRequest\x12'\n" +
+	"\x06create\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x06create\x12'\n" +
+	"\x06delete\x18\x02 \x03(\v2\x0f.malachi.v1.AclR\x06delete\"E\n" +
+	"\x12ChangeAclsResponse\x12/\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\\\n" +
+	"\x0fListAclsRequest\x12+\n" +
+	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n" +
+	"\tprincipal\x18\x02 \x01(\tR\tprincipal\"_\n" +
+	"\x10ListAclsResponse\x12#\n" +
+	"\x04acls\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x04acls\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"c\n" +
 	"\x10SetAccessRequest\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n" +
@@ -2165,14 +2684,17 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x0eScramMechanism\x12\x1f\n" +
 	"\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSCRAM_SHA_256\x10\x01\x12\x11\n" +
-	"\rSCRAM_SHA_512\x10\x022\xb0\x04\n" +
+	"\rSCRAM_SHA_512\x10\x022\xc9\x05\n" +
 	"\rAccessService\x12D\n" +
 	"\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n" +
 	"\aPutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n" +
 	"\n" +
 	"DeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n" +
-	"\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse\"\x03\x90\x02\x01\x12H\n" +
+	"\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse\"\x03\x90\x02\x01\x12K\n" +
+	"\n" +
+	"ChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n" +
+	"\bListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse\"\x03\x90\x02\x01\x12H\n" +
 	"\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n" +
 	"\x0fGetAccessStatus\x12\".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
@@ -2188,97 +2710,117 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_access_proto_rawDescData
 }
 
-var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
 	(ScramMechanism)(0),             // 2: malachi.v1.ScramMechanism
-	(WhoAmIResponse_Credential)(0),  // 3: malachi.v1.WhoAmIResponse.Credential
-	(*Grants)(nil),                  // 4: malachi.v1.Grants
-	(*User)(nil),                    // 5: malachi.v1.User
-	(*Passwords)(nil),               // 6: malachi.v1.Passwords
-	(*ScramVerifier)(nil),           // 7: malachi.v1.ScramVerifier
-	(*Certificates)(nil),            // 8: malachi.v1.Certificates
-	(*ApiKey)(nil),                  // 9: malachi.v1.ApiKey
-	(*UserLimits)(nil),              // 10: malachi.v1.UserLimits
-	(*WhoAmIRequest)(nil),           // 11: malachi.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 12: malachi.v1.WhoAmIResponse
-	(*OidcSettings)(nil),            // 13: malachi.v1.OidcSettings
-	(*CreateTokenRequest)(nil),      // 14: malachi.v1.CreateTokenRequest
-	(*ReadKeys)(nil),                // 15: malachi.v1.ReadKeys
-	(*CreateTokenResponse)(nil),     // 16: malachi.v1.CreateTokenResponse
-	(*PutUserRequest)(nil),          // 17: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 18: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 19: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 20: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 21: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 22: malachi.v1.ListUsersResponse
-	(*SetAccessRequest)(nil),        // 23: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 24: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 25: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 26: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 27: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 28: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 30: google.protobuf.Duration
-	(*Payload)(nil),                 // 31: malachi.v1.Payload
-	(*PageRequest)(nil),             // 32: malachi.v1.PageRequest
+	(Acl_ResourceType)(0),           // 3: malachi.v1.Acl.ResourceType
+	(Acl_Operation)(0),              // 4: malachi.v1.Acl.Operation
+	(WhoAmIResponse_Credential)(0),  // 5: malachi.v1.WhoAmIResponse.Credential
+	(*Grants)(nil),                  // 6: malachi.v1.Grants
+	(*User)(nil),                    // 7: malachi.v1.User
+	(*Acl)(nil),                     // 8: malachi.v1.Acl
+	(*Passwords)(nil),               // 9: malachi.v1.Passwords
+	(*ScramVerifier)(nil),           // 10: malachi.v1.ScramVerifier
+	(*Certificates)(nil),            // 11: malachi.v1.Certificates
+	(*ApiKey)(nil),                  // 12: malachi.v1.ApiKey
+	(*UserLimits)(nil),              // 13: malachi.v1.UserLimits
+	(*WhoAmIRequest)(nil),           // 14: malachi.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),          // 15: malachi.v1.WhoAmIResponse
+	(*OidcSettings)(nil),            // 16: malachi.v1.OidcSettings
+	(*CreateTokenRequest)(nil),      // 17: malachi.v1.CreateTokenRequest
+	(*ReadKeys)(nil),                // 18: malachi.v1.ReadKeys
+	(*CreateTokenResponse)(nil),     // 19: malachi.v1.CreateTokenResponse
+	(*PutUserRequest)(nil),          // 20: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 21: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 22: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 23: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 24: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 25: malachi.v1.ListUsersResponse
+	(*ChangeAclsRequest)(nil),       // 26: malachi.v1.ChangeAclsRequest
+	(*ChangeAclsResponse)(nil),      // 27: malachi.v1.ChangeAclsResponse
+	(*ListAclsRequest)(nil),         // 28: malachi.v1.ListAclsRequest
+	(*ListAclsResponse)(nil),        // 29: malachi.v1.ListAclsResponse
+	(*SetAccessRequest)(nil),        // 30: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 31: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 32: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 33: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 34: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 35: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 36: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 37: google.protobuf.Duration
+	(*Payload)(nil),                 // 38: malachi.v1.Payload
+	(*PageRequest)(nil),             // 39: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
-	4,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
-	9,  // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
-	10, // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
-	6,  // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
-	8,  // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
-	7,  // 6: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
-	2,  // 7: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
-	2,  // 8: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
-	29, // 9: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
-	1,  // 10: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
-	3,  // 11: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
-	4,  // 12: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	29, // 13: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
-	13, // 14: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	15, // 15: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
-	4,  // 16: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	30, // 17: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	15, // 18: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
-	31, // 19: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	31, // 20: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	29, // 21: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	5,  // 22: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	5,  // 23: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	32, // 24: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	5,  // 25: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	1,  // 26: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 27: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 28: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	27, // 29: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	28, // 30: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	4,  // 31: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	29, // 32: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	29, // 33: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	11, // 34: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	14, // 35: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	17, // 36: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	19, // 37: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	21, // 38: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	23, // 39: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	25, // 40: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	12, // 41: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	16, // 42: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	18, // 43: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	20, // 44: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	22, // 45: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	24, // 46: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	26, // 47: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	41, // [41:48] is the sub-list for method output_type
-	34, // [34:41] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	6,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
+	12, // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
+	13, // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
+	9,  // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
+	11, // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
+	8,  // 6: malachi.v1.User.acls:type_name -> malachi.v1.Acl
+	3,  // 7: malachi.v1.Acl.resource_type:type_name -> malachi.v1.Acl.ResourceType
+	4,  // 8: malachi.v1.Acl.operation:type_name -> malachi.v1.Acl.Operation
+	10, // 9: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
+	2,  // 10: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
+	2,  // 11: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
+	36, // 12: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	1,  // 13: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
+	5,  // 14: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
+	6,  // 15: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
+	36, // 16: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	16, // 17: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
+	18, // 18: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	8,  // 19: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
+	6,  // 20: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	37, // 21: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	18, // 22: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	38, // 23: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	38, // 24: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	36, // 25: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	7,  // 26: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	7,  // 27: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	39, // 28: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	7,  // 29: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	8,  // 30: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
+	8,  // 31: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
+	8,  // 32: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
+	39, // 33: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
+	8,  // 34: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
+	1,  // 35: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 36: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 37: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	34, // 38: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	35, // 39: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	6,  // 40: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	36, // 41: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	36, // 42: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	14, // 43: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	17, // 44: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	20, // 45: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	22, // 46: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	24, // 47: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	26, // 48: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
+	28, // 49: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
+	30, // 50: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	32, // 51: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	15, // 52: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	19, // 53: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	21, // 54: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	23, // 55: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	25, // 56: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	27, // 57: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
+	29, // 58: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
+	31, // 59: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	33, // 60: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	52, // [52:61] is the sub-list for method output_type
+	43, // [43:52] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }
@@ -2287,19 +2829,19 @@ func file_malachi_v1_access_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
-	file_malachi_v1_access_proto_msgTypes[11].OneofWrappers = []any{
+	file_malachi_v1_access_proto_msgTypes[12].OneofWrappers = []any{
 		(*ReadKeys_Key)(nil),
 		(*ReadKeys_KeyPrefix)(nil),
 	}
-	file_malachi_v1_access_proto_msgTypes[13].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[14].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[16].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   25,
+			NumEnums:      6,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -75,7 +75,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16, 0}
 }
 
 type Segment_State int32
@@ -130,7 +130,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37, 0}
 }
 
 type ClusterHealth_State int32
@@ -185,7 +185,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -241,7 +241,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 1}
 }
 
 type Topic struct {
@@ -286,8 +286,10 @@ type Topic struct {
 	// `partitioner` is provisional: the first native record with a key replaces it with the one that
 	// fits the keys of the topic's Kafka producers.
 	PartitionerProvisional bool `protobuf:"varint,25,opt,name=partitioner_provisional,json=partitionerProvisional,proto3" json:"partitioner_provisional,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// The topic's policy or its overrides turn compaction on.
+	Compacted     bool `protobuf:"varint,40,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -442,6 +444,13 @@ func (x *Topic) GetRepartitioned() bool {
 func (x *Topic) GetPartitionerProvisional() bool {
 	if x != nil {
 		return x.PartitionerProvisional
+	}
+	return false
+}
+
+func (x *Topic) GetCompacted() bool {
+	if x != nil {
+		return x.Compacted
 	}
 	return false
 }
@@ -749,7 +758,9 @@ type DescribeTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Pagination of the ranges; unset returns all.
-	Page          *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	Page *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	// Also describe a partitioned topic as Kafka clients see it.
+	WithKafka     bool `protobuf:"varint,3,opt,name=with_kafka,json=withKafka,proto3" json:"with_kafka,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -798,6 +809,13 @@ func (x *DescribeTopicRequest) GetPage() *PageRequest {
 	return nil
 }
 
+func (x *DescribeTopicRequest) GetWithKafka() bool {
+	if x != nil {
+		return x.WithKafka
+	}
+	return false
+}
+
 type DescribeTopicResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Topic  *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -805,7 +823,9 @@ type DescribeTopicResponse struct {
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The vnode (metadata shard) that holds the topic's metadata.
-	Vnode         *int32 `protobuf:"varint,13,opt,name=vnode,proto3,oneof" json:"vnode,omitempty"`
+	Vnode *int32 `protobuf:"varint,13,opt,name=vnode,proto3,oneof" json:"vnode,omitempty"`
+	// With `with_kafka`, if the topic is partitioned. Brokers before 0.6.0 leave it unset.
+	Kafka         *KafkaTopic `protobuf:"bytes,14,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -868,6 +888,262 @@ func (x *DescribeTopicResponse) GetVnode() int32 {
 	return 0
 }
 
+func (x *DescribeTopicResponse) GetKafka() *KafkaTopic {
+	if x != nil {
+		return x.Kafka
+	}
+	return nil
+}
+
+// A partitioned topic as Kafka clients see it.
+type KafkaTopic struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// All partitions, by number.
+	Partitions []*KafkaPartition `protobuf:"bytes,1,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// What Kafka's DescribeConfigs returns, by name. Change them with `overrides` in UpdateTopic. It
+	// is empty unless the caller may manage the topic, view the cluster, or describe the settings.
+	Settings []*KafkaSetting `protobuf:"bytes,2,rep,name=settings,proto3" json:"settings,omitempty"`
+	// The number of replicas that the policy keeps, whatever `replication.factor` declares. It is 0
+	// if `settings` is empty.
+	Replicas      int32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaTopic) Reset() {
+	*x = KafkaTopic{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTopic) ProtoMessage() {}
+
+func (x *KafkaTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTopic.ProtoReflect.Descriptor instead.
+func (*KafkaTopic) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *KafkaTopic) GetPartitions() []*KafkaPartition {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *KafkaTopic) GetSettings() []*KafkaSetting {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+func (x *KafkaTopic) GetReplicas() int32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+// One partition, with Kafka's offsets.
+type KafkaPartition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of the partition, from 0.
+	Partition int32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	// ID of the broker to which Metadata sends Kafka clients. Empty if the responding broker has no
+	// Kafka listener.
+	Leader string `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"`
+	// The leader's node ID in the Kafka protocol.
+	LeaderNodeId int32 `protobuf:"varint,3,opt,name=leader_node_id,json=leaderNodeId,proto3" json:"leader_node_id,omitempty"`
+	// The advertised address of the leader's main Kafka listener.
+	LeaderAddress string `protobuf:"bytes,4,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
+	// The log start offset.
+	StartOffset int64 `protobuf:"varint,5,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
+	// The high watermark; unset if the primary is unreachable.
+	EndOffset *int64 `protobuf:"varint,6,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
+	// The `seq` of the range that takes the partition's new records.
+	RangeSeq uint32 `protobuf:"varint,7,opt,name=range_seq,json=rangeSeq,proto3" json:"range_seq,omitempty"`
+	// Why the partition is not accepting writes; empty if it is not blocked.
+	BlockedBy     string `protobuf:"bytes,8,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaPartition) Reset() {
+	*x = KafkaPartition{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaPartition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaPartition) ProtoMessage() {}
+
+func (x *KafkaPartition) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaPartition.ProtoReflect.Descriptor instead.
+func (*KafkaPartition) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *KafkaPartition) GetPartition() int32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *KafkaPartition) GetLeader() string {
+	if x != nil {
+		return x.Leader
+	}
+	return ""
+}
+
+func (x *KafkaPartition) GetLeaderNodeId() int32 {
+	if x != nil {
+		return x.LeaderNodeId
+	}
+	return 0
+}
+
+func (x *KafkaPartition) GetLeaderAddress() string {
+	if x != nil {
+		return x.LeaderAddress
+	}
+	return ""
+}
+
+func (x *KafkaPartition) GetStartOffset() int64 {
+	if x != nil {
+		return x.StartOffset
+	}
+	return 0
+}
+
+func (x *KafkaPartition) GetEndOffset() int64 {
+	if x != nil && x.EndOffset != nil {
+		return *x.EndOffset
+	}
+	return 0
+}
+
+func (x *KafkaPartition) GetRangeSeq() uint32 {
+	if x != nil {
+		return x.RangeSeq
+	}
+	return 0
+}
+
+func (x *KafkaPartition) GetBlockedBy() string {
+	if x != nil {
+		return x.BlockedBy
+	}
+	return ""
+}
+
+// One of Kafka's topic settings.
+type KafkaSetting struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in Kafka, such as `retention.ms`.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The declared value, or else the value that applies.
+	Value string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// The value was declared for this topic, and does not come from its policy or a default.
+	Overridden bool `protobuf:"varint,3,opt,name=overridden,proto3" json:"overridden,omitempty"`
+	// The setting is stored, but has no effect.
+	Inert         bool `protobuf:"varint,4,opt,name=inert,proto3" json:"inert,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaSetting) Reset() {
+	*x = KafkaSetting{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaSetting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaSetting) ProtoMessage() {}
+
+func (x *KafkaSetting) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaSetting.ProtoReflect.Descriptor instead.
+func (*KafkaSetting) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *KafkaSetting) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *KafkaSetting) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
+func (x *KafkaSetting) GetOverridden() bool {
+	if x != nil {
+		return x.Overridden
+	}
+	return false
+}
+
+func (x *KafkaSetting) GetInert() bool {
+	if x != nil {
+		return x.Inert
+	}
+	return false
+}
+
 type GetTopicStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 100 topic names.
@@ -878,7 +1154,7 @@ type GetTopicStatsRequest struct {
 
 func (x *GetTopicStatsRequest) Reset() {
 	*x = GetTopicStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +1166,7 @@ func (x *GetTopicStatsRequest) String() string {
 func (*GetTopicStatsRequest) ProtoMessage() {}
 
 func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1179,7 @@ func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetTopicStatsRequest) GetTopics() []string {
@@ -925,7 +1201,7 @@ type GetTopicStatsResponse struct {
 
 func (x *GetTopicStatsResponse) Reset() {
 	*x = GetTopicStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -937,7 +1213,7 @@ func (x *GetTopicStatsResponse) String() string {
 func (*GetTopicStatsResponse) ProtoMessage() {}
 
 func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -950,7 +1226,7 @@ func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetTopicStatsResponse) GetTopics() []*TopicStats {
@@ -990,7 +1266,7 @@ type TopicStats struct {
 
 func (x *TopicStats) Reset() {
 	*x = TopicStats{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1278,7 @@ func (x *TopicStats) String() string {
 func (*TopicStats) ProtoMessage() {}
 
 func (x *TopicStats) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1291,7 @@ func (x *TopicStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStats.ProtoReflect.Descriptor instead.
 func (*TopicStats) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TopicStats) GetTopic() string {
@@ -1068,7 +1344,7 @@ type GetClusterStatsRequest struct {
 
 func (x *GetClusterStatsRequest) Reset() {
 	*x = GetClusterStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1356,7 @@ func (x *GetClusterStatsRequest) String() string {
 func (*GetClusterStatsRequest) ProtoMessage() {}
 
 func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1369,7 @@ func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 type GetClusterStatsResponse struct {
@@ -1110,7 +1386,7 @@ type GetClusterStatsResponse struct {
 
 func (x *GetClusterStatsResponse) Reset() {
 	*x = GetClusterStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1122,7 +1398,7 @@ func (x *GetClusterStatsResponse) String() string {
 func (*GetClusterStatsResponse) ProtoMessage() {}
 
 func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1135,7 +1411,7 @@ func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetClusterStatsResponse) GetProduced() *Throughput {
@@ -1170,7 +1446,7 @@ type Throughput struct {
 
 func (x *Throughput) Reset() {
 	*x = Throughput{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1458,7 @@ func (x *Throughput) String() string {
 func (*Throughput) ProtoMessage() {}
 
 func (x *Throughput) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1471,7 @@ func (x *Throughput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
 func (*Throughput) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Throughput) GetRecordsPerSecond() float64 {
@@ -1247,7 +1523,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1259,7 +1535,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1272,7 +1548,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Range) GetId() string {
@@ -1385,7 +1661,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1397,7 +1673,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1410,7 +1686,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -1437,7 +1713,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1725,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1462,7 +1738,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -1484,7 +1760,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1772,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1785,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -1535,7 +1811,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1547,7 +1823,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1560,7 +1836,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -1603,7 +1879,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1891,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1904,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -1717,7 +1993,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +2005,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +2018,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -1770,7 +2046,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +2058,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +2071,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -1849,7 +2125,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +2137,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2150,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1919,7 +2195,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2207,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2220,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteTopicResponse) GetFlushed() bool {
@@ -1980,7 +2256,7 @@ type ListDeletedTopicsRequest struct {
 
 func (x *ListDeletedTopicsRequest) Reset() {
 	*x = ListDeletedTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2268,7 @@ func (x *ListDeletedTopicsRequest) String() string {
 func (*ListDeletedTopicsRequest) ProtoMessage() {}
 
 func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2281,7 @@ func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListDeletedTopicsRequest) GetPage() *PageRequest {
@@ -2034,7 +2310,7 @@ type ListDeletedTopicsResponse struct {
 
 func (x *ListDeletedTopicsResponse) Reset() {
 	*x = ListDeletedTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2322,7 @@ func (x *ListDeletedTopicsResponse) String() string {
 func (*ListDeletedTopicsResponse) ProtoMessage() {}
 
 func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2335,7 @@ func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListDeletedTopicsResponse) GetTopics() []*DeletedTopic {
@@ -2094,7 +2370,7 @@ type DeletedTopic struct {
 
 func (x *DeletedTopic) Reset() {
 	*x = DeletedTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2382,7 @@ func (x *DeletedTopic) String() string {
 func (*DeletedTopic) ProtoMessage() {}
 
 func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2395,7 @@ func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedTopic.ProtoReflect.Descriptor instead.
 func (*DeletedTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeletedTopic) GetName() string {
@@ -2171,7 +2447,7 @@ type UndeleteTopicRequest struct {
 
 func (x *UndeleteTopicRequest) Reset() {
 	*x = UndeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2183,7 +2459,7 @@ func (x *UndeleteTopicRequest) String() string {
 func (*UndeleteTopicRequest) ProtoMessage() {}
 
 func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2196,7 +2472,7 @@ func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *UndeleteTopicRequest) GetName() string {
@@ -2235,7 +2511,7 @@ type UndeleteTopicResponse struct {
 
 func (x *UndeleteTopicResponse) Reset() {
 	*x = UndeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2247,7 +2523,7 @@ func (x *UndeleteTopicResponse) String() string {
 func (*UndeleteTopicResponse) ProtoMessage() {}
 
 func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2260,7 +2536,7 @@ func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *UndeleteTopicResponse) GetTopic() *RestorableTopic {
@@ -2294,7 +2570,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +2582,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +2595,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -2339,7 +2615,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2627,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2640,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -2398,7 +2674,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2686,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2423,7 +2699,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -2494,7 +2770,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2506,7 +2782,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2519,7 +2795,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -2571,7 +2847,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2583,7 +2859,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2596,7 +2872,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -2631,7 +2907,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2643,7 +2919,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2656,7 +2932,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -2714,7 +2990,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2726,7 +3002,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2739,7 +3015,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Segment) GetId() string {
@@ -2874,7 +3150,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2886,7 +3162,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2899,7 +3175,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -2946,7 +3222,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3234,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3247,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -3074,7 +3350,7 @@ type ClusterHealth struct {
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3086,7 +3362,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3099,7 +3375,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -3151,7 +3427,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3163,7 +3439,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3176,7 +3452,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *HealthCause) GetText() string {
@@ -3241,7 +3517,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3253,7 +3529,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3266,7 +3542,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -3313,7 +3589,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3325,7 +3601,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3338,7 +3614,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -3377,7 +3653,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3389,7 +3665,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3402,7 +3678,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -3445,7 +3721,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3457,7 +3733,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3470,7 +3746,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -3542,7 +3818,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3554,7 +3830,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3567,7 +3843,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Broker) GetId() string {
@@ -3689,7 +3965,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3701,7 +3977,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3714,7 +3990,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -3773,7 +4049,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3785,7 +4061,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3798,7 +4074,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -3832,7 +4108,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3844,7 +4120,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3857,7 +4133,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -3880,7 +4156,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3892,7 +4168,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3905,7 +4181,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -3995,7 +4271,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4007,7 +4283,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4020,7 +4296,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -4212,7 +4488,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4224,7 +4500,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4237,7 +4513,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -4296,7 +4572,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4308,7 +4584,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4321,7 +4597,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -4380,7 +4656,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4392,7 +4668,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4405,7 +4681,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -4471,7 +4747,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4483,7 +4759,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4496,7 +4772,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Policy) GetName() string {
@@ -4558,7 +4834,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4570,7 +4846,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4583,7 +4859,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -4605,7 +4881,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4617,7 +4893,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4630,7 +4906,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -4663,7 +4939,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4675,7 +4951,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4688,7 +4964,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -4730,7 +5006,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4742,7 +5018,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4755,7 +5031,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -4782,7 +5058,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4794,7 +5070,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4807,7 +5083,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -4826,7 +5102,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4838,7 +5114,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4851,7 +5127,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -4881,7 +5157,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4893,7 +5169,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4906,7 +5182,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -4955,7 +5231,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4967,7 +5243,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4980,7 +5256,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -5010,7 +5286,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5022,7 +5298,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5035,7 +5311,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -5067,7 +5343,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5355,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5368,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -5123,7 +5399,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5135,7 +5411,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5148,7 +5424,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -5230,7 +5506,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5242,7 +5518,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5255,7 +5531,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -5303,7 +5579,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5315,7 +5591,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5328,7 +5604,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -5378,7 +5654,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5666,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5679,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -5459,7 +5735,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5471,7 +5747,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5484,7 +5760,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -5539,7 +5815,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5551,7 +5827,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5564,7 +5840,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -5599,7 +5875,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5611,7 +5887,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5624,7 +5900,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -5653,7 +5929,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5665,7 +5941,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5678,7 +5954,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -5704,7 +5980,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5716,7 +5992,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5729,7 +6005,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -5749,7 +6025,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5761,7 +6037,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5774,7 +6050,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -5792,7 +6068,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5804,7 +6080,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5817,7 +6093,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 type ResolveSegmentRequest struct {
@@ -5837,7 +6113,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5849,7 +6125,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5862,7 +6138,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -5909,7 +6185,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5921,7 +6197,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5934,7 +6210,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -5984,7 +6260,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5996,7 +6272,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6009,7 +6285,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -6057,7 +6333,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6069,7 +6345,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6082,7 +6358,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -6102,7 +6378,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6114,7 +6390,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6127,7 +6403,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -6142,7 +6418,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xde\x06\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xfc\x06\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -6163,7 +6439,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12 \n" +
 	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
 	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x127\n" +
-	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x1a9\n" +
+	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x12\x1c\n" +
+	"\tcompacted\x18( \x01(\bR\tcompacted\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
@@ -6197,16 +6474,45 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"g\n" +
 	"\x12ListTopicsResponse\x12)\n" +
 	"\x06topics\x18\x01 \x03(\v2\x11.malachi.v1.TopicR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"W\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"v\n" +
 	"\x14DescribeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
-	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xb8\x01\n" +
+	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x1d\n" +
+	"\n" +
+	"with_kafka\x18\x03 \x01(\bR\twithKafka\"\xe6\x01\n" +
 	"\x15DescribeTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12)\n" +
 	"\x06ranges\x18\x02 \x03(\v2\x11.malachi.v1.RangeR\x06ranges\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n" +
-	"\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01B\b\n" +
-	"\x06_vnode\".\n" +
+	"\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12,\n" +
+	"\x05kafka\x18\x0e \x01(\v2\x16.malachi.v1.KafkaTopicR\x05kafkaB\b\n" +
+	"\x06_vnode\"\x9a\x01\n" +
+	"\n" +
+	"KafkaTopic\x12:\n" +
+	"\n" +
+	"partitions\x18\x01 \x03(\v2\x1a.malachi.v1.KafkaPartitionR\n" +
+	"partitions\x124\n" +
+	"\bsettings\x18\x02 \x03(\v2\x18.malachi.v1.KafkaSettingR\bsettings\x12\x1a\n" +
+	"\breplicas\x18\x03 \x01(\x05R\breplicas\"\xa5\x02\n" +
+	"\x0eKafkaPartition\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n" +
+	"\x06leader\x18\x02 \x01(\tR\x06leader\x12$\n" +
+	"\x0eleader_node_id\x18\x03 \x01(\x05R\fleaderNodeId\x12%\n" +
+	"\x0eleader_address\x18\x04 \x01(\tR\rleaderAddress\x12!\n" +
+	"\fstart_offset\x18\x05 \x01(\x03R\vstartOffset\x12\"\n" +
+	"\n" +
+	"end_offset\x18\x06 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x12\x1b\n" +
+	"\trange_seq\x18\a \x01(\rR\brangeSeq\x12\x1d\n" +
+	"\n" +
+	"blocked_by\x18\b \x01(\tR\tblockedByB\r\n" +
+	"\v_end_offset\"n\n" +
+	"\fKafkaSetting\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\x12\x1e\n" +
+	"\n" +
+	"overridden\x18\x03 \x01(\bR\n" +
+	"overridden\x12\x14\n" +
+	"\x05inert\x18\x04 \x01(\bR\x05inert\".\n" +
 	"\x14GetTopicStatsRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"x\n" +
 	"\x15GetTopicStatsResponse\x12.\n" +
@@ -6757,7 +7063,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 89)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 92)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -6770,318 +7076,324 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*ListTopicsResponse)(nil),        // 8: malachi.v1.ListTopicsResponse
 	(*DescribeTopicRequest)(nil),      // 9: malachi.v1.DescribeTopicRequest
 	(*DescribeTopicResponse)(nil),     // 10: malachi.v1.DescribeTopicResponse
-	(*GetTopicStatsRequest)(nil),      // 11: malachi.v1.GetTopicStatsRequest
-	(*GetTopicStatsResponse)(nil),     // 12: malachi.v1.GetTopicStatsResponse
-	(*TopicStats)(nil),                // 13: malachi.v1.TopicStats
-	(*GetClusterStatsRequest)(nil),    // 14: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 15: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 16: malachi.v1.Throughput
-	(*Range)(nil),                     // 17: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 18: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 19: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 20: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 21: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 22: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 23: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 24: malachi.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),        // 25: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 26: malachi.v1.DeleteTopicResponse
-	(*ListDeletedTopicsRequest)(nil),  // 27: malachi.v1.ListDeletedTopicsRequest
-	(*ListDeletedTopicsResponse)(nil), // 28: malachi.v1.ListDeletedTopicsResponse
-	(*DeletedTopic)(nil),              // 29: malachi.v1.DeletedTopic
-	(*UndeleteTopicRequest)(nil),      // 30: malachi.v1.UndeleteTopicRequest
-	(*UndeleteTopicResponse)(nil),     // 31: malachi.v1.UndeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 32: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 33: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 34: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 35: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 36: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 37: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 38: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 39: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 40: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 41: malachi.v1.ClusterHealth
-	(*HealthCause)(nil),               // 42: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 43: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 44: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 45: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 46: malachi.v1.Copies
-	(*Broker)(nil),                    // 47: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 48: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 49: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 50: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 51: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 52: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 53: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 54: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 55: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 56: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 57: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 58: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 59: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 60: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 61: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 62: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 63: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 64: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 65: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 66: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 67: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 68: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 69: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 70: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 71: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 72: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 73: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 74: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 75: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 76: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 77: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 78: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 79: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 80: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 81: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 82: malachi.v1.RaiseLevelResponse
-	nil,                               // 83: malachi.v1.Topic.LabelsEntry
-	nil,                               // 84: malachi.v1.Topic.OverridesEntry
-	nil,                               // 85: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 86: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 87: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 88: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 89: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 90: malachi.v1.Broker.AddressesEntry
-	nil,                               // 91: malachi.v1.Broker.AttributesEntry
-	nil,                               // 92: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 93: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 94: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 95: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 96: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 97: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 98: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 99: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 100: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 101: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 102: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 103: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 104: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 105: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 106: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 107: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 108: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 109: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 110: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 111: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 112: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 113: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 114: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 115: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 116: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 117: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 118: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 119: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 120: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 121: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 122: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 123: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 124: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 125: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 126: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 127: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 128: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 129: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 130: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 131: malachi.v1.AdoptTopicResponse
+	(*KafkaTopic)(nil),                // 11: malachi.v1.KafkaTopic
+	(*KafkaPartition)(nil),            // 12: malachi.v1.KafkaPartition
+	(*KafkaSetting)(nil),              // 13: malachi.v1.KafkaSetting
+	(*GetTopicStatsRequest)(nil),      // 14: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 15: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 16: malachi.v1.TopicStats
+	(*GetClusterStatsRequest)(nil),    // 17: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 18: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 19: malachi.v1.Throughput
+	(*Range)(nil),                     // 20: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 21: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 22: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 23: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 24: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 25: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 26: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 27: malachi.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),        // 28: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 29: malachi.v1.DeleteTopicResponse
+	(*ListDeletedTopicsRequest)(nil),  // 30: malachi.v1.ListDeletedTopicsRequest
+	(*ListDeletedTopicsResponse)(nil), // 31: malachi.v1.ListDeletedTopicsResponse
+	(*DeletedTopic)(nil),              // 32: malachi.v1.DeletedTopic
+	(*UndeleteTopicRequest)(nil),      // 33: malachi.v1.UndeleteTopicRequest
+	(*UndeleteTopicResponse)(nil),     // 34: malachi.v1.UndeleteTopicResponse
+	(*RollTopicRequest)(nil),          // 35: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 36: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 37: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 38: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 39: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 40: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 41: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 42: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 43: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 44: malachi.v1.ClusterHealth
+	(*HealthCause)(nil),               // 45: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 46: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 47: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 48: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 49: malachi.v1.Copies
+	(*Broker)(nil),                    // 50: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 51: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 52: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 53: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 54: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 55: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 56: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 57: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 58: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 59: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 60: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 61: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 62: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 63: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 64: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 65: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 66: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 67: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 68: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 69: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 70: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 71: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 72: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 73: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 74: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 75: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 76: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 77: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 78: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 79: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 80: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 81: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 82: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 83: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 84: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 85: malachi.v1.RaiseLevelResponse
+	nil,                               // 86: malachi.v1.Topic.LabelsEntry
+	nil,                               // 87: malachi.v1.Topic.OverridesEntry
+	nil,                               // 88: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 89: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 90: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 91: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 92: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 93: malachi.v1.Broker.AddressesEntry
+	nil,                               // 94: malachi.v1.Broker.AttributesEntry
+	nil,                               // 95: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 96: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 97: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 98: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 99: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 100: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 101: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 102: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 103: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 104: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 105: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 106: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 107: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 108: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 109: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 110: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 111: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 112: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 113: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 114: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 115: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 116: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 117: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 118: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 119: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 120: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 121: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 122: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 123: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 124: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 125: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 126: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 127: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 128: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 129: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 130: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 131: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 132: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 133: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 134: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	93,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	83,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	13,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	84,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	93,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	85,  // 5: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	86,  // 6: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	96,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	86,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	16,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	87,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	96,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	88,  // 5: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	89,  // 6: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
 	4,   // 7: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	94,  // 8: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	97,  // 8: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	4,   // 9: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	94,  // 10: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	97,  // 10: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	4,   // 11: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	17,  // 12: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	13,  // 13: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	16,  // 14: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	16,  // 15: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	16,  // 16: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	16,  // 17: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	95,  // 18: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 19: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	17,  // 20: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	17,  // 21: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	23,  // 22: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	87,  // 23: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	88,  // 24: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	4,   // 25: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	69,  // 26: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	96,  // 27: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	93,  // 28: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	94,  // 29: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	29,  // 30: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	93,  // 31: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	93,  // 32: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	97,  // 33: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	93,  // 34: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	93,  // 35: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	89,  // 36: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	73,  // 37: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	94,  // 38: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	38,  // 39: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 40: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	93,  // 41: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	93,  // 42: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	98,  // 43: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	94,  // 44: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	47,  // 45: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	48,  // 46: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	46,  // 47: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	99,  // 48: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	43,  // 49: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	41,  // 50: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	2,   // 51: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	3,   // 52: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	42,  // 53: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	45,  // 54: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	44,  // 55: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	44,  // 56: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	45,  // 57: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	96,  // 58: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	90,  // 59: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	91,  // 60: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	94,  // 61: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	49,  // 62: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	96,  // 63: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	53,  // 64: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	54,  // 65: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	96,  // 66: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	53,  // 67: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	54,  // 68: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	54,  // 69: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	55,  // 70: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	53,  // 71: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	53,  // 72: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	96,  // 73: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	52,  // 74: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	52,  // 75: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	92,  // 76: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	94,  // 77: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	56,  // 78: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	52,  // 79: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	56,  // 80: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	69,  // 81: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	56,  // 82: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	52,  // 83: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	56,  // 84: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	69,  // 85: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	52,  // 86: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	94,  // 87: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	67,  // 88: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	71,  // 89: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	69,  // 90: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	70,  // 91: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	93,  // 92: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	73,  // 93: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	73,  // 94: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	73,  // 95: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	72,  // 96: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	47,  // 97: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	38,  // 98: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	80,  // 99: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 100: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 101: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 102: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	11,  // 103: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	14,  // 104: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	100, // 105: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	22,  // 106: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	25,  // 107: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	27,  // 108: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	30,  // 109: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	32,  // 110: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	34,  // 111: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	36,  // 112: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	50,  // 113: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	39,  // 114: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	57,  // 115: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	59,  // 116: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	61,  // 117: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	63,  // 118: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	65,  // 119: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	67,  // 120: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	74,  // 121: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	76,  // 122: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	78,  // 123: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	18,  // 124: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	20,  // 125: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	81,  // 126: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	101, // 127: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	102, // 128: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	103, // 129: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	104, // 130: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	105, // 131: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	106, // 132: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	107, // 133: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	108, // 134: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	109, // 135: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	110, // 136: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	111, // 137: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	112, // 138: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	113, // 139: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	114, // 140: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	115, // 141: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 142: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 143: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 144: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	12,  // 145: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	15,  // 146: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	116, // 147: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	24,  // 148: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	26,  // 149: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	28,  // 150: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	31,  // 151: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	33,  // 152: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	35,  // 153: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	37,  // 154: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	51,  // 155: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	40,  // 156: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	58,  // 157: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	60,  // 158: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	62,  // 159: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	64,  // 160: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	66,  // 161: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	68,  // 162: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	75,  // 163: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	77,  // 164: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	79,  // 165: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	19,  // 166: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	21,  // 167: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	82,  // 168: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	117, // 169: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	118, // 170: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	119, // 171: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	120, // 172: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	121, // 173: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	122, // 174: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	123, // 175: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	124, // 176: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	125, // 177: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	126, // 178: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	127, // 179: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	128, // 180: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	129, // 181: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	130, // 182: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	131, // 183: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	142, // [142:184] is the sub-list for method output_type
-	100, // [100:142] is the sub-list for method input_type
-	100, // [100:100] is the sub-list for extension type_name
-	100, // [100:100] is the sub-list for extension extendee
-	0,   // [0:100] is the sub-list for field type_name
+	20,  // 12: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	11,  // 13: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
+	12,  // 14: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
+	13,  // 15: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
+	16,  // 16: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	19,  // 17: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	19,  // 18: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	19,  // 19: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	19,  // 20: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	98,  // 21: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 22: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	20,  // 23: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	20,  // 24: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	26,  // 25: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	90,  // 26: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	91,  // 27: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	4,   // 28: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	72,  // 29: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	99,  // 30: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	96,  // 31: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	97,  // 32: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	32,  // 33: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	96,  // 34: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	96,  // 35: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	100, // 36: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	96,  // 37: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	96,  // 38: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	92,  // 39: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	76,  // 40: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	97,  // 41: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	41,  // 42: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 43: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	96,  // 44: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	96,  // 45: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	101, // 46: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	97,  // 47: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	50,  // 48: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	51,  // 49: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	49,  // 50: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	102, // 51: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	46,  // 52: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	44,  // 53: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	2,   // 54: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	3,   // 55: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	45,  // 56: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	48,  // 57: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	47,  // 58: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	47,  // 59: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	48,  // 60: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	99,  // 61: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	93,  // 62: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	94,  // 63: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	97,  // 64: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	52,  // 65: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	99,  // 66: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	56,  // 67: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	57,  // 68: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	99,  // 69: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	56,  // 70: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	57,  // 71: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	57,  // 72: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	58,  // 73: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	56,  // 74: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	56,  // 75: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	99,  // 76: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	55,  // 77: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	55,  // 78: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	95,  // 79: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	97,  // 80: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	59,  // 81: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	55,  // 82: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	59,  // 83: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	72,  // 84: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	59,  // 85: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	55,  // 86: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	59,  // 87: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	72,  // 88: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	55,  // 89: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	97,  // 90: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	70,  // 91: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	74,  // 92: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	72,  // 93: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	73,  // 94: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	96,  // 95: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	76,  // 96: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	76,  // 97: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	76,  // 98: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	75,  // 99: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	50,  // 100: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	41,  // 101: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	83,  // 102: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 103: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 104: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 105: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14,  // 106: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	17,  // 107: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	103, // 108: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	25,  // 109: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	28,  // 110: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	30,  // 111: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	33,  // 112: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	35,  // 113: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	37,  // 114: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	39,  // 115: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	53,  // 116: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	42,  // 117: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	60,  // 118: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	62,  // 119: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	64,  // 120: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	66,  // 121: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	68,  // 122: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	70,  // 123: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	77,  // 124: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	79,  // 125: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	81,  // 126: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	21,  // 127: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	23,  // 128: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	84,  // 129: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	104, // 130: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	105, // 131: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	106, // 132: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	107, // 133: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	108, // 134: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	109, // 135: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	110, // 136: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	111, // 137: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	112, // 138: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	113, // 139: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	114, // 140: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	115, // 141: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	116, // 142: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	117, // 143: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	118, // 144: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 145: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 146: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 147: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	15,  // 148: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	18,  // 149: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	119, // 150: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	27,  // 151: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	29,  // 152: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	31,  // 153: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	34,  // 154: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	36,  // 155: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	38,  // 156: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	40,  // 157: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	54,  // 158: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	43,  // 159: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	61,  // 160: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	63,  // 161: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	65,  // 162: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	67,  // 163: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	69,  // 164: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	71,  // 165: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	78,  // 166: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	80,  // 167: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	82,  // 168: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	22,  // 169: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	24,  // 170: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	85,  // 171: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	120, // 172: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	121, // 173: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	122, // 174: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	123, // 175: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	124, // 176: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	125, // 177: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	126, // 178: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	127, // 179: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	128, // 180: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	129, // 181: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	130, // 182: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	131, // 183: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	132, // 184: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	133, // 185: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	134, // 186: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	145, // [145:187] is the sub-list for method output_type
+	103, // [103:145] is the sub-list for method input_type
+	103, // [103:103] is the sub-list for extension type_name
+	103, // [103:103] is the sub-list for extension extendee
+	0,   // [0:103] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -7096,33 +7408,34 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_vnode_proto_init()
 	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[34].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[49].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[52].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[50].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[53].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[51].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[54].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[74].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[75].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[78].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   89,
+			NumMessages:   92,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

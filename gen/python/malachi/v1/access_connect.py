@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import access_pb
-from .access_pb import CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, SetAccessRequest, SetAccessResponse, WhoAmIRequest, WhoAmIResponse
+from .access_pb import ChangeAclsRequest, ChangeAclsResponse, CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListAclsRequest, ListAclsResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, SetAccessRequest, SetAccessResponse, WhoAmIRequest, WhoAmIResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -63,6 +63,19 @@ class AccessService(Protocol):
     async def list_users(self, request: ListUsersRequest, ctx: RequestContext[ListUsersRequest, ListUsersResponse], /) -> ListUsersResponse:
         """
         Lists users by name.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
+        """
+        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def list_acls(self, request: ListAclsRequest, ctx: RequestContext[ListAclsRequest, ListAclsResponse], /) -> ListAclsResponse:
+        """
+        Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -150,6 +163,28 @@ class AccessServiceASGIApplication(ConnectASGIApplication[AccessService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.list_users,
+                ),
+                "/malachi.v1.AccessService/ChangeAcls": Endpoint.unary(
+                    method=MethodInfo(
+                        name="ChangeAcls",
+                        service_name="malachi.v1.AccessService",
+                        input=ChangeAclsRequest,
+                        output=ChangeAclsResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.change_acls,
+                ),
+                "/malachi.v1.AccessService/ListAcls": Endpoint.unary(
+                    method=MethodInfo(
+                        name="ListAcls",
+                        service_name="malachi.v1.AccessService",
+                        input=ListAclsRequest,
+                        output=ListAclsResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.list_acls,
                 ),
                 "/malachi.v1.AccessService/SetAccess": Endpoint.unary(
                     method=MethodInfo(
@@ -311,6 +346,55 @@ class AccessServiceClient(ConnectClient):
             timeout_ms=timeout_ms,
             use_get=use_get,
         )
+    async def change_acls(
+        self,
+        request: ChangeAclsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> ChangeAclsResponse:
+        """
+        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ChangeAcls",
+                service_name="malachi.v1.AccessService",
+                input=ChangeAclsRequest,
+                output=ChangeAclsResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    async def list_acls(
+        self,
+        request: ListAclsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> ListAclsResponse:
+        """
+        Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ListAcls",
+                service_name="malachi.v1.AccessService",
+                input=ListAclsRequest,
+                output=ListAclsResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
     async def set_access(
         self,
         request: SetAccessRequest,
@@ -396,6 +480,19 @@ class AccessServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
+        """
+        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def list_acls(self, request: ListAclsRequest, ctx: RequestContext[ListAclsRequest, ListAclsResponse], /) -> ListAclsResponse:
+        """
+        Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def set_access(self, request: SetAccessRequest, ctx: RequestContext[SetAccessRequest, SetAccessResponse], /) -> SetAccessResponse:
         """
         Changes the access mode, or revokes all tokens.
@@ -478,6 +575,28 @@ class AccessServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.list_users,
+                ),
+                "/malachi.v1.AccessService/ChangeAcls": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="ChangeAcls",
+                        service_name="malachi.v1.AccessService",
+                        input=ChangeAclsRequest,
+                        output=ChangeAclsResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.change_acls,
+                ),
+                "/malachi.v1.AccessService/ListAcls": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="ListAcls",
+                        service_name="malachi.v1.AccessService",
+                        input=ListAclsRequest,
+                        output=ListAclsResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.list_acls,
                 ),
                 "/malachi.v1.AccessService/SetAccess": EndpointSync.unary(
                     method=MethodInfo(
@@ -632,6 +751,55 @@ class AccessServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.AccessService",
                 input=ListUsersRequest,
                 output=ListUsersResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def change_acls(
+        self,
+        request: ChangeAclsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> ChangeAclsResponse:
+        """
+        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ChangeAcls",
+                service_name="malachi.v1.AccessService",
+                input=ChangeAclsRequest,
+                output=ChangeAclsResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def list_acls(
+        self,
+        request: ListAclsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> ListAclsResponse:
+        """
+        Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ListAcls",
+                service_name="malachi.v1.AccessService",
+                input=ListAclsRequest,
+                output=ListAclsResponse,
                 idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
                 stream_type=StreamType.UNARY,
             ),

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAki+wEKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcyJgCglQYXNzd29yZHMSKAoFc2NyYW0YASADKAsyGS5tYWxhY2hpLnYxLlNjcmFtVmVyaWZpZXISKQoFcGxhaW4YAiABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtIogBCg1TY3JhbVZlcmlmaWVyEi0KCW1lY2hhbmlzbRgBIAEoDjIaLm1hbGFjaGkudjEuU2NyYW1NZWNoYW5pc20SEgoKaXRlcmF0aW9ucxgCIAEoDRIMCgRzYWx0GAMgASgMEhIKCnN0b3JlZF9rZXkYBCABKAwSEgoKc2VydmVyX2tleRgFIAEoDCIgCgxDZXJ0aWZpY2F0ZXMSEAoIc3ViamVjdHMYASADKAkiUwoGQXBpS2V5EgwKBGhhc2gYASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAMgASgJIm8KClVzZXJMaW1pdHMSHgoWd3JpdGVfYnl0ZXNfcGVyX3NlY29uZBgBIAEoBBIdChVyZWFkX2J5dGVzX3Blcl9zZWNvbmQYAiABKAQSEgoKb3Blbl9jYWxscxgDIAEoDRIOCgZyYW5nZXMYBCABKA0iDwoNV2hvQW1JUmVxdWVzdCLVAwoOV2hvQW1JUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRI5CgpjcmVkZW50aWFsGAIgASgOMiUubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZS5DcmVkZW50aWFsEg0KBXVzZXJzGAMgAygJEiIKBmdyYW50cxgEIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEg4KBmtleV9pZBgFIAEoCRIPCgdzdWJqZWN0GAYgASgJEi8KC2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBImCgRvaWRjGAggASgLMhgubWFsYWNoaS52MS5PaWRjU2V0dGluZ3MSDgoGY2xhaW1zGAkgAygJEg0KBWhpbnRzGAogAygJEicKCXJlYWRfa2V5cxgLIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMSFAoMY2x1c3Rlcl9uYW1lGAwgASgJIlcKCkNyZWRlbnRpYWwSGgoWQ1JFREVOVElBTF9VTlNQRUNJRklFRBAAEgcKA0tFWRABEgkKBVRPS0VOEAISCAoET0lEQxADEg8KC0NFUlRJRklDQVRFEAQiegoMT2lkY1NldHRpbmdzEg4KBmlzc3VlchgBIAEoCRIRCgljbGllbnRfaWQYAiABKAkSEAoIYXVkaWVuY2UYAyABKAkSDgoGc2NvcGVzGAQgAygJEhUKDWNsaWVudF9zZWNyZXQYBSABKAkSDgoGcHJvbXB0GAYgASgJIrMBChJDcmVhdGVUb2tlblJlcXVlc3QSIgoGZ3JhbnRzGAEgASgLMhIubWFsYWNoaS52MS5HcmFudHMSEgoKYWxsX2dyYW50cxgCIAEoCBIrCghsaWZldGltZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgdzdWJqZWN0GAQgASgJEicKCXJlYWRfa2V5cxgFIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMicQoIUmVhZEtleXMSDgoGdG9waWNzGAEgAygJEiIKA2tleRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAEikKCmtleV9wcmVmaXgYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIAEIGCgRrZXlzIlUKE0NyZWF0ZVRva2VuUmVzcG9uc2USDQoFdG9rZW4YASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wImAKDlB1dFVzZXJSZXF1ZXN0Eh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoOZXhwZWN0X3ZlcnNpb24YAiABKARIAIgBAUIRCg9fZXhwZWN0X3ZlcnNpb24iTgoPUHV0VXNlclJlc3BvbnNlEh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSJRChFEZWxldGVVc2VyUmVxdWVzdBIMCgRuYW1lGAEgASgJEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIjEKEkRlbGV0ZVVzZXJSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIkcKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCSJNChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIysAQKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USQgoHUHV0VXNlchIaLm1hbGFjaGkudjEuUHV0VXNlclJlcXVlc3QaGy5tYWxhY2hpLnYxLlB1dFVzZXJSZXNwb25zZRJLCgpEZWxldGVVc2VyEh0ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVxdWVzdBoeLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlc3BvbnNlEk0KCUxpc3RVc2VycxIcLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVxdWVzdBodLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVzcG9uc2UiA5ACARJICglTZXRBY2Nlc3MSHC5tYWxhY2hpLnYxLlNldEFjY2Vzc1JlcXVlc3QaHS5tYWxhY2hpLnYxLlNldEFjY2Vzc1Jlc3BvbnNlEl8KD0dldEFjY2Vzc1N0YXR1cxIiLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVxdWVzdBojLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkimgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIg8KDVdob0FtSVJlcXVlc3Qi9AMKDldob0FtSVJlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSOQoKY3JlZGVudGlhbBgCIAEoDjIlLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UuQ3JlZGVudGlhbBINCgV1c2VycxgDIAMoCRIiCgZncmFudHMYBCABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIOCgZrZXlfaWQYBSABKAkSDwoHc3ViamVjdBgGIAEoCRIvCgtleHBpcmVfdGltZRgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASJgoEb2lkYxgIIAEoCzIYLm1hbGFjaGkudjEuT2lkY1NldHRpbmdzEg4KBmNsYWltcxgJIAMoCRINCgVoaW50cxgKIAMoCRInCglyZWFkX2tleXMYCyABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzEhQKDGNsdXN0ZXJfbmFtZRgMIAEoCRIdCgRhY2xzGA0gAygLMg8ubWFsYWNoaS52MS5BY2wiVwoKQ3JlZGVudGlhbBIaChZDUkVERU5USUFMX1VOU1BFQ0lGSUVEEAASBwoDS0VZEAESCQoFVE9LRU4QAhIICgRPSURDEAMSDwoLQ0VSVElGSUNBVEUQBCJ6CgxPaWRjU2V0dGluZ3MSDgoGaXNzdWVyGAEgASgJEhEKCWNsaWVudF9pZBgCIAEoCRIQCghhdWRpZW5jZRgDIAEoCRIOCgZzY29wZXMYBCADKAkSFQoNY2xpZW50X3NlY3JldBgFIAEoCRIOCgZwcm9tcHQYBiABKAkiswEKEkNyZWF0ZVRva2VuUmVxdWVzdBIiCgZncmFudHMYASABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxISCgphbGxfZ3JhbnRzGAIgASgIEisKCGxpZmV0aW1lGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg8KB3N1YmplY3QYBCABKAkSJwoJcmVhZF9rZXlzGAUgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cyJxCghSZWFkS2V5cxIOCgZ0b3BpY3MYASADKAkSIgoDa2V5GAIgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSAASKQoKa2V5X3ByZWZpeBgDIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAQgYKBGtleXMiVQoTQ3JlYXRlVG9rZW5SZXNwb25zZRINCgV0b2tlbhgBIAEoCRIvCgtleHBpcmVfdGltZRgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiYAoOUHV0VXNlclJlcXVlc3QSHgoEdXNlchgBIAEoCzIQLm1hbGFjaGkudjEuVXNlchIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBQhEKD19leHBlY3RfdmVyc2lvbiJOCg9QdXRVc2VyUmVzcG9uc2USHgoEdXNlchgBIAEoCzIQLm1hbGFjaGkudjEuVXNlchIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJImQKEURlbGV0ZVVzZXJSZXF1ZXN0EgwKBG5hbWUYASABKAkSGwoOZXhwZWN0X3ZlcnNpb24YAiABKARIAIgBARIRCgl3aXRoX2FjbHMYAyABKAhCEQoPX2V4cGVjdF92ZXJzaW9uIjEKEkRlbGV0ZVVzZXJSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIkcKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCSJyChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIwoKb3RoZXJfYWNscxgDIAMoCzIPLm1hbGFjaGkudjEuQWNsIlUKEUNoYW5nZUFjbHNSZXF1ZXN0Eh8KBmNyZWF0ZRgBIAMoCzIPLm1hbGFjaGkudjEuQWNsEh8KBmRlbGV0ZRgCIAMoCzIPLm1hbGFjaGkudjEuQWNsIjEKEkNoYW5nZUFjbHNSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIksKD0xpc3RBY2xzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIRCglwcmluY2lwYWwYAiABKAkiSgoQTGlzdEFjbHNSZXNwb25zZRIdCgRhY2xzGAEgAygLMg8ubWFsYWNoaS52MS5BY2wSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIk8KEFNldEFjY2Vzc1JlcXVlc3QSJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIVCg1yZXZva2VfdG9rZW5zGAIgASgIIlYKEVNldEFjY2Vzc1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSIYChZHZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0IrUBChdHZXRBY2Nlc3NTdGF0dXNSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEiMKB2RlbmlhbHMYAiADKAsyEi5tYWxhY2hpLnYxLkRlbmlhbBIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5LZXlVc2USGwoTdW5yZWFjaGFibGVfYnJva2VycxgEIAMoCRIQCgh3YXJuaW5ncxgFIAMoCSKuAQoGRGVuaWFsEgwKBHVzZXIYASABKAkSDwoHYWRkcmVzcxgCIAEoCRIjCgdtaXNzaW5nGAMgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDwoHbWVzc2FnZRgEIAEoCRIRCglwcm9jZWR1cmUYBSABKAkSDQoFY291bnQYBiABKAQSLQoJbGFzdF90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJVCgZLZXlVc2USDAoEdXNlchgBIAEoCRIOCgZrZXlfaWQYAiABKAkSLQoJbGFzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCpNCgtDbHVzdGVyUm9sZRIcChhDTFVTVEVSX1JPTEVfVU5TUEVDSUZJRUQQABIICgRWSUVXEAESCwoHT1BFUkFURRACEgkKBUFETUlOEAMqSwoKQWNjZXNzTW9kZRIbChdBQ0NFU1NfTU9ERV9VTlNQRUNJRklFRBAAEggKBE9QRU4QARIJCgVBVURJVBACEgsKB0VORk9SQ0UQAypXCg5TY3JhbU1lY2hhbmlzbRIfChtTQ1JBTV9NRUNIQU5JU01fVU5TUEVDSUZJRUQQABIRCg1TQ1JBTV9TSEFfMjU2EAESEQoNU0NSQU1fU0hBXzUxMhACMskFCg1BY2Nlc3NTZXJ2aWNlEkQKBldob0FtSRIZLm1hbGFjaGkudjEuV2hvQW1JUmVxdWVzdBoaLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UiA5ACARJOCgtDcmVhdGVUb2tlbhIeLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0Gh8ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkIKB1B1dFVzZXISGi5tYWxhY2hpLnYxLlB1dFVzZXJSZXF1ZXN0GhsubWFsYWNoaS52MS5QdXRVc2VyUmVzcG9uc2USSwoKRGVsZXRlVXNlchIdLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlcXVlc3QaHi5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXNwb25zZRJNCglMaXN0VXNlcnMSHC5tYWxhY2hpLnYxLkxpc3RVc2Vyc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkxpc3RVc2Vyc1Jlc3BvbnNlIgOQAgESSwoKQ2hhbmdlQWNscxIdLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1JlcXVlc3QaHi5tYWxhY2hpLnYxLkNoYW5nZUFjbHNSZXNwb25zZRJKCghMaXN0QWNscxIbLm1hbGFjaGkudjEuTGlzdEFjbHNSZXF1ZXN0GhwubWFsYWNoaS52MS5MaXN0QWNsc1Jlc3BvbnNlIgOQAgESSAoJU2V0QWNjZXNzEhwubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXNwb25zZRJfCg9HZXRBY2Nlc3NTdGF0dXMSIi5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QaIy5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -158,6 +158,13 @@ export type User = Message<"malachi.v1.User"> & {
    * @generated from field: malachi.v1.Certificates certificates = 8;
    */
   certificates?: Certificates | undefined;
+
+  /**
+   * Output only. The Kafka ACLs of the user's name and of its certificates.
+   *
+   * @generated from field: repeated malachi.v1.Acl acls = 9;
+   */
+  acls: Acl[];
 };
 
 /**
@@ -166,6 +173,198 @@ export type User = Message<"malachi.v1.User"> & {
  */
 export const UserSchema: GenMessage<User> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 1);
+
+/**
+ * A Kafka ACL. It allows a principal one operation from any host, in addition to its user's grants.
+ * It is stored apart from the user, which need not exist.
+ *
+ * @generated from message malachi.v1.Acl
+ */
+export type Acl = Message<"malachi.v1.Acl"> & {
+  /**
+   * `User:` and the name of a user or the subject of a certificate. `User:ANONYMOUS` stands for
+   * callers without a credential.
+   *
+   * @generated from field: string principal = 1;
+   */
+  principal: string;
+
+  /**
+   * @generated from field: malachi.v1.Acl.ResourceType resource_type = 2;
+   */
+  resourceType: Acl_ResourceType;
+
+  /**
+   * Up to 1,024 bytes. Unless it is a prefix, `*` stands for all names.
+   *
+   * @generated from field: string resource_name = 3;
+   */
+  resourceName: string;
+
+  /**
+   * Whether `resource_name` is a prefix.
+   *
+   * @generated from field: bool prefixed = 4;
+   */
+  prefixed: boolean;
+
+  /**
+   * @generated from field: malachi.v1.Acl.Operation operation = 5;
+   */
+  operation: Acl_Operation;
+};
+
+/**
+ * Describes the message malachi.v1.Acl.
+ * Use `create(AclSchema)` to create a new message.
+ */
+export const AclSchema: GenMessage<Acl> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 2);
+
+/**
+ * The numbers are Kafka's.
+ *
+ * @generated from enum malachi.v1.Acl.ResourceType
+ */
+export enum Acl_ResourceType {
+  /**
+   * Invalid.
+   *
+   * @generated from enum value: RESOURCE_TYPE_UNSPECIFIED = 0;
+   */
+  RESOURCE_TYPE_UNSPECIFIED = 0,
+
+  /**
+   * Topics.
+   *
+   * @generated from enum value: TOPIC = 2;
+   */
+  TOPIC = 2,
+
+  /**
+   * Consumer groups.
+   *
+   * @generated from enum value: GROUP = 3;
+   */
+  GROUP = 3,
+
+  /**
+   * The cluster, whose name is `kafka-cluster`.
+   *
+   * @generated from enum value: CLUSTER = 4;
+   */
+  CLUSTER = 4,
+
+  /**
+   * Transactional IDs.
+   *
+   * @generated from enum value: TRANSACTIONAL_ID = 5;
+   */
+  TRANSACTIONAL_ID = 5,
+}
+
+/**
+ * Describes the enum malachi.v1.Acl.ResourceType.
+ */
+export const Acl_ResourceTypeSchema: GenEnum<Acl_ResourceType> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_access, 2, 0);
+
+/**
+ * The numbers are Kafka's.
+ *
+ * @generated from enum malachi.v1.Acl.Operation
+ */
+export enum Acl_Operation {
+  /**
+   * Invalid.
+   *
+   * @generated from enum value: OPERATION_UNSPECIFIED = 0;
+   */
+  OPERATION_UNSPECIFIED = 0,
+
+  /**
+   * Every other operation.
+   *
+   * @generated from enum value: ALL = 2;
+   */
+  ALL = 2,
+
+  /**
+   * Read a topic, or join a group and commit its offsets. It includes DESCRIBE.
+   *
+   * @generated from enum value: READ = 3;
+   */
+  READ = 3,
+
+  /**
+   * Write to a topic, or use a transactional ID. It includes DESCRIBE.
+   *
+   * @generated from enum value: WRITE = 4;
+   */
+  WRITE = 4,
+
+  /**
+   * Create a topic.
+   *
+   * @generated from enum value: CREATE = 5;
+   */
+  CREATE = 5,
+
+  /**
+   * Delete a topic or its records, or a group or its offsets. It includes DESCRIBE.
+   *
+   * @generated from enum value: DELETE = 6;
+   */
+  DELETE = 6,
+
+  /**
+   * Add partitions to a topic, or change the cluster's ACLs. It includes DESCRIBE.
+   *
+   * @generated from enum value: ALTER = 7;
+   */
+  ALTER = 7,
+
+  /**
+   * See the resource.
+   *
+   * @generated from enum value: DESCRIBE = 8;
+   */
+  DESCRIBE = 8,
+
+  /**
+   * It has no effect.
+   *
+   * @generated from enum value: CLUSTER_ACTION = 9;
+   */
+  CLUSTER_ACTION = 9,
+
+  /**
+   * See settings.
+   *
+   * @generated from enum value: DESCRIBE_CONFIGS = 10;
+   */
+  DESCRIBE_CONFIGS = 10,
+
+  /**
+   * Change a topic's settings. It includes DESCRIBE_CONFIGS.
+   *
+   * @generated from enum value: ALTER_CONFIGS = 11;
+   */
+  ALTER_CONFIGS = 11,
+
+  /**
+   * Get a producer ID, which WRITE on any topic allows too.
+   *
+   * @generated from enum value: IDEMPOTENT_WRITE = 12;
+   */
+  IDEMPOTENT_WRITE = 12,
+}
+
+/**
+ * Describes the enum malachi.v1.Acl.Operation.
+ */
+export const Acl_OperationSchema: GenEnum<Acl_Operation> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_access, 2, 1);
 
 /**
  * The passwords with which Kafka clients sign in under a user's name.
@@ -194,7 +393,7 @@ export type Passwords = Message<"malachi.v1.Passwords"> & {
  * Use `create(PasswordsSchema)` to create a new message.
  */
 export const PasswordsSchema: GenMessage<Passwords> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 2);
+  messageDesc(file_malachi_v1_access, 3);
 
 /**
  * A password as the cluster stores it (RFC 5802). Keep it secret, because it allows guessing the
@@ -242,7 +441,7 @@ export type ScramVerifier = Message<"malachi.v1.ScramVerifier"> & {
  * Use `create(ScramVerifierSchema)` to create a new message.
  */
 export const ScramVerifierSchema: GenMessage<ScramVerifier> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 3);
+  messageDesc(file_malachi_v1_access, 4);
 
 /**
  * The client certificates that act as a user, if a CA in the setting `tls_client_ca` issued them.
@@ -264,7 +463,7 @@ export type Certificates = Message<"malachi.v1.Certificates"> & {
  * Use `create(CertificatesSchema)` to create a new message.
  */
 export const CertificatesSchema: GenMessage<Certificates> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 4);
+  messageDesc(file_malachi_v1_access, 5);
 
 /**
  * An API key as the cluster stores it. The key itself never leaves the client, except as a
@@ -300,7 +499,7 @@ export type ApiKey = Message<"malachi.v1.ApiKey"> & {
  * Use `create(ApiKeySchema)` to create a new message.
  */
 export const ApiKeySchema: GenMessage<ApiKey> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 5);
+  messageDesc(file_malachi_v1_access, 6);
 
 /**
  * Limits of one user on each broker. 0 means unlimited.
@@ -345,7 +544,7 @@ export type UserLimits = Message<"malachi.v1.UserLimits"> & {
  * Use `create(UserLimitsSchema)` to create a new message.
  */
 export const UserLimitsSchema: GenMessage<UserLimits> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 6);
+  messageDesc(file_malachi_v1_access, 7);
 
 /**
  * @generated from message malachi.v1.WhoAmIRequest
@@ -358,7 +557,7 @@ export type WhoAmIRequest = Message<"malachi.v1.WhoAmIRequest"> & {
  * Use `create(WhoAmIRequestSchema)` to create a new message.
  */
 export const WhoAmIRequestSchema: GenMessage<WhoAmIRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 7);
+  messageDesc(file_malachi_v1_access, 8);
 
 /**
  * @generated from message malachi.v1.WhoAmIResponse
@@ -444,6 +643,14 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
    * @generated from field: string cluster_name = 12;
    */
   clusterName: string;
+
+  /**
+   * The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
+   * some grants.
+   *
+   * @generated from field: repeated malachi.v1.Acl acls = 13;
+   */
+  acls: Acl[];
 };
 
 /**
@@ -451,7 +658,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
  * Use `create(WhoAmIResponseSchema)` to create a new message.
  */
 export const WhoAmIResponseSchema: GenMessage<WhoAmIResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 8);
+  messageDesc(file_malachi_v1_access, 9);
 
 /**
  * @generated from enum malachi.v1.WhoAmIResponse.Credential
@@ -497,7 +704,7 @@ export enum WhoAmIResponse_Credential {
  * Describes the enum malachi.v1.WhoAmIResponse.Credential.
  */
 export const WhoAmIResponse_CredentialSchema: GenEnum<WhoAmIResponse_Credential> = /*@__PURE__*/
-  enumDesc(file_malachi_v1_access, 8, 0);
+  enumDesc(file_malachi_v1_access, 9, 0);
 
 /**
  * How to sign in with OIDC.
@@ -553,7 +760,7 @@ export type OidcSettings = Message<"malachi.v1.OidcSettings"> & {
  * Use `create(OidcSettingsSchema)` to create a new message.
  */
 export const OidcSettingsSchema: GenMessage<OidcSettings> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 9);
+  messageDesc(file_malachi_v1_access, 10);
 
 /**
  * @generated from message malachi.v1.CreateTokenRequest
@@ -601,7 +808,7 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 10);
+  messageDesc(file_malachi_v1_access, 11);
 
 /**
  * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
@@ -644,7 +851,7 @@ export type ReadKeys = Message<"malachi.v1.ReadKeys"> & {
  * Use `create(ReadKeysSchema)` to create a new message.
  */
 export const ReadKeysSchema: GenMessage<ReadKeys> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 11);
+  messageDesc(file_malachi_v1_access, 12);
 
 /**
  * @generated from message malachi.v1.CreateTokenResponse
@@ -670,7 +877,7 @@ export type CreateTokenResponse = Message<"malachi.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 12);
+  messageDesc(file_malachi_v1_access, 13);
 
 /**
  * @generated from message malachi.v1.PutUserRequest
@@ -695,7 +902,7 @@ export type PutUserRequest = Message<"malachi.v1.PutUserRequest"> & {
  * Use `create(PutUserRequestSchema)` to create a new message.
  */
 export const PutUserRequestSchema: GenMessage<PutUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 13);
+  messageDesc(file_malachi_v1_access, 14);
 
 /**
  * @generated from message malachi.v1.PutUserResponse
@@ -722,7 +929,7 @@ export type PutUserResponse = Message<"malachi.v1.PutUserResponse"> & {
  * Use `create(PutUserResponseSchema)` to create a new message.
  */
 export const PutUserResponseSchema: GenMessage<PutUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 14);
+  messageDesc(file_malachi_v1_access, 15);
 
 /**
  * @generated from message malachi.v1.DeleteUserRequest
@@ -739,6 +946,14 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
    * @generated from field: optional uint64 expect_version = 2;
    */
   expectVersion?: bigint | undefined;
+
+  /**
+   * Also delete the user's Kafka ACLs. Otherwise they stay, as in Kafka, and apply to the next user
+   * with its name or certificate.
+   *
+   * @generated from field: bool with_acls = 3;
+   */
+  withAcls: boolean;
 };
 
 /**
@@ -746,7 +961,7 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 15);
+  messageDesc(file_malachi_v1_access, 16);
 
 /**
  * @generated from message malachi.v1.DeleteUserResponse
@@ -765,7 +980,7 @@ export type DeleteUserResponse = Message<"malachi.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 16);
+  messageDesc(file_malachi_v1_access, 17);
 
 /**
  * @generated from message malachi.v1.ListUsersRequest
@@ -789,7 +1004,7 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 17);
+  messageDesc(file_malachi_v1_access, 18);
 
 /**
  * @generated from message malachi.v1.ListUsersResponse
@@ -806,6 +1021,13 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
+
+  /**
+   * In a backup of users: the Kafka ACLs that belong to none of them. ListUsers leaves it empty.
+   *
+   * @generated from field: repeated malachi.v1.Acl other_acls = 3;
+   */
+  otherAcls: Acl[];
 };
 
 /**
@@ -813,7 +1035,100 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 18);
+  messageDesc(file_malachi_v1_access, 19);
+
+/**
+ * @generated from message malachi.v1.ChangeAclsRequest
+ */
+export type ChangeAclsRequest = Message<"malachi.v1.ChangeAclsRequest"> & {
+  /**
+   * ACLs to create, unless they exist. Together with `delete`, at most 10,000.
+   *
+   * @generated from field: repeated malachi.v1.Acl create = 1;
+   */
+  create: Acl[];
+
+  /**
+   * ACLs to delete, if they exist. An ACL cannot be in both lists.
+   *
+   * @generated from field: repeated malachi.v1.Acl delete = 2;
+   */
+  delete: Acl[];
+};
+
+/**
+ * Describes the message malachi.v1.ChangeAclsRequest.
+ * Use `create(ChangeAclsRequestSchema)` to create a new message.
+ */
+export const ChangeAclsRequestSchema: GenMessage<ChangeAclsRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 20);
+
+/**
+ * @generated from message malachi.v1.ChangeAclsResponse
+ */
+export type ChangeAclsResponse = Message<"malachi.v1.ChangeAclsResponse"> & {
+  /**
+   * If the request deletes ACLs: the brokers that did not confirm it within 5 seconds.
+   *
+   * @generated from field: repeated string unconfirmed_brokers = 1;
+   */
+  unconfirmedBrokers: string[];
+};
+
+/**
+ * Describes the message malachi.v1.ChangeAclsResponse.
+ * Use `create(ChangeAclsResponseSchema)` to create a new message.
+ */
+export const ChangeAclsResponseSchema: GenMessage<ChangeAclsResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 21);
+
+/**
+ * @generated from message malachi.v1.ListAclsRequest
+ */
+export type ListAclsRequest = Message<"malachi.v1.ListAclsRequest"> & {
+  /**
+   * @generated from field: malachi.v1.PageRequest page = 1;
+   */
+  page?: PageRequest | undefined;
+
+  /**
+   * If set, list only the ACLs of this principal, such as `User:billing`.
+   *
+   * @generated from field: string principal = 2;
+   */
+  principal: string;
+};
+
+/**
+ * Describes the message malachi.v1.ListAclsRequest.
+ * Use `create(ListAclsRequestSchema)` to create a new message.
+ */
+export const ListAclsRequestSchema: GenMessage<ListAclsRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 22);
+
+/**
+ * @generated from message malachi.v1.ListAclsResponse
+ */
+export type ListAclsResponse = Message<"malachi.v1.ListAclsResponse"> & {
+  /**
+   * @generated from field: repeated malachi.v1.Acl acls = 1;
+   */
+  acls: Acl[];
+
+  /**
+   * Empty on the last page.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message malachi.v1.ListAclsResponse.
+ * Use `create(ListAclsResponseSchema)` to create a new message.
+ */
+export const ListAclsResponseSchema: GenMessage<ListAclsResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 23);
 
 /**
  * @generated from message malachi.v1.SetAccessRequest
@@ -837,7 +1152,7 @@ export type SetAccessRequest = Message<"malachi.v1.SetAccessRequest"> & {
  * Use `create(SetAccessRequestSchema)` to create a new message.
  */
 export const SetAccessRequestSchema: GenMessage<SetAccessRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 19);
+  messageDesc(file_malachi_v1_access, 24);
 
 /**
  * @generated from message malachi.v1.SetAccessResponse
@@ -863,7 +1178,7 @@ export type SetAccessResponse = Message<"malachi.v1.SetAccessResponse"> & {
  * Use `create(SetAccessResponseSchema)` to create a new message.
  */
 export const SetAccessResponseSchema: GenMessage<SetAccessResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 20);
+  messageDesc(file_malachi_v1_access, 25);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusRequest
@@ -876,7 +1191,7 @@ export type GetAccessStatusRequest = Message<"malachi.v1.GetAccessStatusRequest"
  * Use `create(GetAccessStatusRequestSchema)` to create a new message.
  */
 export const GetAccessStatusRequestSchema: GenMessage<GetAccessStatusRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 21);
+  messageDesc(file_malachi_v1_access, 26);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusResponse
@@ -922,7 +1237,7 @@ export type GetAccessStatusResponse = Message<"malachi.v1.GetAccessStatusRespons
  * Use `create(GetAccessStatusResponseSchema)` to create a new message.
  */
 export const GetAccessStatusResponseSchema: GenMessage<GetAccessStatusResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 22);
+  messageDesc(file_malachi_v1_access, 27);
 
 /**
  * Repeated denials of one caller for one cause.
@@ -981,7 +1296,7 @@ export type Denial = Message<"malachi.v1.Denial"> & {
  * Use `create(DenialSchema)` to create a new message.
  */
 export const DenialSchema: GenMessage<Denial> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 23);
+  messageDesc(file_malachi_v1_access, 28);
 
 /**
  * The most recent use of an API key or of one of its tokens.
@@ -1010,7 +1325,7 @@ export type KeyUse = Message<"malachi.v1.KeyUse"> & {
  * Use `create(KeyUseSchema)` to create a new message.
  */
 export const KeyUseSchema: GenMessage<KeyUse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 24);
+  messageDesc(file_malachi_v1_access, 29);
 
 /**
  * Each role includes the previous one.
@@ -1185,6 +1500,27 @@ export const AccessService: GenService<{
     methodKind: "unary";
     input: typeof ListUsersRequestSchema;
     output: typeof ListUsersResponseSchema;
+  },
+  /**
+   * Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+   * ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+   *
+   * @generated from rpc malachi.v1.AccessService.ChangeAcls
+   */
+  changeAcls: {
+    methodKind: "unary";
+    input: typeof ChangeAclsRequestSchema;
+    output: typeof ChangeAclsResponseSchema;
+  },
+  /**
+   * Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+   *
+   * @generated from rpc malachi.v1.AccessService.ListAcls
+   */
+  listAcls: {
+    methodKind: "unary";
+    input: typeof ListAclsRequestSchema;
+    output: typeof ListAclsResponseSchema;
   },
   /**
    * Changes the access mode, or revokes all tokens.

@@ -252,7 +252,10 @@ type ChangeAccess struct {
 	// An access.Mode, or 0 to keep it.
 	Mode uint32 `protobuf:"varint,4,opt,name=mode,proto3" json:"mode,omitempty"`
 	// A new token secret of 32 bytes, or empty.
-	Secret        []byte `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
+	Secret []byte `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
+	// Deletions apply first. Level 21.
+	CreateAcls    []*AclRecord `protobuf:"bytes,6,rep,name=create_acls,json=createAcls,proto3" json:"create_acls,omitempty"`
+	DeleteAcls    []*AclRecord `protobuf:"bytes,7,rep,name=delete_acls,json=deleteAcls,proto3" json:"delete_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -322,6 +325,20 @@ func (x *ChangeAccess) GetSecret() []byte {
 	return nil
 }
 
+func (x *ChangeAccess) GetCreateAcls() []*AclRecord {
+	if x != nil {
+		return x.CreateAcls
+	}
+	return nil
+}
+
+func (x *ChangeAccess) GetDeleteAcls() []*AclRecord {
+	if x != nil {
+		return x.DeleteAcls
+	}
+	return nil
+}
+
 // The access state in a root snapshot. Level 6.
 type AccessRecord struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -329,7 +346,9 @@ type AccessRecord struct {
 	Mode    uint32                 `protobuf:"varint,2,opt,name=mode,proto3" json:"mode,omitempty"`
 	Secret  []byte                 `protobuf:"bytes,3,opt,name=secret,proto3" json:"secret,omitempty"`
 	// Sorted by name.
-	Users         []*UserRecord `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
+	Users []*UserRecord `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
+	// Sorted by their fields, in the order of the fields' numbers. Level 21.
+	Acls          []*AclRecord `protobuf:"bytes,5,rep,name=acls,proto3" json:"acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -392,6 +411,93 @@ func (x *AccessRecord) GetUsers() []*UserRecord {
 	return nil
 }
 
+func (x *AccessRecord) GetAcls() []*AclRecord {
+	if x != nil {
+		return x.Acls
+	}
+	return nil
+}
+
+// A Kafka ACL that allows an operation from any host. Level 21.
+type AclRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// With `User:`.
+	Principal string `protobuf:"bytes,1,opt,name=principal,proto3" json:"principal,omitempty"`
+	// An access.Resource.
+	Resource uint32 `protobuf:"varint,2,opt,name=resource,proto3" json:"resource,omitempty"`
+	Prefixed bool   `protobuf:"varint,3,opt,name=prefixed,proto3" json:"prefixed,omitempty"`
+	Name     string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	// An access.Operation.
+	Operation     uint32 `protobuf:"varint,5,opt,name=operation,proto3" json:"operation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AclRecord) Reset() {
+	*x = AclRecord{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AclRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AclRecord) ProtoMessage() {}
+
+func (x *AclRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AclRecord.ProtoReflect.Descriptor instead.
+func (*AclRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *AclRecord) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
+func (x *AclRecord) GetResource() uint32 {
+	if x != nil {
+		return x.Resource
+	}
+	return 0
+}
+
+func (x *AclRecord) GetPrefixed() bool {
+	if x != nil {
+		return x.Prefixed
+	}
+	return false
+}
+
+func (x *AclRecord) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AclRecord) GetOperation() uint32 {
+	if x != nil {
+		return x.Operation
+	}
+	return 0
+}
+
 type UserRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -420,7 +526,7 @@ type UserRecord struct {
 
 func (x *UserRecord) Reset() {
 	*x = UserRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -432,7 +538,7 @@ func (x *UserRecord) String() string {
 func (*UserRecord) ProtoMessage() {}
 
 func (x *UserRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -445,7 +551,7 @@ func (x *UserRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRecord.ProtoReflect.Descriptor instead.
 func (*UserRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UserRecord) GetName() string {
@@ -547,7 +653,7 @@ type PasswordRecord struct {
 
 func (x *PasswordRecord) Reset() {
 	*x = PasswordRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -559,7 +665,7 @@ func (x *PasswordRecord) String() string {
 func (*PasswordRecord) ProtoMessage() {}
 
 func (x *PasswordRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -572,7 +678,7 @@ func (x *PasswordRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PasswordRecord.ProtoReflect.Descriptor instead.
 func (*PasswordRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PasswordRecord) GetMechanism() uint32 {
@@ -622,7 +728,7 @@ type GrantRecord struct {
 
 func (x *GrantRecord) Reset() {
 	*x = GrantRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +740,7 @@ func (x *GrantRecord) String() string {
 func (*GrantRecord) ProtoMessage() {}
 
 func (x *GrantRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +753,7 @@ func (x *GrantRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRecord.ProtoReflect.Descriptor instead.
 func (*GrantRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GrantRecord) GetAction() uint32 {
@@ -682,7 +788,7 @@ type KeyRecord struct {
 
 func (x *KeyRecord) Reset() {
 	*x = KeyRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -694,7 +800,7 @@ func (x *KeyRecord) String() string {
 func (*KeyRecord) ProtoMessage() {}
 
 func (x *KeyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -707,7 +813,7 @@ func (x *KeyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRecord.ProtoReflect.Descriptor instead.
 func (*KeyRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KeyRecord) GetHash() []byte {
@@ -740,7 +846,7 @@ type TokenClaims struct {
 
 func (x *TokenClaims) Reset() {
 	*x = TokenClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -752,7 +858,7 @@ func (x *TokenClaims) String() string {
 func (*TokenClaims) ProtoMessage() {}
 
 func (x *TokenClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -765,7 +871,7 @@ func (x *TokenClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenClaims.ProtoReflect.Descriptor instead.
 func (*TokenClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TokenClaims) GetKey() []byte {
@@ -816,7 +922,7 @@ type KeyLimitClaims struct {
 
 func (x *KeyLimitClaims) Reset() {
 	*x = KeyLimitClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +934,7 @@ func (x *KeyLimitClaims) String() string {
 func (*KeyLimitClaims) ProtoMessage() {}
 
 func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +947,7 @@ func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyLimitClaims.ProtoReflect.Descriptor instead.
 func (*KeyLimitClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *KeyLimitClaims) GetGrants() []*GrantRecord {
@@ -888,18 +994,29 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\tclient_ca\x18\b \x01(\bR\bclientCa\x1aB\n" +
 	"\x14OidcMissingKeysEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xae\x02\n" +
 	"\fChangeAccess\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x121\n" +
 	"\x03put\x18\x02 \x01(\v2\x1f.malachi.internal.v1.UserRecordR\x03put\x12\x16\n" +
 	"\x06delete\x18\x03 \x01(\tR\x06delete\x12\x12\n" +
 	"\x04mode\x18\x04 \x01(\rR\x04mode\x12\x16\n" +
-	"\x06secret\x18\x05 \x01(\fR\x06secret\"\x8b\x01\n" +
+	"\x06secret\x18\x05 \x01(\fR\x06secret\x12?\n" +
+	"\vcreate_acls\x18\x06 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
+	"createAcls\x12?\n" +
+	"\vdelete_acls\x18\a \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
+	"deleteAcls\"\xbf\x01\n" +
 	"\fAccessRecord\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x125\n" +
-	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\"\xb0\x03\n" +
+	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\x122\n" +
+	"\x04acls\x18\x05 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\x04acls\"\x93\x01\n" +
+	"\tAclRecord\x12\x1c\n" +
+	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1a\n" +
+	"\bresource\x18\x02 \x01(\rR\bresource\x12\x1a\n" +
+	"\bprefixed\x18\x03 \x01(\bR\bprefixed\x12\x12\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\x12\x1c\n" +
+	"\toperation\x18\x05 \x01(\rR\toperation\"\xb0\x03\n" +
 	"\n" +
 	"UserRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
@@ -960,7 +1077,7 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
@@ -968,37 +1085,41 @@ var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*GetAccessUsageResponse)(nil), // 3: malachi.internal.v1.GetAccessUsageResponse
 	(*ChangeAccess)(nil),           // 4: malachi.internal.v1.ChangeAccess
 	(*AccessRecord)(nil),           // 5: malachi.internal.v1.AccessRecord
-	(*UserRecord)(nil),             // 6: malachi.internal.v1.UserRecord
-	(*PasswordRecord)(nil),         // 7: malachi.internal.v1.PasswordRecord
-	(*GrantRecord)(nil),            // 8: malachi.internal.v1.GrantRecord
-	(*KeyRecord)(nil),              // 9: malachi.internal.v1.KeyRecord
-	(*TokenClaims)(nil),            // 10: malachi.internal.v1.TokenClaims
-	(*KeyLimitClaims)(nil),         // 11: malachi.internal.v1.KeyLimitClaims
-	nil,                            // 12: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	(*v1.Denial)(nil),              // 13: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 14: malachi.v1.KeyUse
+	(*AclRecord)(nil),              // 6: malachi.internal.v1.AclRecord
+	(*UserRecord)(nil),             // 7: malachi.internal.v1.UserRecord
+	(*PasswordRecord)(nil),         // 8: malachi.internal.v1.PasswordRecord
+	(*GrantRecord)(nil),            // 9: malachi.internal.v1.GrantRecord
+	(*KeyRecord)(nil),              // 10: malachi.internal.v1.KeyRecord
+	(*TokenClaims)(nil),            // 11: malachi.internal.v1.TokenClaims
+	(*KeyLimitClaims)(nil),         // 12: malachi.internal.v1.KeyLimitClaims
+	nil,                            // 13: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 14: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 15: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	13, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	14, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	12, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	6,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
-	6,  // 4: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
-	8,  // 5: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
-	9,  // 6: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
-	7,  // 7: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
-	8,  // 8: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	11, // 9: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
-	8,  // 10: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 11: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 12: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 13: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 14: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	13, // [13:15] is the sub-list for method output_type
-	11, // [11:13] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	14, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	15, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	13, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	7,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
+	6,  // 4: malachi.internal.v1.ChangeAccess.create_acls:type_name -> malachi.internal.v1.AclRecord
+	6,  // 5: malachi.internal.v1.ChangeAccess.delete_acls:type_name -> malachi.internal.v1.AclRecord
+	7,  // 6: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
+	6,  // 7: malachi.internal.v1.AccessRecord.acls:type_name -> malachi.internal.v1.AclRecord
+	9,  // 8: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
+	10, // 9: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
+	8,  // 10: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
+	9,  // 11: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	12, // 12: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
+	9,  // 13: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 14: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 15: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 16: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 17: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	16, // [16:18] is the sub-list for method output_type
+	14, // [14:16] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -1012,7 +1133,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -34,6 +34,10 @@ const (
 	AccessServiceDeleteUserProcedure = "/malachi.v1.AccessService/DeleteUser"
 	// AccessServiceListUsersProcedure is the procedure name of the AccessService's ListUsers RPC.
 	AccessServiceListUsersProcedure = "/malachi.v1.AccessService/ListUsers"
+	// AccessServiceChangeAclsProcedure is the procedure name of the AccessService's ChangeAcls RPC.
+	AccessServiceChangeAclsProcedure = "/malachi.v1.AccessService/ChangeAcls"
+	// AccessServiceListAclsProcedure is the procedure name of the AccessService's ListAcls RPC.
+	AccessServiceListAclsProcedure = "/malachi.v1.AccessService/ListAcls"
 	// AccessServiceSetAccessProcedure is the procedure name of the AccessService's SetAccess RPC.
 	AccessServiceSetAccessProcedure = "/malachi.v1.AccessService/SetAccess"
 	// AccessServiceGetAccessStatusProcedure is the procedure name of the AccessService's
@@ -79,6 +83,21 @@ var (
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
+	accessServiceChangeAclsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("ChangeAcls"),
+			Procedure:  AccessServiceChangeAclsProcedure,
+		}
+	})
+	accessServiceListAclsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("ListAcls"),
+			Procedure:        AccessServiceListAclsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
 	accessServiceSetAccessSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType: connect.StreamTypeUnary,
@@ -108,6 +127,11 @@ type AccessServiceClient interface {
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
+	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+	// ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
+	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)
 	// Changes the access mode, or revokes all tokens.
 	SetAccess(context.Context, *v1.SetAccessRequest) (*v1.SetAccessResponse, error)
 	// Collects recent denials and the use of keys from all brokers.
@@ -132,6 +156,11 @@ type AccessServiceHandler interface {
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
+	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
+	// ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
+	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
+	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)
 	// Changes the access mode, or revokes all tokens.
 	SetAccess(context.Context, *v1.SetAccessRequest) (*v1.SetAccessResponse, error)
 	// Collects recent denials and the use of keys from all brokers.
@@ -148,6 +177,8 @@ func RegisterAccessServiceHandler(server *connect.Server, svc AccessServiceHandl
 		connect.Method{Spec: accessServicePutUserSpec(), Handler: adapter.putUser},
 		connect.Method{Spec: accessServiceDeleteUserSpec(), Handler: adapter.deleteUser},
 		connect.Method{Spec: accessServiceListUsersSpec(), Handler: adapter.listUsers},
+		connect.Method{Spec: accessServiceChangeAclsSpec(), Handler: adapter.changeAcls},
+		connect.Method{Spec: accessServiceListAclsSpec(), Handler: adapter.listAcls},
 		connect.Method{Spec: accessServiceSetAccessSpec(), Handler: adapter.setAccess},
 		connect.Method{Spec: accessServiceGetAccessStatusSpec(), Handler: adapter.getAccessStatus},
 	)
@@ -174,6 +205,14 @@ func (UnimplementedAccessServiceHandler) DeleteUser(context.Context, *v1.DeleteU
 
 func (UnimplementedAccessServiceHandler) ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.ListUsers is not implemented")
+}
+
+func (UnimplementedAccessServiceHandler) ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.ChangeAcls is not implemented")
+}
+
+func (UnimplementedAccessServiceHandler) ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.ListAcls is not implemented")
 }
 
 func (UnimplementedAccessServiceHandler) SetAccess(context.Context, *v1.SetAccessRequest) (*v1.SetAccessResponse, error) {
@@ -223,6 +262,22 @@ func (c *accessServiceClient) DeleteUser(ctx context.Context, req *v1.DeleteUser
 func (c *accessServiceClient) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.ListUsersResponse, error) {
 	var res v1.ListUsersResponse
 	if err := c.client.CallUnary(ctx, accessServiceListUsersSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *accessServiceClient) ChangeAcls(ctx context.Context, req *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error) {
+	var res v1.ChangeAclsResponse
+	if err := c.client.CallUnary(ctx, accessServiceChangeAclsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *accessServiceClient) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.ListAclsResponse, error) {
+	var res v1.ListAclsResponse
+	if err := c.client.CallUnary(ctx, accessServiceListAclsSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -300,6 +355,30 @@ func (h accessServiceHandler) listUsers(ctx context.Context, _ connect.Spec, str
 		return err
 	}
 	res, err := h.svc.ListUsers(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h accessServiceHandler) changeAcls(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ChangeAclsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ChangeAcls(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h accessServiceHandler) listAcls(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListAclsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListAcls(ctx, &req)
 	if err != nil {
 		return err
 	}
