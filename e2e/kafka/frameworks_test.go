@@ -205,15 +205,18 @@ func putJSON(t *testing.T, url string, body []byte) error {
 }
 
 // startApacheKafka returns a cluster of one Kafka broker. Only its Kafka methods work.
-func startApacheKafka(t *testing.T, java []string) *cluster {
+func startApacheKafka(t *testing.T, java []string) *cluster { return startApacheKafkaWith(t, java, "") }
+
+// startApacheKafkaWith takes more settings, and the options with which a client signs in.
+func startApacheKafkaWith(t *testing.T, java []string, settings string, login ...kgo.Opt) *cluster {
 	ports := testport.Reserve(t, 2)
-	config := writeProperties(t, "log.dirs="+t.TempDir(), "controller.quorum.voters=1@"+ports[1],
+	config := writeProperties(t, settings, "log.dirs="+t.TempDir(), "controller.quorum.voters=1@"+ports[1],
 		"listeners=PLAINTEXT://"+ports[0]+",CONTROLLER://"+ports[1], `
 		node.id=1 process.roles=broker,controller controller.listener.names=CONTROLLER
 		offsets.topic.replication.factor=1 offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0`)
 	launch(t, java, "kafka.tools.StorageTool", "format", "-t", "bWlncmF0aW9uLXNvdXJjZQ", "-c", config).finish(t)
 	c := &cluster{t: t, seeds: ports[:1]}
-	k := c.connect()
+	k := c.connect(login...)
 	launch(t, java, "kafka.Kafka", config).await(t, "Kafka is ready", func() error { return k.Ping(t.Context()) })
 	return c
 }

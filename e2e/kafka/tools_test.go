@@ -14,6 +14,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -21,16 +24,16 @@ import (
 	"github.com/malachilog/malachi/services/access"
 )
 
-// prepareTerraform returns the command that runs testdata/topic.tf, and the file of its variables.
-func prepareTerraform(t *testing.T) (command []string, variables string) {
+// prepareTerraform returns the command that runs a file of testdata, and the file of its variables.
+func prepareTerraform(t *testing.T, name string) (command []string, variables string) {
 	provider, dir := findTool(t, "terraform-provider-kafka"), t.TempDir()
 	cli, _ := exec.LookPath("terraform")
 	cli = findInstalled(t, cmp.Or(cli, "terraform"), "install Terraform")
 	check(t, os.WriteFile(filepath.Join(dir, ".terraformrc"), fmt.Appendf(nil,
 		`provider_installation { dev_overrides { "Mongey/kafka" = %q } }`, filepath.Dir(provider)), 0o600))
-	config, err := os.ReadFile("testdata/topic.tf")
+	config, err := os.ReadFile("testdata/" + name)
 	check(t, err)
-	check(t, os.WriteFile(filepath.Join(dir, "topic.tf"), config, 0o600))
+	check(t, os.WriteFile(filepath.Join(dir, name), config, 0o600))
 	// Nothing else is inherited, because the provider takes credentials from its environment.
 	return []string{
 		"env", "-i", "PATH=" + os.Getenv("PATH"), "HOME=" + dir, "TF_INPUT=0",
@@ -40,7 +43,7 @@ func prepareTerraform(t *testing.T) (command []string, variables string) {
 }
 
 func TestTerraformChangesATopicInPlace(t *testing.T) {
-	terraform, variables := prepareTerraform(t)
+	terraform, variables := prepareTerraform(t, "topic.tf")
 	c := start(t, testcluster.New(t, 3))
 	a, _ := c.connectAdmin()
 	config := map[string]string{"cleanup.policy": "compact", "min.insync.replicas": "2", "segment.ms": "3600000"}
@@ -68,6 +71,33 @@ func TestTerraformChangesATopicInPlace(t *testing.T) {
 	delete(config, "segment.ms")
 	apply(3, 3)
 	sent.wantEqual(t, c.fetchAll("orders", 3))
+}
+
+func TestTerraformManagesACLsAndPasswords(t *testing.T) {
+	terraform, variables := prepareTerraform(t, "acls.tf")
+	c := startEnforcing(t)
+	key, _ := newKey("admin")
+	apply := func(acls ...string) {
+		t.Helper()
+		values, _ := json.Marshal(map[string]any{"servers": c.seeds[0], "key": key, "acls": acls})
+		check(t, os.WriteFile(variables, values, 0o600))
+		launch(t, terraform, "apply", "-auto-approve").finish(t)
+		launch(t, terraform, "plan", "-detailed-exitcode").finish(t) // it fails if it plans a change
+	}
+	produce := func() error {
+		k := c.connect(kgo.SASL(listMechanisms("app", "secret")[0]))
+		return k.ProduceSync(t.Context(), numbered("orders", 0)).FirstErr()
+	}
+	kept := []string{
+		"User:app Read Topic Prefixed ord", "User:app Read Group Literal *",
+		"User:app IdempotentWrite Cluster Literal kafka-cluster", "User:CN=etl,O=Acme All TransactionalID Prefixed etl-",
+	}
+	apply(append(kept, "User:app Write Topic Literal orders")...)
+	check(t, produce())
+	apply(kept...)
+	wantError(t, produce(), kerr.TopicAuthorizationFailed)
+	launch(t, terraform, "destroy", "-auto-approve").finish(t)
+	c.asAdmin().wantACLs(anyACL())
 }
 
 func TestConsoleShowsLagAndEditsATopic(t *testing.T) {
@@ -120,8 +150,11 @@ func listToolSteps() [][]string {
 		{groups + "--group GROUP --topic orders:0 --delete-offsets", `orders +0 +Successful`},
 		{groups + "--all-groups --describe", `LAG.*\nGROUP +orders +1 +0 .*\s*$`},
 		{groups + "--group GROUP --delete", "successful"},
+		{"AclCommand --add --allow-principal User:etl --consumer --topic orders --group etl"},
+		{"AclCommand --remove --force --allow-principal User:etl --operation Describe --topic orders"},
 		{
 			"AclCommand --list",
+			`principal=User:etl, host=\*, operation=READ`,
 			`resourceType=TOPIC, name=orders, patternType=PREFIXED.*\s+\(principal=User:billing, host=\*, operation=WRITE`,
 			`resourceType=GROUP, name=GROUP, patternType=LITERAL.*\s+\(principal=User:billing,`,
 		},

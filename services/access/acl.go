@@ -152,6 +152,8 @@ func (a ACL) String() string {
 	switch {
 	case a.Resource == ResourceCluster:
 		return fmt.Sprintf("%s on the cluster", a.Operation)
+	case a.Prefixed && a.Name == "":
+		return fmt.Sprintf("%s on every %s", a.Operation, a.Resource)
 	case a.Prefixed:
 		return fmt.Sprintf("%s on the %s prefix %s", a.Operation, a.Resource, Quote(a.Name))
 	}
@@ -221,16 +223,22 @@ func (as ACLs) seek(from ACL) ACLs {
 	return as[i:]
 }
 
-// covers reports whether the ACLs of one principal allow everything that wanted does.
-func (as ACLs) covers(wanted ACL) bool {
+// covers reports whether the ACLs of one principal allow everything that another ACL does.
+func (as ACLs) covers(other ACL) bool {
+	if !other.Prefixed && other.Name == wildcard {
+		other.Prefixed, other.Name = true, ""
+	}
+	return as.allows(other)
+}
+
+// allows is covers for an ACL without a wildcard: a group can be named "*". All names are the empty
+// prefix.
+func (as ACLs) allows(wanted ACL) bool {
 	if as.hasLiteral(wanted.Resource, wildcard, wanted.Operation) {
 		return true
 	}
 	if !wanted.Prefixed && as.hasLiteral(wanted.Resource, wanted.Name, wanted.Operation) {
 		return true
-	}
-	if !wanted.Prefixed && wanted.Name == wildcard { // no prefix covers all names, not even "*"
-		return false
 	}
 	for _, a := range as.seek(ACL{Resource: wanted.Resource, Prefixed: true}) {
 		if a.Resource != wanted.Resource || a.Name > wanted.Name { // a prefix sorts before its names

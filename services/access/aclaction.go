@@ -92,21 +92,17 @@ var terms = [...][]term{
 // IsOfACLs reports whether ACLs allow the action, rather than grants.
 func (a Action) IsOfACLs() bool { return a >= firstACLAction && int(a) < len(terms) }
 
-// narrowest returns the narrowest ACL, without a principal, that meets the term of a need.
+// narrowest returns what the term of a need asks for, in the form that ACLs.allows takes.
 func (t term) narrowest(n Need) ACL {
 	pattern := n.Name
 	if t.onGroup {
 		pattern = n.Group
 	}
-	name, isPrefix := strings.CutSuffix(pattern, wildcard)
-	a := ACL{Resource: t.resource, Operation: t.operation, Prefixed: isPrefix, Name: unescape(name)}
-	switch {
-	case t.resource == ResourceCluster:
-		a.Prefixed, a.Name = false, ClusterName
-	case pattern == wildcard:
-		a.Prefixed, a.Name = false, wildcard
+	if t.resource == ResourceCluster {
+		pattern = ClusterName
 	}
-	return a
+	name, isPrefix := strings.CutSuffix(pattern, wildcard)
+	return ACL{Resource: t.resource, Operation: t.operation, Prefixed: isPrefix, Name: unescape(name)}
 }
 
 // isOnAnyName reports whether an ACL for any name meets the term of a need.
@@ -131,7 +127,7 @@ func (as ACLs) meetAll(all []term, n Need) bool {
 		if t.isOnAnyName(n) {
 			isMet = as.allowsAny(t.resource, t.operation)
 		} else {
-			isMet = as.covers(t.narrowest(n))
+			isMet = as.allows(t.narrowest(n))
 		}
 		if !isMet {
 			return false
