@@ -38,7 +38,9 @@ func allow(text string) creation {
 }
 
 // formatACL is the inverse of allow.
-func formatACL(principal string, o kmsg.ACLOperation, r kmsg.ACLResourceType, p kmsg.ACLResourcePatternType, name string) string {
+func formatACL(
+	principal string, o kmsg.ACLOperation, r kmsg.ACLResourceType, p kmsg.ACLResourcePatternType, name string,
+) string {
 	if p == kmsg.ACLResourcePatternTypePrefixed {
 		name += "*"
 	}
@@ -98,7 +100,8 @@ func (a adminClient) listACLs(f kmsg.DeleteACLsRequestFilter) (all []string) {
 	check(a.t, errorOf(res.ErrorCode, res.ErrorMessage))
 	for _, r := range res.Resources {
 		for _, e := range r.ACLs {
-			all = append(all, formatACL(e.Principal, e.Operation, r.ResourceType, r.ResourcePatternType, r.ResourceName))
+			all = append(all,
+				formatACL(e.Principal, e.Operation, r.ResourceType, r.ResourcePatternType, r.ResourceName))
 		}
 	}
 	slices.Sort(all)
@@ -224,6 +227,15 @@ func TestClientWorksWithACLsThatPrecedeItsPassword(t *testing.T) {
 	p := c.connectTransactor("app-1", login)
 	sent := spread("t", 0, 10, 1)
 	p.begin(sent...)
+	check(t, a.createACLs("auditor DESCRIBE TRANSACTIONAL_ID *"))
+	auditorKey := c.addUser(&v1.User{Name: "auditor"})
+	described := c.adminWith(auditorKey).call(&kmsg.DescribeTransactionsRequest{TransactionalIDs: []string{"app-1"}})
+	state := described.(*kmsg.DescribeTransactionsResponse).TransactionStates[0]
+	native := testcluster.Call(t, c.nativeWith(auditorKey).Transactions().GetTransaction,
+		&v1.GetTransactionRequest{Id: "app-1"}).GetTransaction()
+	if state.State != "Ongoing" || len(state.Topics)+len(native.GetTopics()) > 0 {
+		t.Errorf("an ACL for the ID shows %+v and %v", state, native)
+	}
 	check(t, p.end(kgo.TryCommit))
 	k := c.connect(login, kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.DisableAutoCommit())
 	for got := 0; got < len(sent); {

@@ -77,8 +77,8 @@ var denials = []error{
 	kerr.TransactionalIDAuthorizationFailed,
 }
 
-// probe records whether a request is allowed, and returns its response. It repeats the request while
-// one of the codes only says that the broker is not ready. Other errors come after authorization.
+// probe records whether a request is allowed, and returns its response. It repeats the request
+// while a code only says that the broker is not ready. Other errors come after authorization.
 func probe[Response kmsg.Response](p *prober, what string, req kmsg.Request, codes func(Response) []int16) Response {
 	for {
 		res, err := p.k.SeedBrokers()[0].RetriableRequest(p.ctx, req)
@@ -114,23 +114,25 @@ func (p *prober) probeRecords(name string) {
 		func(r *kmsg.FetchResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
 	for what, timestamp := range map[string]int64{"ListOffsets ": -1, "ListOffsets/search ": 1} {
 		asked := []kmsg.ListOffsetsRequestTopicPartition{{CurrentLeaderEpoch: -1, Timestamp: timestamp}}
-		probe(p, what+name,
-			&kmsg.ListOffsetsRequest{ReplicaID: -1, Topics: []kmsg.ListOffsetsRequestTopic{{Topic: name, Partitions: asked}}},
-			func(r *kmsg.ListOffsetsResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
+		probe(p, what+name, &kmsg.ListOffsetsRequest{
+			ReplicaID: -1, Topics: []kmsg.ListOffsetsRequestTopic{{Topic: name, Partitions: asked}},
+		}, func(r *kmsg.ListOffsetsResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
 	}
-	probe(p, "DescribeProducers "+name,
-		&kmsg.DescribeProducersRequest{Topics: []kmsg.DescribeProducersRequestTopic{{Topic: name, Partitions: []int32{0}}}},
-		func(r *kmsg.DescribeProducersResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
+	probe(p, "DescribeProducers "+name, &kmsg.DescribeProducersRequest{
+		Topics: []kmsg.DescribeProducersRequestTopic{{Topic: name, Partitions: []int32{0}}},
+	}, func(r *kmsg.DescribeProducersResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
 	probe(p, "DeleteRecords "+name, &kmsg.DeleteRecordsRequest{
 		TimeoutMillis: 60_000,
-		Topics:        []kmsg.DeleteRecordsRequestTopic{{Topic: name, Partitions: make([]kmsg.DeleteRecordsRequestTopicPartition, 1)}},
+		Topics: []kmsg.DeleteRecordsRequestTopic{
+			{Topic: name, Partitions: make([]kmsg.DeleteRecordsRequestTopicPartition, 1)},
+		},
 	}, func(r *kmsg.DeleteRecordsResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
 }
 
 func (p *prober) probeTopic(name string) {
-	described := probe(p, "Metadata "+name,
-		&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &name}}, IncludeTopicAuthorizedOperations: true},
-		func(r *kmsg.MetadataResponse) []int16 { return []int16{r.Topics[0].ErrorCode} })
+	described := probe(p, "Metadata "+name, &kmsg.MetadataRequest{
+		Topics: []kmsg.MetadataRequestTopic{{Topic: &name}}, IncludeTopicAuthorizedOperations: true,
+	}, func(r *kmsg.MetadataResponse) []int16 { return []int16{r.Topics[0].ErrorCode} })
 	for _, topic := range described.Topics {
 		p.outcomes["Metadata/operations "+name] = formatOperations(topic.AuthorizedOperations)
 	}
@@ -154,9 +156,9 @@ func (p *prober) probeTopic(name string) {
 }
 
 func (p *prober) probeConfigs(what string, kind kmsg.ConfigResourceType, name string) {
-	probe(p, what,
-		&kmsg.DescribeConfigsRequest{Resources: []kmsg.DescribeConfigsRequestResource{{ResourceType: kind, ResourceName: name}}},
-		func(r *kmsg.DescribeConfigsResponse) []int16 { return []int16{r.Resources[0].ErrorCode} })
+	probe(p, what, &kmsg.DescribeConfigsRequest{
+		Resources: []kmsg.DescribeConfigsRequestResource{{ResourceType: kind, ResourceName: name}},
+	}, func(r *kmsg.DescribeConfigsResponse) []int16 { return []int16{r.Resources[0].ErrorCode} })
 }
 
 func (p *prober) probeCoordinator(what string, kind int8, name string) {
@@ -167,7 +169,9 @@ func (p *prober) probeCoordinator(what string, kind int8, name string) {
 func (p *prober) commit(group, topic string) {
 	probe(p, "OffsetCommit "+group+" "+topic, &kmsg.OffsetCommitRequest{
 		Group: group, Generation: -1,
-		Topics: []kmsg.OffsetCommitRequestTopic{{Topic: topic, Partitions: make([]kmsg.OffsetCommitRequestTopicPartition, 1)}},
+		Topics: []kmsg.OffsetCommitRequestTopic{
+			{Topic: topic, Partitions: make([]kmsg.OffsetCommitRequestTopicPartition, 1)},
+		},
 	}, func(r *kmsg.OffsetCommitResponse) []int16 { return []int16{r.Topics[0].Partitions[0].ErrorCode} })
 }
 
@@ -183,8 +187,10 @@ func (p *prober) probeOffsets(group, topic string) {
 		return codes
 	})
 	probe(p, "OffsetDelete "+group+" "+topic, &kmsg.OffsetDeleteRequest{
-		Group:  group,
-		Topics: []kmsg.OffsetDeleteRequestTopic{{Topic: topic, Partitions: make([]kmsg.OffsetDeleteRequestTopicPartition, 1)}},
+		Group: group,
+		Topics: []kmsg.OffsetDeleteRequestTopic{
+			{Topic: topic, Partitions: make([]kmsg.OffsetDeleteRequestTopicPartition, 1)},
+		},
 	}, func(r *kmsg.OffsetDeleteResponse) []int16 {
 		codes := []int16{r.ErrorCode}
 		for _, t := range r.Topics {
@@ -198,7 +204,8 @@ func (p *prober) probeGroup(name string) {
 	p.probeCoordinator("FindCoordinator/group "+name, 0, name)
 	probe(p, "Heartbeat "+name, &kmsg.HeartbeatRequest{Group: name, MemberID: "m"},
 		func(r *kmsg.HeartbeatResponse) []int16 { return []int16{r.ErrorCode} })
-	probe(p, "LeaveGroup "+name, &kmsg.LeaveGroupRequest{Group: name, Members: []kmsg.LeaveGroupRequestMember{{MemberID: "m"}}},
+	probe(p, "LeaveGroup "+name,
+		&kmsg.LeaveGroupRequest{Group: name, Members: []kmsg.LeaveGroupRequestMember{{MemberID: "m"}}},
 		func(r *kmsg.LeaveGroupResponse) []int16 { return []int16{r.ErrorCode} })
 	described := probe(p, "DescribeGroups "+name,
 		&kmsg.DescribeGroupsRequest{Groups: []string{name}, IncludeAuthorizedOperations: true},
@@ -224,9 +231,9 @@ func (p *prober) probeTransaction(id string) {
 }
 
 func (p *prober) initProducer(what string, id *string) {
-	probe(p, what,
-		&kmsg.InitProducerIDRequest{TransactionalID: id, TransactionTimeoutMillis: 60_000, ProducerID: -1, ProducerEpoch: -1},
-		func(r *kmsg.InitProducerIDResponse) []int16 { return []int16{r.ErrorCode} })
+	probe(p, what, &kmsg.InitProducerIDRequest{
+		TransactionalID: id, TransactionTimeoutMillis: 60_000, ProducerID: -1, ProducerEpoch: -1,
+	}, func(r *kmsg.InitProducerIDResponse) []int16 { return []int16{r.ErrorCode} })
 }
 
 func (p *prober) probeCluster() {
@@ -334,7 +341,8 @@ func startAuthorizingKafka(t *testing.T, java []string, tenants []tenant) *clust
 
 // isKnownToBeStricter reports whether the manual says that Malachi denies a call that Kafka allows.
 func isKnownToBeStricter(u tenant, call string) bool {
-	deletesInCluster := slices.Contains(u.acls, u.name+" ALL CLUSTER") || slices.Contains(u.acls, u.name+" DELETE CLUSTER")
+	deletesInCluster := slices.Contains(u.acls, u.name+" ALL CLUSTER") ||
+		slices.Contains(u.acls, u.name+" DELETE CLUSTER")
 	return call == "DeleteTopics" && deletesInCluster
 }
 

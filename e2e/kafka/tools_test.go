@@ -90,7 +90,8 @@ func TestTerraformManagesACLsAndPasswords(t *testing.T) {
 	}
 	kept := []string{
 		"User:app Read Topic Prefixed ord", "User:app Read Group Literal *",
-		"User:app IdempotentWrite Cluster Literal kafka-cluster", "User:CN=etl,O=Acme All TransactionalID Prefixed etl-",
+		"User:app IdempotentWrite Cluster Literal kafka-cluster",
+		"User:CN=etl,O=Acme All TransactionalID Prefixed etl-",
 	}
 	apply(append(kept, "User:app Write Topic Literal orders")...)
 	check(t, produce())

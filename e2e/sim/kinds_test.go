@@ -174,9 +174,9 @@ var omittedCalls = map[string]string{
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
-	"CreateToken DeleteUser SetAccess":             "the users of a run never change; see e2e/access",
-	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the access of a run never changes; see e2e/kafka",
+	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
+		"ChangeAcls kafka/CreateACLs kafka/DeleteACLs " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",

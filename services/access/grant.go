@@ -1,5 +1,5 @@
-// Package access decides who a caller is and what it may do. It defines users, grants, Kafka's ACLs,
-// API keys and tokens, and the part of the root group's state that holds them.
+// Package access decides who a caller is and what it may do. It defines users, grants, Kafka
+// ACLs, API keys and tokens, and the part of the root group's state that holds them.
 //
 // The package is pure: the caller supplies time and randomness, and a State is immutable. Package
 // gate applies its decisions to calls.

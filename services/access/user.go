@@ -19,7 +19,7 @@ const (
 	MaxKeys     = 8   // of one user
 	MaxClaims   = 32  // OIDC conditions of one user
 	MaxClaim    = 512 // bytes of one condition
-	// MaxStateBytes bounds the names, patterns and credentials of all users, and all ACLs, together.
+	// MaxStateBytes bounds the names, patterns, credentials and ACLs of all users together.
 	MaxStateBytes = 32 << 20
 	// entryOverhead is what each entry counts against MaxStateBytes, besides its text.
 	entryOverhead = 16

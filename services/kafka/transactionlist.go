@@ -102,7 +102,7 @@ func (s *Server) describeTransactions(
 			if r.Began != 0 {
 				out.StartTimestamp = toMillis(r.Began)
 			}
-			// A grant shows all topics of the transaction. An ACL for its ID shows none, as in Kafka.
+			// A grant for the ID shows all its topics. An ACL for it shows none, as in Kafka.
 			seesAll := c.permits(id, access.Transaction, access.View)
 			for _, t := range r.Targets {
 				if !seesAll && !c.permits(t.Name, access.ToSeeTopic...) {

@@ -3,6 +3,7 @@ package transactions
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -31,7 +33,22 @@ func (s *Service) GetTransaction(
 	id := scopeName(admission.From(ctx), req.GetId())
 	r := table.Find(id)
 	r.ID = id
-	return &v1.GetTransactionResponse{Transaction: s.describe(&r)}, nil
+	described := s.describe(&r)
+	hideOtherNames(admission.From(ctx), req.GetId(), described)
+	return &v1.GetTransactionResponse{Transaction: described}, nil
+}
+
+// hideOtherNames removes the topics and groups that the caller may not know. A grant for the ID
+// shows them all, but an ACL for it shows none, as in Kafka.
+func hideOtherNames(ticket *admission.Ticket, id string, t *v1.Transaction) {
+	permits := func(name string, actions ...access.Action) bool {
+		return ticket.Permits(access.Need{Actions: actions, Name: access.EscapeGroup(name)})
+	}
+	if transaction.IsPrivateName(id) || permits(id, access.Transaction, access.View) {
+		return
+	}
+	t.Topics = slices.DeleteFunc(t.Topics, func(name string) bool { return !permits(name, access.ToSeeTopic...) })
+	t.Groups, t.Cause = nil, "" // both name topics
 }
 
 // ListTransactions lists transactional IDs.
