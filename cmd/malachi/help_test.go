@@ -36,3 +36,11 @@ func TestHelpFitsTerminalAndPrintsPlainBooleans(t *testing.T) {
 	}
 	check(newRoot(terminal.Streams{Out: io.Discard, Err: io.Discard}))
 }
+
+func TestMainHelpListsEveryCommandUnderATask(t *testing.T) {
+	for _, c := range newRoot(terminal.Streams{Out: io.Discard, Err: io.Discard}).Commands() {
+		if c.GroupID == "" && !c.Hidden {
+			t.Errorf("add %s to the tasks of package cli", c.Name())
+		}
+	}
+}

@@ -62,6 +62,10 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 		Use:   "malachi",
 		Short: "A replicated log service with tiered storage",
 		Long: "Malachi is a replicated log service with tiered storage.\n\n" +
+			"To try it, run \"malachi dev\". Then, in another terminal:\n" +
+			"  malachi topic create orders\n" +
+			"  echo hello | malachi produce orders\n" +
+			"  malachi consume orders --from earliest\n\n" +
 			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -95,6 +99,7 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 	root.InitDefaultHelpCmd()
 	root.SetGlobalNormalizationFunc(resolveFlagAlias)
 	useWrappedFlagHelp(root)
+	groupByTask(root)
 	for _, c := range root.Commands() {
 		switch c.Name() {
 		case "completion":

@@ -190,31 +190,38 @@ func describeTopic(ctx context.Context, s *session.Session, name string) (*v1.De
 
 func newTopicDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:               "describe TOPIC",
-		Aliases:           []string{"show"},
-		SuggestFor:        []string{"describe", "show", "info"},
-		Short:             "Show a topic, its vnode and its ranges",
+		Use:        "describe TOPIC",
+		Aliases:    []string{"show"},
+		SuggestFor: []string{"describe", "show", "info"},
+		Short:      "Show a topic with its ranges or Kafka partitions",
+		Long: `Show a topic, its vnode and its ranges. For a partitioned topic, show its
+partitions with their leaders, and its settings as Kafka's tools see them;
+-o wide adds its ranges.`,
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
 	}
-	out := flags.MessageOutput(cmd)
+	out := addWideOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return err
 		}
 		defer s.Quit()
-		resp, err := describeTopic(cmd.Context(), s, args[0])
+		resp, err := session.Ask(cmd.Context(), s, "describe topic", api.DescribeTopic,
+			&v1.DescribeTopicRequest{Name: args[0], WithKafka: true})
 		if err != nil {
 			return err
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
-		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+		format, isWide := splitWide(out.Value)
+		return terminal.Show(std.Out, format, resp, func(row func(...any)) {
 			topicTableWithVnode(resp)(row)
-			row()
-			rangeTable(resp.GetRanges()...)(row)
+			if isWide || resp.GetKafka() == nil {
+				row()
+				rangeTable(resp.GetRanges()...)(row)
+			}
 			addPartitionRows(resp, row)
-			addOverrideRows(resp.GetTopic(), row)
+			addSettingRows(resp, row)
 			addKeepingRows(resp.GetTopic(), row)
 			addValidationRows(cmd.Context(), s, resp.GetTopic(), row)
 			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
@@ -226,32 +233,6 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 		})
 	}
 	return cmd
-}
-
-// addPartitionRows lists the partitions of a topic, if it has any.
-func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
-	heads := slices.DeleteFunc(slices.Clone(d.GetRanges()), func(r *v1.Range) bool {
-		return r.KafkaPartition == nil || r.GetState() == v1.Range_SEALED
-	})
-	slices.SortFunc(heads, func(a, b *v1.Range) int { return int(a.GetKafkaPartition() - b.GetKafkaPartition()) })
-	for i, r := range heads {
-		if i == 0 {
-			row()
-			row("KAFKA PARTITION", "RANGE SEQ", "END OFFSET")
-		}
-		end := r.CommittedEnd
-		if end != nil {
-			end = new(*end + uint64(r.GetKafkaBaseOffset()))
-		}
-		row(r.GetKafkaPartition(), r.GetSeq(), end)
-	}
-	if name := d.GetTopic().GetPartitioner(); name != "" {
-		if d.GetTopic().GetPartitionerProvisional() {
-			name = "not chosen yet (the first native key selects the one that fits the Kafka producers)"
-		}
-		row()
-		row("Partitioner: " + name)
-	}
 }
 
 func describeIndexProgress(left, total uint64) string {

@@ -30,21 +30,23 @@ func newTopicList(std terminal.Streams) *cobra.Command {
 		Long: `List topics by name, with their size and rates.
 
 SIZE is after compression and before replication. IN/S and OUT/S are the records
-written and read per second, over about ten seconds.`,
+written and read per second, over about ten seconds. Kafka consumers can read
+the topics that have KAFKA PARTITIONS. -o wide adds IDs, versions and labels.`,
 		Args: flags.NoArgs,
 	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")
 	noStats := cmd.Flags().Bool("no-stats", false, "omit sizes and rates, which are slower to list")
 	deleted := cmd.Flags().Bool("deleted", false, "list the deletions that are recent enough for an undelete")
-	out := flags.MessageOutput(cmd)
+	out := addWideOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return err
 		}
 		defer s.Quit()
+		format, isWide := splitWide(out.Value)
 		if *deleted {
-			return listDeletedTopics(cmd.Context(), s, std, prefix, out.Value)
+			return listDeletedTopics(cmd.Context(), s, std, prefix, format)
 		}
 		all, page := &v1.ListTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
 		for more := true; more; more = page.PageToken != "" {
@@ -55,17 +57,51 @@ written and read per second, over about ten seconds.`,
 			}
 			all.Topics, page.PageToken = append(all.Topics, resp.GetTopics()...), resp.GetNextPageToken()
 		}
+		table := shortTopicTable(all.GetTopics())
+		if isWide {
+			table = topicTable(all.GetTopics()...)
+		}
 		if *noStats {
-			return terminal.Show(std.Out, out.Value, all, topicTable(all.GetTopics()...))
+			return terminal.Show(std.Out, format, all, table)
 		}
 		if err := addStats(cmd.Context(), s, all.GetTopics()); cmd.Context().Err() != nil {
 			return cmp.Or(err, exit.ErrInterrupted)
 		} else if err != nil {
 			terminal.Say(std.Err, "warning: sizes and rates are incomplete: %s", exit.Message(err))
 		}
-		return terminal.Show(std.Out, out.Value, all, topicTableWithStats(all.GetTopics()))
+		return terminal.Show(std.Out, format, all, withStats(table, all.GetTopics()))
 	}
 	return cmd
+}
+
+// addWideOutput is flags.MessageOutput with the format wide, which is a table with more detail.
+func addWideOutput(cmd *cobra.Command) *flags.Choice {
+	return flags.Output(cmd, "output format", "table", "wide", "json", "yaml")
+}
+
+// splitWide returns the format for terminal.Show.
+func splitWide(chosen string) (format string, isWide bool) {
+	if chosen == "wide" {
+		return "table", true
+	}
+	return chosen, false
+}
+
+// shortTopicTable renders one row per topic, which fits a terminal together with the statistics.
+func shortTopicTable(topics []*v1.Topic) func(row func(...any)) {
+	return func(row func(...any)) {
+		row("NAME", "RANGES", "KAFKA PARTITIONS", "COMPACTED", "POLICY")
+		for _, t := range topics {
+			var partitions, compacted any = "", ""
+			if t.GetKafkaPartitions() > 0 {
+				partitions = t.GetKafkaPartitions()
+			}
+			if t.GetCompacted() { // false also means unknown, from an older broker
+				compacted = "yes"
+			}
+			row(t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), partitions, compacted, t.GetPolicy())
+		}
+	}
 }
 
 // addStats sets the statistics of topics. An error says why some are missing or partial.
@@ -91,8 +127,8 @@ func addStats(ctx context.Context, s *session.Session, topics []*v1.Topic) (part
 	return partial
 }
 
-// topicTableWithStats appends columns to topicTable, so that the others keep their positions.
-func topicTableWithStats(topics []*v1.Topic) func(row func(...any)) {
+// withStats appends columns to a table of the topics, so that the others keep their positions.
+func withStats(table func(row func(...any)), topics []*v1.Topic) func(row func(...any)) {
 	extra := [][]any{{"RECORDS", "SIZE", "IN/S", "OUT/S"}}
 	for _, t := range topics {
 		cells, stats := []any{"", "", "", ""}, t.GetStats()
@@ -107,7 +143,7 @@ func topicTableWithStats(topics []*v1.Topic) func(row func(...any)) {
 	}
 	return func(row func(...any)) {
 		next := 0
-		topicTable(topics...)(func(cells ...any) {
+		table(func(cells ...any) {
 			row(append(cells, extra[next]...)...)
 			next++
 		})

@@ -75,21 +75,25 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 
 func newGroupDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:        "describe TOPIC GROUP",
+		Use:        "describe [TOPIC] GROUP",
 		SuggestFor: []string{"describe", "lag", "show"},
 		Short:      "Show a group's members, positions and lag",
 		Long: `Show the committed offset, lag and owner of each range, and the next owner
 during a rebalance. A Kafka group is shown by partition, with members' hosts.
+Without a topic, it is shown across all its topics.
 
 The summary gives the total lag, including ranges that the group has not
 reached, and the age of the oldest uncommitted record. It warns of stalled
 members, and of records that expired before the group committed them.`,
-		Example:           "  malachi group describe orders billing",
-		Args:              flags.TopicAnd("group", 1),
+		Example:           "  malachi group describe orders billing\n  malachi group describe billing",
+		Args:              flags.ArgsBetween(1, 2),
 		ValidArgsFunction: completeGroup,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) == 1 {
+			return describeKafkaGroup(cmd, std, out.Value, args[0])
+		}
 		resp, err := session.CallGroups(cmd, "describe group", groupAPI.DescribeGroup, &v1.DescribeGroupRequest{
 			Topic: args[0], Group: args[1],
 		})

@@ -16,26 +16,25 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 )
 
 func newUserExport(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "export FILE", Short: "Save all users in a private file", Args: flags.OneArg("file"),
-		Long: `Save all users for "malachi user import". The file is replaced atomically, and
-gets mode 0600, because the verifier of a password allows guessing it.`,
+		Long: `Save all users and Kafka ACLs for "malachi user import". The file is replaced
+atomically, and gets mode 0600, because the verifier of a password allows
+guessing it.`,
 		Example: "  malachi user export users.json",
 	}
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
 		if args[0] == "-" || strings.HasPrefix(args[0], "/dev/") {
 			return exit.Usage("want the path of a file; to print the users, run malachi user list -o json")
 		}
-		all, err := listUsers(ctx, s)
+		backup, err := readBackup(ctx, s)
 		if err != nil {
 			return err
 		}
-		backup := &v1.ListUsersResponse{Users: all}
 		if err := checkKnownFields(backup); err != nil {
 			return err
 		}
@@ -46,7 +45,7 @@ gets mode 0600, because the verifier of a password allows guessing it.`,
 		if err := files.ReplaceSecret(args[0], text.String()); err != nil {
 			return err
 		}
-		terminal.Say(std.Err, "exported %s", terminal.Count(len(all), "user"))
+		terminal.Say(std.Err, "exported %s", terminal.Count(len(backup.GetUsers()), "user"))
 		return nil
 	})
 	return cmd

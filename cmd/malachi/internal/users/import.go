@@ -37,26 +37,23 @@ output of "malachi user list"; - reads stdin. Their keys, passwords and
 certificates work again, including any that were revoked since the export.
 
 A user that exists and differs is skipped unless --replace is given, and the
-exit code is 7. Users that are not in the file stay as they are.`,
+exit code is 7. The file's Kafka ACLs are created too, except for those of
+skipped users. Users and ACLs that are not in the file stay as they are.`,
 		Example: "  malachi user import users.json",
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
-		users, err := readExport(args[0], std.In)
+		backup, err := readExport(args[0], std.In)
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
 		}
+		if err := createACLs(ctx, s, backup.GetOtherAcls()); err != nil {
+			return err
+		}
 		var unconfirmed []string
-		imported := 0
+		users, imported := backup.GetUsers(), 0
 		for _, u := range users {
-			// Unset, these would keep what the stored user has.
-			u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
-			u.Certificates = cmp.Or(u.GetCertificates(), &v1.Certificates{})
-			req := &v1.PutUserRequest{User: u}
-			if !*replace {
-				req.ExpectVersion = new(uint64(0))
-			}
-			resp, err := putUser(ctx, s, "import user", req)
+			resp, err := importUser(ctx, s, u, *replace)
 			switch {
 			case errors.Is(err, client.ErrUserExists):
 				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
@@ -84,8 +81,30 @@ exit code is 7. Users that are not in the file stay as they are.`,
 	return cmd
 }
 
+// importUser stores a user and then its ACLs. A repetition completes an interrupted import, because
+// storing an identical user succeeds.
+func importUser(ctx context.Context, s *session.Session, u *v1.User, replace bool) (*v1.PutUserResponse, error) {
+	// Unset, these would keep what the stored user has.
+	u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
+	u.Certificates = cmp.Or(u.GetCertificates(), &v1.Certificates{})
+	acls := u.GetAcls()
+	u.Acls = nil
+	req := &v1.PutUserRequest{User: u}
+	if !replace {
+		req.ExpectVersion = new(uint64(0))
+	}
+	resp, err := putUser(ctx, s, "import user", req)
+	if err != nil {
+		return nil, err
+	}
+	if err := createACLs(ctx, s, acls); err != nil {
+		return nil, fmt.Errorf("it was stored without some of its ACLs: %w: %w", err, exit.ErrPartly)
+	}
+	return resp, nil
+}
+
 // readExport parses and validates a whole file, so that a mistake in it changes nothing.
-func readExport(path string, in io.Reader) ([]*v1.User, error) {
+func readExport(path string, in io.Reader) (*v1.ListUsersResponse, error) {
 	if path != "-" {
 		f, err := os.Open(path)
 		if err != nil {
@@ -115,7 +134,10 @@ func readExport(path string, in io.Reader) ([]*v1.User, error) {
 		}
 		seen[u.GetName()] = true
 	}
-	return export.GetUsers(), nil
+	if _, err := gate.ParseACLs(export.GetOtherAcls()); err != nil {
+		return nil, fmt.Errorf("otherAcls: %w", err)
+	}
+	return &export, nil
 }
 
 func validateUser(u *v1.User) (err error) {
@@ -124,6 +146,9 @@ func validateUser(u *v1.User) (err error) {
 		Certificates: u.GetCertificates().GetSubjects(),
 	}
 	if parsed.Grants, err = gate.ParseGrants(u.GetGrants()); err != nil {
+		return err
+	}
+	if _, err := gate.ParseACLs(u.GetAcls()); err != nil {
 		return err
 	}
 	for _, k := range u.GetKeys() {

@@ -57,6 +57,7 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 			row()
 			row(describeKeyLimit(me.GetReadKeys()))
 		}
+		addACLRows(me.GetAcls(), row)
 		if matchesNoUser(me) {
 			row()
 			row("No user has a condition that this token meets. An admin can add one with")

@@ -55,7 +55,7 @@ func userTable(users ...*v1.User) func(row func(...any)) {
 		row(header...)
 		for _, u := range users {
 			row([]any{
-				u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), formatConditions(u.GetOidc()),
+				u.GetName(), len(u.GetKeys()), formatAccess(u), formatConditions(u.GetOidc()),
 				formatLimits(u.GetLimits()), formatPasswords(u), strings.Join(u.GetCertificates().GetSubjects(), "; "),
 			}[:len(header)]...)
 		}
@@ -155,6 +155,10 @@ Exit code 7 means that some brokers did not confirm the change.`,
 				terminal.Say(std.Err, "malachi: %s still has `%s`, which includes `%s`", name, left[i], g)
 			}
 		}
+		if n := len(resp.GetUser().GetAcls()); n > 0 && len(removed) > 0 {
+			terminal.Say(std.Err, "malachi: %s still has %s, which can allow the same: see `malachi user describe`",
+				name, terminal.Count(n, "Kafka ACL"))
+		}
 		return resp, err
 	})
 }
@@ -244,23 +248,28 @@ secret. For a backup, use "malachi user export".`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
-		all, err := listUsers(ctx, s)
+		backup, err := readBackup(ctx, s)
 		if err != nil {
 			return err
+		}
+		all := backup.GetUsers()
+		if n := len(backup.GetOtherAcls()); n > 0 && out.Value == "table" {
+			terminal.Say(std.Err, "malachi: principals without a user have %s: see `malachi acl list`",
+				terminal.Count(n, "Kafka ACL"))
 		}
 		if out.Value != "table" && slices.ContainsFunc(all, func(u *v1.User) bool { return u.GetPasswords() != nil }) {
 			terminal.Say(std.Err, "malachi: keep this output secret, because it allows guessing passwords; "+
 				"`malachi user export FILE` writes a private file")
 		}
-		return terminal.Show(std.Out, out.Value, &v1.ListUsersResponse{Users: all}, userTable(all...))
+		return terminal.Show(std.Out, out.Value, backup, userTable(all...))
 	})
 	return cmd
 }
 
 func newUserDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "describe USER", Short: "Show a user's grants, limits and credentials", Args: flags.OneArg("user"),
-		SuggestFor: []string{"show", "get"},
+		Use: "describe USER", Short: "Show a user's grants, ACLs, limits and credentials",
+		Args: flags.OneArg("user"), SuggestFor: []string{"show", "get"},
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
@@ -268,12 +277,18 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		if u.GetVersion() == 0 { // anonymous can have ACLs before it is stored
+			if u.Acls, err = listStoredACLs(ctx, s, access.PrincipalOf(u.GetName())); err != nil {
+				return err
+			}
+		}
 		return terminal.Show(std.Out, out.Value, gate.HideVerifiers(u), func(row func(...any)) {
 			userTable(u)(row)
 			if len(u.GetKeys()) > 0 {
 				row()
 				keyTable(u)(row)
 			}
+			addACLRows(u.GetAcls(), row)
 		})
 	})
 	return cmd
@@ -282,21 +297,25 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 func newUserDelete(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete USER", Aliases: []string{"rm"}, Short: "Delete a user and revoke its credentials",
-		Long: `Delete a user, which revokes its keys, tokens, password and certificates. Exit
-code 7 means that some brokers did not confirm the change.`,
+		Long: `Delete a user and its Kafka ACLs. This revokes its keys, tokens, password and
+certificates. Exit code 7 means that some brokers did not confirm the change.`,
 		Args: flags.OneArg("user"),
 	}
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
 		u, err := readUser(ctx, s, args[0])
 		if err == nil {
-			err = flags.Confirm(ctx, std, *yes,
-				fmt.Sprintf("Delete the user %s with %s?", u.GetName(), terminal.Count(len(u.GetKeys()), "key")))
+			with := terminal.Count(len(u.GetKeys()), "key")
+			if n := len(u.GetAcls()); n > 0 {
+				with += " and " + terminal.Count(n, "Kafka ACL")
+			}
+			err = flags.Confirm(ctx, std, *yes, fmt.Sprintf("Delete the user %s with %s?", u.GetName(), with))
 		}
 		if err != nil {
 			return err
 		}
-		resp, err := session.AskAccess(ctx, s, "delete user", api.DeleteUser, &v1.DeleteUserRequest{Name: u.GetName()})
+		resp, err := session.AskAccess(ctx, s, "delete user", api.DeleteUser,
+			&v1.DeleteUserRequest{Name: u.GetName(), WithAcls: true})
 		if err != nil {
 			return err
 		}

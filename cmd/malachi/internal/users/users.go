@@ -1,5 +1,5 @@
-// Package users implements the commands for access control: users, keys, passwords, tokens, the
-// access mode and signing in.
+// Package users implements the commands for access control: users, keys, passwords, ACLs, tokens,
+// the access mode and signing in.
 package users
 
 import (
@@ -29,8 +29,8 @@ type api = malachiv1connect.AccessServiceClient
 // Commands returns the top-level commands of this package.
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{
-		newUser(std), newKey(std), newPassword(std), newAccess(std), newToken(std), newWhoAmI(std), newLogin(std),
-		newLogout(std),
+		newUser(std), newKey(std), newPassword(std), newACL(std), newAccess(std), newToken(std), newWhoAmI(std),
+		newLogin(std), newLogout(std),
 	}
 }
 
@@ -107,6 +107,7 @@ func updateUser(
 		if err != nil {
 			return nil, err
 		}
+		u.Acls = nil // PutUser ignores them, and they can be many
 		resp, err := putUser(ctx, s, "update user", &v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
 		if !errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists) || conflicts == maxConflicts {
 			return resp, err

@@ -1,0 +1,190 @@
+package users
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"connectrpc.com/connect/v2"
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/gate"
+)
+
+// aclPage is how many ACLs one call lists or creates.
+const aclPage = 1000
+
+func newACL(std terminal.Streams) *cobra.Command {
+	return flags.Group("acl", "List and delete the ACLs of Kafka's tools", newACLList(std), newACLDelete(std))
+}
+
+// parsePrincipal accepts a user's name in place of its principal.
+func parsePrincipal(word string) (string, error) {
+	switch {
+	case word == "":
+		return "", exit.Usage("the principal is empty: name one, such as User:billing")
+	case strings.HasPrefix(word, access.PrincipalPrefix):
+		return word, nil
+	}
+	return access.PrincipalOf(word), nil
+}
+
+// listACLs returns the ACLs of a principal, or all if it is empty.
+func listACLs(ctx context.Context, s *session.Session, principal string) (all []*v1.Acl, _ error) {
+	req := &v1.ListAclsRequest{Principal: principal, Page: &v1.PageRequest{PageSize: aclPage}}
+	for more := true; more; more = req.GetPage().GetPageToken() != "" {
+		resp, err := session.AskAccess(ctx, s, "list ACLs", api.ListAcls, req)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, resp.GetAcls()...)
+		req.Page.PageToken = resp.GetNextPageToken()
+	}
+	return all, nil
+}
+
+// listStoredACLs is listACLs for commands that also work with older brokers. A cluster that has
+// such a broker is below the feature level of ACLs, and so has none.
+func listStoredACLs(ctx context.Context, s *session.Session, principal string) ([]*v1.Acl, error) {
+	all, err := listACLs(ctx, s, principal)
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
+		return nil, nil
+	}
+	return all, err
+}
+
+// readBackup returns all users, and the ACLs that belong to none of them.
+func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse, error) {
+	users, err := listUsers(ctx, s)
+	if err != nil {
+		return nil, err
+	}
+	acls, err := listStoredACLs(ctx, s, "")
+	if err != nil {
+		return nil, err
+	}
+	return &v1.ListUsersResponse{Users: users, OtherAcls: gate.FindOtherACLs(acls, users)}, nil
+}
+
+// createACLs creates any number of ACLs. It makes no call for none, which an older broker refuses.
+func createACLs(ctx context.Context, s *session.Session, all []*v1.Acl) error {
+	for some := range slices.Chunk(all, aclPage) {
+		_, err := session.AskAccess(ctx, s, "create ACLs", api.ChangeAcls, &v1.ChangeAclsRequest{Create: some})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func aclTable(all []*v1.Acl) func(row func(...any)) {
+	return func(row func(...any)) {
+		row("PRINCIPAL", "OPERATION", "RESOURCE", "PATTERN", "NAME")
+		for _, a := range all {
+			pattern := "LITERAL"
+			if a.GetPrefixed() {
+				pattern = "PREFIXED"
+			}
+			row(a.GetPrincipal(), a.GetOperation(), a.GetResourceType(), pattern, a.GetResourceName())
+		}
+	}
+}
+
+// addACLRows lists ACLs below another table, if there are any.
+func addACLRows(all []*v1.Acl, row func(...any)) {
+	if len(all) > 0 {
+		row()
+		aclTable(all)(row)
+	}
+}
+
+// formatAccess lists a user's grants, and counts its ACLs.
+func formatAccess(u *v1.User) string {
+	text := formatGrants(u.GetGrants())
+	if n := len(u.GetAcls()); n > 0 {
+		text = strings.TrimPrefix(text+", "+terminal.Count(n, "Kafka ACL"), ", ")
+	}
+	return text
+}
+
+func newACLList(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "list [PRINCIPAL]", Aliases: []string{"ls"}, Short: "List Kafka ACLs", Args: flags.ArgsBetween(0, 1),
+		Long: `List the ACLs that Kafka's tools have created, including those of principals
+that have no user yet. Each allows its operation from any host.`,
+		Example: "  malachi acl list\n  malachi acl list User:billing",
+	}
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) (err error) {
+		principal := ""
+		if len(args) > 0 {
+			if principal, err = parsePrincipal(args[0]); err != nil {
+				return err
+			}
+		}
+		all, err := listACLs(ctx, s, principal)
+		if err != nil {
+			return err
+		}
+		return terminal.Show(std.Out, out.Value, &v1.ListAclsResponse{Acls: all}, aclTable(all))
+	})
+	return cmd
+}
+
+func newACLDelete(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "delete PRINCIPAL", Aliases: []string{"rm"}, Short: "Delete a principal's Kafka ACLs",
+		Long: `Delete all Kafka ACLs of a principal, or those that the flags select. This needs
+confirmation or --yes. A tool that has declared the ACLs can create them again.
+Exit code 7 means that some brokers did not confirm the change.`,
+		Example: "  malachi acl delete User:billing --name orders --operation write",
+		Args:    flags.OneArg("principal"),
+	}
+	name := cmd.Flags().String("name", "", "delete only the ACLs with this resource `NAME` or prefix")
+	operation := cmd.Flags().String("operation", "", "delete only the ACLs with this `OPERATION`, such as read")
+	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		principal, err := parsePrincipal(args[0])
+		if err != nil {
+			return err
+		}
+		all, err := listACLs(ctx, s, principal)
+		if err != nil {
+			return err
+		}
+		// A flag that is given but empty, as from an unset variable, must not select everything.
+		all = slices.DeleteFunc(all, func(a *v1.Acl) bool {
+			hasOtherName := cmd.Flags().Changed("name") && a.GetResourceName() != *name
+			hasOtherOperation := cmd.Flags().Changed("operation") &&
+				!strings.EqualFold(a.GetOperation().String(), *operation)
+			return hasOtherName || hasOtherOperation
+		})
+		if len(all) == 0 {
+			return fmt.Errorf("nothing was deleted: %s has no such ACL: see `malachi acl list`: %w",
+				access.Quote(principal), exit.ErrNothingHere)
+		}
+		if err := terminal.ShowTable(std.Out, aclTable(all)); err != nil {
+			return err
+		}
+		count := terminal.Count(len(all), "ACL")
+		if err := flags.Confirm(ctx, std, *yes, "Delete "+count+"?"); err != nil {
+			return err
+		}
+		resp, err := session.AskAccess(ctx, s, "delete ACLs", api.ChangeAcls, &v1.ChangeAclsRequest{Delete: all})
+		if err != nil {
+			return err
+		}
+		terminal.Say(std.Err, "deleted %s", count)
+		return checkConfirmed(resp.GetUnconfirmedBrokers())
+	})
+	return cmd
+}
