@@ -21,9 +21,10 @@ import { findPostponedRenewal, whoAmIQuery } from "./api/queries";
 import { loadSession, signOut } from "./api/session";
 import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
+import { KafkaGroup } from "./groups/KafkaGroup";
 import { visible } from "./lib/format";
 import { useHashPath } from "./lib/location";
-import { nameOfPath } from "./lib/paths";
+import { allTopics, nameOfPath } from "./lib/paths";
 import { toggleTheme } from "./lib/theme";
 import { Overview } from "./overview/Overview";
 import { HealthLink } from "./overview/Verdict";
@@ -125,7 +126,15 @@ function Routes(): ReactNode {
       <Route path="/topics" component={Topics} />
       <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
       <Route path="/groups" component={Groups} />
-      <Route path="/groups/:topic/:group">{({ topic }) => <Group topic={topic} group={nameOfPath(path)} />}</Route>
+      <Route path="/groups/:topic/:group">
+        {({ topic }) =>
+          topic === allTopics ? (
+            <KafkaGroup group={nameOfPath(path)} />
+          ) : (
+            <Group topic={topic} group={nameOfPath(path)} />
+          )
+        }
+      </Route>
       <Route path="/schemas" component={Subjects} />
       <Route path="/schemas/subjects/:subject">{() => <Subject name={nameOfPath(path)} />}</Route>
       <Route path="/schemas/ids/:id">{({ id }) => <SchemaById id={id} />}</Route>

@@ -23,6 +23,12 @@ export function makeDataDir(): string {
   return mkdtempSync(join(tmpdir(), "malachi-console-"));
 }
 
+export function newKey(dir: string, name: string): { key: string; hash: string } {
+  const file = join(dir, `${name}.key`);
+  const hash = /sha256:\w+/.exec(execFileSync(program, ["key", "new", file], { stdio: "pipe" }).toString())?.[0] ?? "";
+  return { key: readFileSync(file, "utf8").trim(), hash };
+}
+
 export class Cluster {
   readonly dir = makeDataDir();
   readonly hosts = ((net) => [1, 2, 3].map((n) => `${net}.${n}`))(`127.${randomInt(1, 255)}.${randomInt(255)}`);
@@ -106,10 +112,7 @@ export class Cluster {
   }
 
   newKey(name: string): { key: string; hash: string } {
-    const file = join(this.dir, `${name}.key`);
-    const hash =
-      /sha256:\w+/.exec(execFileSync(program, ["key", "new", file], { stdio: "pipe" }).toString())?.[0] ?? "";
-    return { key: readFileSync(file, "utf8").trim(), hash };
+    return newKey(this.dir, name);
   }
 
   /** Returns the key of a new user. */

@@ -8,7 +8,7 @@ export const repair = { timeout: 300_000 };
 export class Console {
   constructor(
     readonly page: Page,
-    readonly cluster: Cluster,
+    readonly cluster: Pick<Cluster, "url" | "adminKey">,
   ) {}
 
   /** Opens a view, and signs in there. */

@@ -5,13 +5,14 @@ import { Plus } from "lucide-react";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { access, listAll } from "../api/client";
-import { formatBytes, formatCount, formatTime, visible } from "../lib/format";
+import { formatBytes, formatCount, formatTime, plural, visible } from "../lib/format";
 import { useParam } from "../lib/location";
 import { InlineMarkdown } from "../overview/Runbook";
 import { Dialog, DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Facts, Notice, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { SearchBox, Table } from "../ui/Table";
+import { AclList, Acls } from "./Acls";
 import { CreateKey, DeleteUser, EditUser, RevokeKey } from "./forms";
 import { GrantList } from "./grants";
 import { SignInForm } from "./SignIn";
@@ -56,6 +57,7 @@ export function Access(): ReactNode {
             ["Mode", modes[me.mode]],
             ["Signed in as", caller.signedIn ? visible(caller.name) : "Not signed in"],
             ["Grants", (caller.signedIn || me.mode === AccessMode.ENFORCE) && <GrantList grants={me.grants} />],
+            ["Kafka ACLs", me.acls.length > 0 && <AclList acls={me.acls} />],
             ["Token expires", me.expireTime && formatTime(me.expireTime)],
           ]}
         />
@@ -129,7 +131,15 @@ function Administration(): ReactNode {
               empty={<Empty title={all.length > 0 ? "No user matches" : "No users yet"} />}
               columns={[
                 { header: "Name", cell: (u) => <strong className="name">{u.name}</strong> },
-                { header: "Grants", cell: (u) => <GrantList grants={u.grants} /> },
+                {
+                  header: "Grants",
+                  cell: (u) => (
+                    <>
+                      <GrantList grants={u.grants} />
+                      {u.acls.length > 0 && <div>{plural(u.acls.length, "Kafka ACL")}</div>}
+                    </>
+                  ),
+                },
                 {
                   header: "Credentials",
                   cell: (u) => (
@@ -170,6 +180,7 @@ function Administration(): ReactNode {
           )}
         </Loaded>
       </Card>
+      <Acls users={users.data} />
       <Card title="Recent denials">
         <Loaded query={status}>{(data) => <Denials status={data} />}</Loaded>
       </Card>

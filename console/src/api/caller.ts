@@ -1,5 +1,8 @@
 import {
   AccessMode,
+  type Acl,
+  Acl_Operation,
+  Acl_ResourceType,
   ClusterRole,
   type WhoAmIResponse,
   WhoAmIResponse_Credential,
@@ -21,7 +24,15 @@ function escapeName(name: string): string {
   return name.replace(/[%*,"\p{Z}\p{C}]/gu, (c) => (c === "*" ? "%2A" : encodeURIComponent(c)));
 }
 
-/** Decides which actions to offer. The broker enforces the grants; this only mirrors them. */
+/** Without a name, it reports whether the ACL allows the operation on any. It ignores implied operations. */
+function allows(acl: Acl, resource: Acl_ResourceType, operation: Acl_Operation, name: string | undefined): boolean {
+  if (acl.resourceType !== resource || (acl.operation !== operation && acl.operation !== Acl_Operation.ALL))
+    return false;
+  if (name === undefined) return true;
+  return acl.prefixed ? name.startsWith(acl.resourceName) : acl.resourceName === name || acl.resourceName === "*";
+}
+
+/** Decides which actions to offer. The broker enforces the grants and ACLs; this only mirrors them. */
 export class Caller {
   constructor(readonly me: WhoAmIResponse) {}
 
@@ -56,6 +67,11 @@ export class Caller {
     return this.can("view") || this.can("manage", topic);
   }
 
+  /** Whether the caller may manage a topic, or has the ACL for one kind of change. */
+  canChangeTopic(topic: string, operation: Acl_Operation): boolean {
+    return this.can("manage", topic) || this.#hasAcl(Acl_ResourceType.TOPIC, operation, topic);
+  }
+
   canChangeGroup(topic: string, group: string): boolean {
     return this.can("manage", topic) || this.can("consume", topic, group);
   }
@@ -64,6 +80,7 @@ export class Caller {
   can(action: Role | NamedAction, name?: string, group?: string): boolean {
     const { grants, mode } = this.me;
     if (mode !== AccessMode.ENFORCE || this.isAdmin) return true;
+    if (this.#isAllowedByAcls(action, name, group)) return true;
     if (!grants) return false;
     if (action === "view" || action === "operate" || action === "admin") return grants.cluster >= roles[action];
     if (action === "subject") return grants.subject.some((pattern) => matches(pattern, name && escapeName(name)));
@@ -71,6 +88,20 @@ export class Caller {
       const [topics, groups] = pattern.split(/\/(.*)/s); // a group's name can have slashes
       return matches(topics, name) && matches(groups, group);
     });
+  }
+
+  #hasAcl(resource: Acl_ResourceType, operation: Acl_Operation, name: string | undefined): boolean {
+    return this.me.acls.some((acl) => allows(acl, resource, operation, name));
+  }
+
+  #isAllowedByAcls(action: Role | NamedAction, name?: string, group?: string): boolean {
+    if (action === "write") return this.#hasAcl(Acl_ResourceType.TOPIC, Acl_Operation.WRITE, name);
+    if (action === "read") return this.#hasAcl(Acl_ResourceType.TOPIC, Acl_Operation.READ, name);
+    return (
+      action === "consume" &&
+      this.#isAllowedByAcls("read", name) &&
+      this.#hasAcl(Acl_ResourceType.GROUP, Acl_Operation.READ, group)
+    );
   }
 }
 

@@ -5,15 +5,16 @@ import { useCaller } from "../api/caller";
 import { groups, slow } from "../api/client";
 import { formatAge, formatCount, formatSlice, formatTime, plural, visibleName } from "../lib/format";
 import { navigate } from "../lib/location";
+import { allTopics, groupPath } from "../lib/paths";
 import { Runbook } from "../overview/Runbook";
 import { ActionForm, DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Facts, Known, Notice, Page, Stat, Stats } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { isStuck, useGroup } from "./describe";
-import { lagMsOf } from "./Groups";
 import { NextRecord } from "./NextRecord";
 import { ResetGroup } from "./ResetGroup";
+import { lagMsOf } from "./totals";
 
 const trendMs = 60_000;
 /** Each may need a read from the bucket. */
@@ -125,7 +126,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
         </Notice>
       )}
       <Stats>
-        <Stat label="Topic">
+        <Stat label="Topic" note={g.kafka && <Link href={groupPath(allTopics, g.group)}>All topics of the group</Link>}>
           <Link href={`/topics/${g.topic}`}>{g.topic}</Link>
         </Stat>
         <Stat label="Lag in records" note={trend}>

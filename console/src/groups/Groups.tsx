@@ -5,16 +5,19 @@ import { Link } from "wouter";
 import { groups, listAll } from "../api/client";
 import { formatAge, formatCount, formatTime, plural, visibleName } from "../lib/format";
 import { useParam } from "../lib/location";
-import { groupPath } from "../lib/paths";
+import { allTopics, groupPath } from "../lib/paths";
 import { Badge, Card, Empty, Known, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { type Column, SearchBox, Table } from "../ui/Table";
 import { isStuck, stuckAfterMs, useGroup } from "./describe";
+import { type GroupRow, lagMsOf, mergeKafkaGroups } from "./totals";
 import "./groups.css";
 
-/** A group without lag has no oldest uncommitted record, and so no age. */
-export function lagMsOf({ lag, lagMs }: Pick<GroupSummary, "lag" | "lagMs">): bigint | undefined {
-  return lag === 0n ? 0n : lagMs;
+/** Returns the topic in which a group with members is the furthest behind, if it may be stuck there. */
+function findSuspect({ parts }: GroupRow): GroupSummary | undefined {
+  return parts
+    .filter((g) => g.members > 0 && (g.lagMs ?? 0) >= stuckAfterMs)
+    .toSorted((a, b) => Number((b.lagMs ?? 0n) - (a.lagMs ?? 0n)))[0];
 }
 
 /** A summary cannot distinguish a stuck member from a slow one, so this describes the group. */
@@ -23,18 +26,26 @@ function StuckBadge({ group }: { group: GroupSummary }): ReactNode {
   return data?.members.some(isStuck) && <Badge tone="bad">stuck</Badge>;
 }
 
-const columns: Column<GroupSummary>[] = [
-  {
+/** The list of one topic links to the group's page for that topic. */
+function nameColumn(topic: string): Column<GroupRow> {
+  return {
     header: "Group",
     sort: (g) => g.name,
-    cell: (g) => (
-      <div className="name">
-        <Link href={groupPath(g.topic, g.name)}>{visibleName(g.name)}</Link> {g.kafka && <Badge>Kafka</Badge>}
-        {g.kafka && " "}
-        {g.members > 0 && (g.lagMs ?? 0) >= stuckAfterMs && <StuckBadge group={g} />}
-      </div>
-    ),
-  },
+    cell: (g) => {
+      const suspect = findSuspect(g);
+      return (
+        <div className="name">
+          <Link href={groupPath(g.kafka && !topic ? allTopics : g.topic, g.name)}>{visibleName(g.name)}</Link>{" "}
+          {g.kafka && <Badge>Kafka</Badge>}
+          {g.kafka && " "}
+          {suspect && <StuckBadge group={suspect} />}
+        </div>
+      );
+    },
+  };
+}
+
+const columns: Column<GroupRow>[] = [
   {
     header: "Lag in records",
     numeric: true,
@@ -45,16 +56,24 @@ const columns: Column<GroupSummary>[] = [
   {
     header: "Members",
     sort: (g) => g.members,
-    cell: (g) => (g.members > 0 ? plural(g.members, "member") : <span className="muted">no members</span>),
+    cell: (g) =>
+      g.members > 0 ? (
+        (g.parts.length > 1 ? "≥ " : "") + plural(g.members, "member")
+      ) : (
+        <span className="muted">no members</span>
+      ),
   },
   {
     header: "Topic",
     sort: (g) => g.topic,
-    cell: (g) => (
-      <Link className="quiet" href={`/topics/${g.topic}`}>
-        {g.topic}
-      </Link>
-    ),
+    cell: (g) =>
+      g.parts.length > 1 ? (
+        <span title={g.parts.map((part) => part.topic).join(", ")}>{plural(g.parts.length, "topic")}</span>
+      ) : (
+        <Link className="quiet" href={`/topics/${g.topic}`}>
+          {g.topic}
+        </Link>
+      ),
   },
   {
     header: "Last commit",
@@ -81,6 +100,7 @@ export function GroupList({ topic }: { topic: string }): ReactNode {
         (r) => r.groups,
         200,
       ),
+    select: mergeKafkaGroups,
     refetchInterval: ({ state }) => Math.max(5000, (state.data?.length ?? 0) * 50), // lag is measured for each
   });
   return (
@@ -102,10 +122,12 @@ export function GroupList({ topic }: { topic: string }): ReactNode {
               </div>
               <Table
                 name="groups"
-                columns={columns}
-                rowId={(g) => `${g.topic}/${g.name}`}
+                columns={[nameColumn(topic), ...columns]}
+                rowId={(g) => `${g.kafka ? allTopics : g.topic}/${g.name}`}
                 empty={<Empty title="No group matches" />}
-                rows={all.filter((g) => `${g.topic}/${g.name}`.toLowerCase().includes(search))}
+                rows={all.filter(({ parts }) =>
+                  parts.some((g) => `${g.topic}/${g.name}`.toLowerCase().includes(search)),
+                )}
               />
             </>
           )

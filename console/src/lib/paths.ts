@@ -3,6 +3,9 @@ export function groupPath(topic: string, group: string): string {
   return `/groups/${topic}/${encodeURIComponent(group)}`;
 }
 
+/** Stands for all topics of a Kafka group. No topic can have this name. */
+export const allTopics = "@kafka";
+
 export function subjectPath(subject: string, version?: number): string {
   return `/schemas/subjects/${encodeURIComponent(subject)}${version ? `?version=${version}` : ""}`;
 }

@@ -1,3 +1,4 @@
+import { Acl_Operation } from "@malachilog/client/v1/access_pb";
 import { type DescribeTopicResponse, Range_State } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
@@ -12,11 +13,13 @@ import { EraseKey } from "../records/EraseKey";
 import { Produce } from "../records/Produce";
 import { Records } from "../records/Records";
 import { DialogButton } from "../ui/Dialog";
-import { Badge, Card, Empty, Facts, Known, Notice, Page, Stat, Stats } from "../ui/elements";
+import { Badge, Card, Empty, Facts, Known, Page, Stat, Stats } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
 import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic, ResizeTopic } from "./forms";
+import { AddPartitions, Partitions } from "./Partitions";
+import { HoldNotice, Settings } from "./Settings";
 import { useTopicStats } from "./stats";
 import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
 
@@ -24,17 +27,30 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
   const caller = useCaller();
   const query = useQuery({
     queryKey: ["topic", name],
-    queryFn: ({ signal }) => admin.describeTopic({ name }, { signal }),
+    queryFn: ({ signal }) => admin.describeTopic({ name, withKafka: true }, { signal }),
   });
+  const topic = dataOf(query)?.topic;
+  const isPartitioned = Boolean(topic?.kafkaPartitions);
   const canSeeGroups = caller.canInspect(name) || caller.can("consume", name);
   const tabs = [
     { id: "records", label: "Records", allowed: caller.can("read", name), view: () => <Records topic={name} /> },
+    {
+      id: "partitions",
+      label: "Partitions",
+      allowed: isPartitioned,
+      view: (d: DescribeTopicResponse) => <Partitions described={d} />,
+    },
+    {
+      id: "settings",
+      label: "Settings",
+      allowed: isPartitioned,
+      view: (d: DescribeTopicResponse) => <Settings described={d} />,
+    },
     { id: "map", label: "Storage map", allowed: caller.canInspect(name), view: () => <StorageMap topic={name} /> },
     { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
     { id: "details", label: "Details", allowed: true, view: (d: DescribeTopicResponse) => <Details described={d} /> },
   ].filter((t) => t.allowed);
   const current = tab ? tabs.find((t) => t.id === tab) : tabs[0];
-  const topic = dataOf(query)?.topic;
   const actions = topic && (
     <>
       {caller.can("manage", name) && !topic.kafkaPartitions && (
@@ -42,15 +58,20 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
           <ResizeTopic topic={topic} />
         </DialogButton>
       )}
+      {caller.canChangeTopic(name, Acl_Operation.ALTER) && isPartitioned && (
+        <DialogButton label="Add partitions" title={`Add partitions to ${name}`}>
+          <AddPartitions topic={topic} />
+        </DialogButton>
+      )}
       {caller.can("manage", name) && !topic.deletionProtection && (
-        <>
-          <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
-            <EraseKey topic={topic} />
-          </DialogButton>
-          <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
-            <DeleteTopic topic={topic} />
-          </DialogButton>
-        </>
+        <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
+          <EraseKey topic={topic} />
+        </DialogButton>
+      )}
+      {caller.canChangeTopic(name, Acl_Operation.DELETE) && !topic.deletionProtection && (
+        <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
+          <DeleteTopic topic={topic} />
+        </DialogButton>
       )}
       {caller.can("write", name) && (
         <DialogButton label="Produce" title={`Produce a record to ${name}`} kind="primary">
@@ -109,7 +130,11 @@ function Figures({ name, described }: { name: string; described: DescribeTopicRe
       </Stat>
       {flow("Produced", "produced")}
       {flow("Fetched", "fetched")}
-      <Stat label="Ranges">{described.topic?.activeRanges}</Stat>
+      {described.topic?.kafkaPartitions ? (
+        <Stat label="Partitions">{described.topic.kafkaPartitions}</Stat>
+      ) : (
+        <Stat label="Ranges">{described.topic?.activeRanges}</Stat>
+      )}
     </Stats>
   );
 }
@@ -144,22 +169,17 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
   ];
   return (
     <>
-      {topic.holdEndTime && (
-        <Notice tone="warn">
-          After an unconfirmed change, deletion is held until {formatTime(topic.holdEndTime)}. To lose nothing, change
-          the setting back before then.
-        </Notice>
-      )}
+      <HoldNotice topic={topic} />
       <Warnings texts={topic.warnings} />
       <Card title="Settings">
         <Facts
           rows={[
             changeable("Policy", policy, <BindTopic topic={topic} />),
             ...Object.entries(topic.overrides)
-              .filter(([name]) => !isValidationOverride(name))
+              .filter(([name]) => !topic.kafkaPartitions && !isValidationOverride(name)) // or Settings has them
               .toSorted()
               .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
-            ["Keeps", topic.keeps],
+            ["Keeps", topic.keeps || undefined],
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
@@ -178,7 +198,9 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
           rowId={(r) => r.id}
           columns={[
             { header: "Range", sort: (r) => r.seq, cell: (r) => r.seq },
-            { header: "Keyspace", cell: (r) => formatSlice(r.slice) },
+            topic.kafkaPartitions
+              ? { header: "Partition", sort: (r) => r.kafkaPartition, cell: (r) => r.kafkaPartition }
+              : { header: "Keyspace", cell: (r) => formatSlice(r.slice) },
             {
               header: "State",
               sort: (r) => r.state,

@@ -51,6 +51,8 @@ const columns: Column<Row>[] = [
     cell: ({ topic }) => (
       <div className="row name">
         <Link href={`/topics/${topic.name}`}>{topic.name}</Link>
+        {topic.kafkaPartitions > 0 && <Badge>Kafka</Badge>}
+        {topic.compacted && <Badge>compacted</Badge>}
         {Object.entries(topic.labels)
           .toSorted()
           .slice(0, 3)
@@ -61,7 +63,12 @@ const columns: Column<Row>[] = [
     ),
   },
   ...measuredColumns,
-  { header: "Ranges", numeric: true, sort: ({ topic }) => topic.activeRanges, cell: ({ topic }) => topic.activeRanges },
+  {
+    header: "Ranges",
+    numeric: true,
+    sort: ({ topic }) => topic.activeRanges,
+    cell: ({ topic }) => (topic.kafkaPartitions ? plural(topic.kafkaPartitions, "partition") : topic.activeRanges),
+  },
   { header: "Policy", sort: ({ topic }) => topic.policy, cell: ({ topic }) => topic.policy },
 ];
 

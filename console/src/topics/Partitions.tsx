@@ -1,0 +1,95 @@
+// A partitioned topic as Kafka clients see it.
+import type { DescribeTopicResponse, KafkaPartition, Topic } from "@malachilog/client/v1/admin_pb";
+import { type ReactNode, useState } from "react";
+import { admin } from "../api/client";
+import { formatCount, plural, visible } from "../lib/format";
+import { Warnings } from "../policies/ReviewChange";
+import { ActionForm } from "../ui/Dialog";
+import { Badge, Card, Empty, Known, Notice, TextField } from "../ui/elements";
+import { Table } from "../ui/Table";
+
+const maxPartitions = 2048;
+
+function describeLeader({ leader, leaderAddress, leaderNodeId }: KafkaPartition): ReactNode {
+  if (!leader) return <span className="unknown">unknown</span>;
+  return (
+    <>
+      {visible(leaderAddress)} <small title={`Broker ${leader}`}>node {leaderNodeId}</small>
+    </>
+  );
+}
+
+function describeState({ blockedBy, endOffset }: KafkaPartition): ReactNode {
+  if (blockedBy) {
+    return (
+      <>
+        <Badge tone="bad">blocked</Badge> <small>{visible(blockedBy)}</small>
+      </>
+    );
+  }
+  return endOffset === undefined ? <Badge tone="warn">unreachable</Badge> : <Badge tone="good">online</Badge>;
+}
+
+export function Partitions({ described: { kafka } }: { described: DescribeTopicResponse }): ReactNode {
+  if (!kafka) return <Empty title="This broker is too old to describe partitions. See the ranges in Details." />;
+  return (
+    <>
+      {kafka.partitions.every((p) => !p.leader) && (
+        <Notice>
+          This broker has no Kafka listener, so it names no leaders. The setting <code>kafka</code> turns it on.
+        </Notice>
+      )}
+      <Card title="Partitions">
+        <Table
+          name="partitions"
+          rows={kafka.partitions}
+          rowId={(p) => String(p.partition)}
+          columns={[
+            { header: "Partition", sort: (p) => p.partition, cell: (p) => p.partition },
+            { header: "Leader", sort: (p) => p.leaderAddress, cell: describeLeader },
+            { header: "State", sort: (p) => p.blockedBy, cell: describeState },
+            { header: "Start offset", numeric: true, cell: (p) => formatCount(p.startOffset) },
+            {
+              header: "End offset",
+              numeric: true,
+              sort: (p) => p.endOffset,
+              cell: (p) => <Known value={p.endOffset} format={formatCount} />,
+            },
+          ]}
+        />
+      </Card>
+    </>
+  );
+}
+
+export function AddPartitions({ topic }: { topic: Topic }): ReactNode {
+  const [{ name, uid, kafkaPartitions: current, compacted }] = useState(topic);
+  return (
+    <ActionForm
+      submit="Add partitions"
+      confirm={compacted ? name : undefined}
+      action={async (field) => {
+        const change = { name, uid, kafkaPartitions: Number(field("partitions")) };
+        const { orderWarning } = await admin.updateTopic(change, { timeoutMs: 600_000 });
+        return orderWarning ? <Warnings texts={[orderWarning]} /> : null;
+      }}
+    >
+      <TextField
+        label="Partitions"
+        name="partitions"
+        type="number"
+        required
+        min={current + 1}
+        max={maxPartitions}
+        defaultValue={current + 1}
+        hint={`The new total. The topic has ${plural(current, "partition")}, and the number cannot be reduced.`}
+      />
+      {compacted && (
+        <Notice tone="warn">
+          The topic is compacted. Its records stay in their partitions while their keys move, so a Kafka consumer can
+          end with an old value, or without a key. To avoid that, copy it to a new topic.
+        </Notice>
+      )}
+    </ActionForm>
+  );
+}
