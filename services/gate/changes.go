@@ -90,12 +90,3 @@ func onDeletedGroup(actions []access.Action, request any, call admission.Call) [
 	}
 	return onTopic(actions, request, call)
 }
-
-// chooseConfigsAction returns the action with which ACLs allow an item of DescribeConfigs. The need
-// for a broker's settings names no topic.
-func chooseConfigsAction(n access.Need) access.Action {
-	if n.AnyName {
-		return access.ClusterDescribeConfigs
-	}
-	return access.TopicDescribeConfigs
-}

@@ -188,9 +188,6 @@ func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 // authorizeItem decides and audits one need on its own. A read keeps those that were met, because
 // Sending checks them again. The caller holds mu.
 func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
-	if p.rule.byACL != nil {
-		need.Actions = append(slices.Clip(need.Actions), p.rule.byACL(need))
-	}
 	met := p.needs
 	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
 	err := p.authorize(ctx)

@@ -32,8 +32,6 @@ type rule struct {
 	details []access.Action
 	// lists is listsTopics for a call whose lists need other actions than the call itself.
 	lists []access.Action
-	// byACL, if not nil, adds an action of ACLs to each item whose handler names only grants.
-	byACL func(access.Need) access.Action
 
 	public      bool // no credential is needed
 	everyMode   bool // enforced in the open and audit modes too
@@ -372,7 +370,7 @@ var rules = map[string]*rule{
 	"kafka/Unsupported":                kafkaAny,
 	"kafka/DescribeConfigs": {
 		actions: anyOf(access.View, access.Manage, access.TopicDescribeConfigs, access.ClusterDescribeConfigs),
-		needs:   perItem, itemized: true, byACL: chooseConfigsAction,
+		needs:   perItem, itemized: true,
 	},
 	"kafka/DescribeLogDirs": {
 		actions: anyOf(access.View, access.Manage, access.ClusterDescribe), needs: perItem, itemized: true,

@@ -95,8 +95,8 @@ func reserveConfigs(c *kafka.Call, configs []config) error {
 func (s service) readConfigs(
 	ctx context.Context, c *kafka.Call, asked kmsg.DescribeConfigsRequestResource,
 ) ([]config, error) {
-	actions := []access.Action{access.Manage, access.View}
 	if asked.ResourceType == kmsg.ConfigResourceTypeBroker {
+		actions := []access.Action{access.Manage, access.View, access.ClusterDescribeConfigs}
 		if err := c.Ticket.Require(ctx, access.Need{Actions: actions, AnyName: true}); err != nil {
 			return nil, err
 		}
@@ -105,7 +105,7 @@ func (s service) readConfigs(
 	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return nil, kafka.Fail(kerr.InvalidRequest, "only topics and brokers have a configuration")
 	}
-	t, err := s.readTopic(ctx, c, asked.ResourceName, actions...)
+	t, err := s.readTopic(ctx, c, asked.ResourceName, access.ToDescribeConfigs...)
 	if err != nil {
 		return nil, err
 	}
