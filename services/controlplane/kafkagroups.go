@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // PutKafkaGroup stores or deletes the membership of a Kafka group, and sets its time. Errors:
@@ -26,7 +27,7 @@ func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafka
 
 // ReadKafkaGroup reads a membership linearizably. It is zero if none is stored. Errors:
 // storage.ErrUnavailable, storage.ErrStaleRoute.
-func (c ConsumerGroups) ReadKafkaGroup(ctx context.Context, name string) (record classic.Record, err error) {
+func (c ConsumerGroups) ReadKafkaGroup(ctx context.Context, name string) (record membership.Record, err error) {
 	err = c.core.atOwner(ctx, name, func(r *vnodeReplica) (stale bool, _ error) {
 		v, err := c.core.readVnode(ctx, r)
 		if err != nil {
@@ -39,15 +40,15 @@ func (c ConsumerGroups) ReadKafkaGroup(ctx context.Context, name string) (record
 }
 
 // CachedKafkaGroup returns a membership as this broker has applied it.
-func (c ConsumerGroups) CachedKafkaGroup(name string) classic.Record {
+func (c ConsumerGroups) CachedKafkaGroup(name string) membership.Record {
 	if view, _ := c.core.routes.Load().Cached(name); view != nil {
 		return view.KafkaGroup(name)
 	}
-	return classic.Record{}
+	return membership.Record{}
 }
 
 // CachedKafkaGroups yields all memberships. During a split it can omit or repeat some.
-func (c ConsumerGroups) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+func (c ConsumerGroups) CachedKafkaGroups(yield func(string, membership.Record) bool) {
 	for _, r := range c.core.routes.Load().vnodes {
 		for name, record := range r.view.Load().KafkaGroups {
 			if !yield(name, record) {
@@ -96,7 +97,7 @@ func (c ConsumerGroups) restoreMemberships(ctx context.Context, groups []metadat
 // be read keeps its group.
 func (c ConsumerGroups) findAbandoned(ctx context.Context, view *metadata.View, cmd *metadata.ExpireGroups) {
 	const most = 1000 // so that the command stays small
-	isAbandoned := func(r classic.Record) bool { return len(r.Members) == 0 && cmd.Time-r.Time >= cmd.MaxIdle }
+	isAbandoned := func(r membership.Record) bool { return r.CountMembers() == 0 && cmd.Time-r.Time >= cmd.MaxIdle }
 	for _, name := range view.ListIdleKafkaGroups(cmd) {
 		if len(cmd.Abandoned) == most || !isAbandoned(c.CachedKafkaGroup(name)) || c.core.CheckContact(name) != nil {
 			continue

@@ -62,6 +62,8 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
 	"github.com/malachilog/malachi/storage/group/classic":          true,
+	"github.com/malachilog/malachi/storage/group/consumer":         true,
+	"github.com/malachilog/malachi/storage/group/membership":       true,
 	"github.com/malachilog/malachi/storage/timeindex":              true,
 	"github.com/malachilog/malachi/storage/keyindex":               true,
 	"github.com/malachilog/malachi/storage/compaction":             true,
@@ -127,6 +129,7 @@ func TestStateMachinesArePure(t *testing.T) {
 	pure := []string{
 		"metadata", "root", "../access", "../placement", "../../storage/frontier", "../../storage/group",
 		"../../tiering/page", "../../storage/group/classic", "../../storage/transaction",
+		"../../storage/group/consumer", "../../storage/group/membership",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))

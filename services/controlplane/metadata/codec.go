@@ -9,7 +9,6 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/group/classic"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -66,7 +65,7 @@ func Encode(cmd Command) ([]byte, error) {
 		p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: expiryToProto(c)}
 	case *PutKafkaGroup:
 		p.Body = &intrav1.MetadataCommand_PutKafkaGroup{PutKafkaGroup: &intrav1.PutKafkaGroup{
-			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(), Owner: uint64(c.Owner),
+			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(), Owner: uint64(c.Owner), Table: c.Table,
 		}}
 	case *Compact:
 		p.Body = &intrav1.MetadataCommand_Compact{Compact: compactToProto(c)}
@@ -190,13 +189,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_ExpireGroups:
 		cmd = d.decodeExpiry(b.ExpireGroups)
 	case *intrav1.MetadataCommand_PutKafkaGroup:
-		put := b.PutKafkaGroup
-		cmd = &PutKafkaGroup{
-			put.GetName(),
-			put.GetExpect(),
-			classic.RecordFromProto(put.GetRecord()),
-			Owner(put.GetOwner()),
-		}
+		cmd = putKafkaGroupFromProto(b.PutKafkaGroup)
 	case *intrav1.MetadataCommand_EditSchemas:
 		cmd = &EditSchemas{b.EditSchemas}
 	default:

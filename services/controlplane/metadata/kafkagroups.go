@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"errors"
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -8,6 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // The members of a Kafka group are stored in the shard that owns the group's name. Its offsets are
@@ -20,20 +23,44 @@ type PutKafkaGroup struct {
 	Expect uint64
 	Record classic.Record
 	Owner  Owner // if the membership grows
+	// Table, unless it is nil, changes the group's table, or an empty one if the group has none.
+	// Record then has no members.
+	Table *consumer.Change
+}
+
+// applyTo returns the membership that replaces old. Errors: those of consumer.Table.Apply.
+func (c *PutKafkaGroup) applyTo(old membership.Record) (next membership.Record, err error) {
+	next.Record = c.Record
+	if c.Table == nil || c.Record.Stamp == 0 {
+		return next, nil
+	}
+	if len(c.Record.Members) > 0 {
+		return next, storage.ErrInvalid
+	}
+	next.Table, err = old.Table.Apply(c.Table)
+	return next, err
+}
+
+func putKafkaGroupFromProto(p *intrav1.PutKafkaGroup) *PutKafkaGroup {
+	return &PutKafkaGroup{
+		Name: p.GetName(), Expect: p.GetExpect(), Record: classic.RecordFromProto(p.GetRecord()),
+		Owner: Owner(p.GetOwner()), Table: p.GetTable(),
+	}
 }
 
 func (*PutKafkaGroup) isCommand() {}
 
 type kafkaEntry struct {
 	name   string
-	record classic.Record
+	record membership.Record
 	owner  Owner
 }
 
 func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 	rules := rulesOf(max(s.level, group.LevelKafka))
 	old, exists := s.kafkaGroups.Get(kafkaEntry{name: c.Name})
-	next := kafkaEntry{c.Name, c.Record, c.Owner}
+	record, invalid := c.applyTo(old.record)
+	next := kafkaEntry{c.Name, record, c.Owner}
 	owner, refusal := s.checkRoom(old.measure(), next.measure())
 	switch {
 	case s.checkGroupName(rules, c.Name, true) != nil:
@@ -47,6 +74,10 @@ func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 	case c.Record.Stamp == 0:
 		s.kafkaGroups.Delete(old)
 		s.account(old.measure(), usage{})
+	case errors.Is(invalid, classic.ErrFull):
+		return reject(OutcomeLimit, "the group has too many members, topics or partitions")
+	case invalid != nil:
+		return reject(OutcomeInvalid, "malformed change of a group")
 	case refusal != "":
 		return Result{Outcome: OutcomeLimit, Detail: refusal}
 	default:
@@ -78,7 +109,7 @@ func hasFreeGroupName(cmd Command) bool {
 	return false
 }
 
-// groupsLevel returns the feature level that names, owners and replaced offsets require.
+// groupsLevel returns the feature level that names, owners, tables and replaced offsets require.
 func groupsLevel(cmd Command) (level storage.Level) {
 	if hasFreeGroupName(cmd) {
 		level = group.LevelNames
@@ -87,6 +118,9 @@ func groupsLevel(cmd Command) (level storage.Level) {
 	case *PutKafkaGroup:
 		if c.Owner != 0 {
 			level = max(level, LevelShares)
+		}
+		if c.Table != nil {
+			level = max(level, consumer.Level)
 		}
 	case *ChangeGroups:
 		for _, g := range c.Changes {
@@ -114,18 +148,18 @@ func needsKafkaGroupLevel(cmd Command) bool {
 }
 
 // KafkaGroup returns the membership of a Kafka group, which is zero if none is stored.
-func (v *View) KafkaGroup(name string) classic.Record {
+func (v *View) KafkaGroup(name string) membership.Record {
 	e, _ := v.st.kafkaGroups.Get(kafkaEntry{name: name})
 	return e.record
 }
 
 // KafkaGroups yields the stored memberships by name.
-func (v *View) KafkaGroups(yield func(string, classic.Record) bool) {
+func (v *View) KafkaGroups(yield func(string, membership.Record) bool) {
 	v.st.kafkaGroups.Ascend(func(e kafkaEntry) bool { return yield(e.name, e.record) })
 }
 
 // KafkaGroups yields the stored memberships of all shards.
-func (c *Catalog) KafkaGroups(yield func(string, classic.Record) bool) {
+func (c *Catalog) KafkaGroups(yield func(string, membership.Record) bool) {
 	for i, v := range c.views {
 		for name, r := range v.KafkaGroups {
 			if c.owns(i, name) && !yield(name, r) {
@@ -235,8 +269,11 @@ func (s *state) recoverKafkaGroups(v *View) {
 
 func (w *frameWriter) writeKafkaGroups(st *state) {
 	st.kafkaGroups.Ascend(func(e kafkaEntry) bool {
-		w.writeFrame(frameKafkaGroup,
-			&intrav1.PutKafkaGroup{Name: e.name, Record: e.record.ToProto(), Owner: uint64(e.owner)})
+		frame := &intrav1.PutKafkaGroup{Name: e.name, Record: e.record.ToProto(), Owner: uint64(e.owner)}
+		if e.record.Table != nil {
+			frame.Table = e.record.Table.Diff(nil)
+		}
+		w.writeFrame(frameKafkaGroup, frame)
 		return w.err == nil
 	})
 }
@@ -247,8 +284,9 @@ func (r *frameReader) readKafkaGroups(st *state, n uint64) error {
 		if err := r.readFrame(frameKafkaGroup, &p); err != nil {
 			return err
 		}
-		e := kafkaEntry{p.Name, classic.RecordFromProto(p.Record), Owner(p.Owner)}
-		if twice := st.storeMembers(e); twice || e.record.Stamp == 0 {
+		record, err := putKafkaGroupFromProto(&p).applyTo(membership.Record{})
+		isRepeated := st.storeMembers(kafkaEntry{p.Name, record, Owner(p.Owner)})
+		if err != nil || isRepeated || record.Stamp == 0 {
 			return corrupt("Kafka group %.40q", p.Name)
 		}
 	}

@@ -51,7 +51,7 @@ func TestKafkaGroupSurvivesSnapshotSplitAndRecovery(t *testing.T) {
 		t.Fatalf("level %d: %v", m.View().Level(), err)
 	}
 	rest, part := m.View().Cut(&GiveArc{Target: 9, Arc: Arc{HashName("readers"), HashName("readers")}})
-	if rest.KafkaGroup("readers").Stamp != 0 || !reflect.DeepEqual(part.KafkaGroup("readers"), large.Record) {
+	if rest.KafkaGroup("readers").Stamp != 0 || !reflect.DeepEqual(part.KafkaGroup("readers").Record, large.Record) {
 		t.Error("the membership did not move with its name")
 	}
 	v, err := m.View().Rebuild(storage.CurrentLevel).Finish()

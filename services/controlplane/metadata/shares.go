@@ -3,7 +3,7 @@ package metadata
 import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // The sizes in this file decide the outcomes of commands, so a change needs a new feature level.
@@ -27,11 +27,14 @@ const noShare = "the user's groups have reached its share of this metadata shard
 
 const noKafkaRoom = "the Kafka groups of this metadata shard have reached their size limit: delete some"
 
-func sizeOfMembers(r classic.Record) int {
+func sizeOfMembers(r membership.Record) int {
 	if r.Stamp == 0 {
 		return 0
 	}
 	n := KafkaEntryBytes
+	if r.Table != nil {
+		n += r.Table.Size()
+	}
 	for i := range r.Members {
 		n += r.Members[i].Size()
 	}

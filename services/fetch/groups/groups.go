@@ -27,7 +27,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -52,9 +52,9 @@ type Records interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
-	ReadKafkaGroup(ctx context.Context, name string) (classic.Record, error)
-	CachedKafkaGroup(name string) classic.Record
-	CachedKafkaGroups(yield func(string, classic.Record) bool)
+	ReadKafkaGroup(ctx context.Context, name string) (membership.Record, error)
+	CachedKafkaGroup(name string) membership.Record
+	CachedKafkaGroups(yield func(string, membership.Record) bool)
 	CachedTopic(name string) (*metadata.Topic, bool)
 	VnodeOfTopic(uid storage.TopicUID) (uint32, bool)
 }

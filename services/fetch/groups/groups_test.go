@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // cluster has the metadata of one topic without records, and changes groups in it as Raft does: a
@@ -71,11 +71,11 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 	return r
 }
 
-func (c *cluster) CachedKafkaGroup(name string) classic.Record {
+func (c *cluster) CachedKafkaGroup(name string) membership.Record {
 	return c.machine.View().KafkaGroup(name)
 }
 
-func (c *cluster) ReadKafkaGroup(_ context.Context, name string) (classic.Record, error) {
+func (c *cluster) ReadKafkaGroup(_ context.Context, name string) (membership.Record, error) {
 	return c.CachedKafkaGroup(name), nil
 }
 
@@ -365,7 +365,7 @@ func TestStuckBrokerIsAskedOnce(t *testing.T) {
 	})
 }
 
-func (c *cluster) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+func (c *cluster) CachedKafkaGroups(yield func(string, membership.Record) bool) {
 	c.lookups++
 	c.machine.View().KafkaGroups(yield)
 }

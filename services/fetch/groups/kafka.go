@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -57,7 +58,9 @@ func (s *Service) present(groups []controlplane.NamedGroup) iter.Seq2[int, *grou
 // presentKafka gives a Kafka group the members of its last rebalance, and a position for each
 // partition that it reads, at the start if it has no commit there. The positions need not form a
 // frontier.
-func presentKafka(t *metadata.Topic, g *group.Group, record classic.Record, consumers []classic.Consumer) *group.Group {
+func presentKafka(
+	t *metadata.Topic, g *group.Group, record membership.Record, consumers []classic.Consumer,
+) *group.Group {
 	shown := *g
 	shown.Generation = uint64(record.Generation)
 	owners := map[int32]group.MemberID{}

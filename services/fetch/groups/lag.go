@@ -161,7 +161,7 @@ func (s *Service) listCoordinated() []controlplane.NamedGroup {
 		sinceCommit := now.Sub(time.Unix(0, int64(g.Committed)))
 		switch {
 		case listed[id]: // a deletion can put a group in both lists
-		case len(g.Members) > 0, g.IsKafka() && len(s.deps.Records.CachedKafkaGroup(g.Name).Members) > 0:
+		case len(g.Members) > 0, g.IsKafka() && s.deps.Records.CachedKafkaGroup(g.Name).CountMembers() > 0:
 			joined = append(joined, g)
 		case sinceCommit < time.Hour:
 			lastHour = append(lastHour, g)

@@ -55,11 +55,11 @@ type sampler struct {
 	groups      *due.Queue
 	kafkaGroups *due.Queue
 	topics      *watch.Watcher
-	memberships map[string]*membership     // of the Kafka groups with members
+	memberships map[string]*assignment     // of the Kafka groups with members
 	assigned    map[string]map[string]bool // their names, by topic name
 }
 
-type membership struct {
+type assignment struct {
 	stamp  uint64
 	topics []string
 }
@@ -89,15 +89,15 @@ func (c *sampler) takeDue() watch.Changes {
 // scanMemberships updates memberships, and makes the topics of those that have changed due.
 func (c *sampler) scanMemberships() {
 	left := c.memberships
-	c.memberships = make(map[string]*membership, len(left))
+	c.memberships = make(map[string]*assignment, len(left))
 	for name, record := range c.records.CachedKafkaGroups {
-		if len(record.Members) == 0 || c.memberships[name] != nil { // a split can repeat one
+		if record.CountMembers() == 0 || c.memberships[name] != nil { // a split can repeat one
 			continue
 		}
 		m := left[name]
 		if delete(left, name); m == nil || m.stamp != record.Stamp {
 			c.indexMembership(name, m, false)
-			m = &membership{record.Stamp, listAssigned(record)}
+			m = &assignment{record.Stamp, record.ListAssigned()}
 			c.indexMembership(name, m, true)
 		}
 		c.memberships[name] = m
@@ -108,7 +108,7 @@ func (c *sampler) scanMemberships() {
 }
 
 // indexMembership adds m to assigned or removes it, and makes its topics due. m may be nil.
-func (c *sampler) indexMembership(name string, m *membership, add bool) {
+func (c *sampler) indexMembership(name string, m *assignment, add bool) {
 	if m == nil {
 		return
 	}

@@ -61,7 +61,7 @@ func (s *Service) checkUnassigned(ctx context.Context, t *metadata.Topic, name s
 func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 	seen := map[metadata.GroupID]bool{}
 	for name, record := range s.deps.Records.CachedKafkaGroups {
-		for _, topic := range listAssigned(record) {
+		for _, topic := range record.ListAssigned() {
 			t, ok := s.deps.Records.CachedTopic(topic)
 			if !ok {
 				continue
@@ -78,17 +78,4 @@ func (s *Service) listUncommitted() (out []controlplane.NamedGroup) {
 // isUncommitted reports whether a Kafka group that is assigned partitions of t has no commit there.
 func (s *Service) isUncommitted(t *metadata.Topic, name string) bool {
 	return t.Partitions.Count > 0 && s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: name}) == nil
-}
-
-// listAssigned returns the topics of a Kafka group's assignments. It can repeat a topic.
-func listAssigned(record classic.Record) (topics []string) {
-	if record.ProtocolType != classic.ConsumerType {
-		return nil
-	}
-	for _, m := range record.Members {
-		for topic := range classic.Assigned(m.Assignment) {
-			topics = append(topics, topic)
-		}
-	}
-	return topics
 }

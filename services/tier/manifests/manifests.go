@@ -29,7 +29,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
@@ -55,7 +55,7 @@ type ControlPlane interface {
 	// CachedGroupsOf returns a topic's consumer groups by name. They may be stale.
 	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
 	WatchGroupsByTopic() *watch.Watcher
-	CachedKafkaGroup(name string) classic.Record
+	CachedKafkaGroup(name string) membership.Record
 	CachedSchemas() *registry.Table
 	ReadSchemas(context.Context) (*registry.Table, error)
 }

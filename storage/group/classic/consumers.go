@@ -37,6 +37,19 @@ func (r Record) MapConsumers(topics ...string) map[string][]Consumer {
 	return out
 }
 
+// ListAssigned returns the topics of the members' assignments. It can repeat a topic.
+func (r Record) ListAssigned() (topics []string) {
+	if r.ProtocolType != ConsumerType {
+		return nil
+	}
+	for _, m := range r.Members {
+		for topic := range Assigned(m.Assignment) {
+			topics = append(topics, topic)
+		}
+	}
+	return topics
+}
+
 // parseTopics returns a member's partitions of each subscribed or assigned topic, and whether its
 // subscription has a known format. It reads only the start, which all versions share.
 func (r Record) parseTopics(m Member) (topics map[string][]int32, known bool) {

@@ -12,8 +12,8 @@ import (
 // start together need one rebalance.
 const gatherTime = 500 * millisecond
 
-// offerTime is how long a client has to join with its new member ID.
-const offerTime = 10_000 * millisecond
+// OfferTime is how long a client has to join with its new member ID.
+const OfferTime = 10_000 * millisecond
 
 // Join is a request to join. ID is empty for a new member, and for a static one that has restarted.
 type Join struct {
@@ -34,7 +34,7 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	isNew := j.ID == ""
 	if err == nil && isNew {
 		if j.ID = j.NewID; j.Instance == "" && j.ConfirmsID {
-			g.offered[j.ID], err = now+offerTime, ErrIDRequired
+			g.offered[j.ID], err = now+OfferTime, ErrIDRequired
 		}
 	}
 	if err != nil {

@@ -44,7 +44,7 @@ type client struct {
 }
 
 func (w *world) fails(oneIn int) bool { return w.faulty && w.rng.IntN(oneIn) == 0 }
-func (w *world) stored() Record       { return w.machine.View().KafkaGroup("g") }
+func (w *world) stored() Record       { return w.machine.View().KafkaGroup("g").Record }
 
 func (w *world) apply(cmd metadata.Command) bool {
 	entry, _ := metadata.Encode(cmd)

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -286,7 +286,7 @@ func (w *World) ObsoleteReason(n metadata.Name) (string, storage.Time) {
 }
 
 // CachedKafkaGroup returns the membership of a Kafka group.
-func (w *World) CachedKafkaGroup(name string) classic.Record { return w.View().KafkaGroup(name) }
+func (w *World) CachedKafkaGroup(name string) membership.Record { return w.View().KafkaGroup(name) }
 
 // CachedSchemas returns the schema registry.
 func (w *World) CachedSchemas() *registry.Table { return w.View().Schemas() }

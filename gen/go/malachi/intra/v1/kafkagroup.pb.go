@@ -91,7 +91,10 @@ type PutKafkaGroup struct {
 	// Unset deletes the record.
 	Record *KafkaGroupRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	// The user that the membership counts against; from level 18.
-	Owner         uint64 `protobuf:"fixed64,4,opt,name=owner,proto3" json:"owner,omitempty"`
+	Owner uint64 `protobuf:"fixed64,4,opt,name=owner,proto3" json:"owner,omitempty"`
+	// Set if the coordinator assigns the partitions; from level 21. It applies to the group's table,
+	// or to an empty table if the group has none. The record then has no members.
+	Table         *KafkaTableChange `protobuf:"bytes,5,opt,name=table,proto3" json:"table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -152,6 +155,13 @@ func (x *PutKafkaGroup) GetOwner() uint64 {
 		return x.Owner
 	}
 	return 0
+}
+
+func (x *PutKafkaGroup) GetTable() *KafkaTableChange {
+	if x != nil {
+		return x.Table
+	}
+	return nil
 }
 
 type KafkaGroupRecord struct {
@@ -399,6 +409,473 @@ func (x *KafkaProtocol) GetMetadata() []byte {
 	return nil
 }
 
+// The difference between two tables of a group in the consumer protocol (KIP-848), from level 21.
+// The Go package storage/group/consumer describes the fields. Entries refer to each other by their
+// refs, which start at 1. An entry replaces the one with its ref.
+type KafkaTableChange struct {
+	state                protoimpl.MessageState    `protogen:"open.v1"`
+	Members              []*KafkaTableMember       `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
+	Subscriptions        []*KafkaTableSubscription `protobuf:"bytes,2,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`
+	Topics               []*KafkaTableTopic        `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
+	Owners               []*KafkaTableOwners       `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
+	RemovedMembers       []int32                   `protobuf:"varint,5,rep,packed,name=removed_members,json=removedMembers,proto3" json:"removed_members,omitempty"`
+	RemovedSubscriptions []int32                   `protobuf:"varint,6,rep,packed,name=removed_subscriptions,json=removedSubscriptions,proto3" json:"removed_subscriptions,omitempty"`
+	RemovedTopics        []int32                   `protobuf:"varint,7,rep,packed,name=removed_topics,json=removedTopics,proto3" json:"removed_topics,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *KafkaTableChange) Reset() {
+	*x = KafkaTableChange{}
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTableChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTableChange) ProtoMessage() {}
+
+func (x *KafkaTableChange) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTableChange.ProtoReflect.Descriptor instead.
+func (*KafkaTableChange) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *KafkaTableChange) GetMembers() []*KafkaTableMember {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetSubscriptions() []*KafkaTableSubscription {
+	if x != nil {
+		return x.Subscriptions
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetTopics() []*KafkaTableTopic {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetOwners() []*KafkaTableOwners {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetRemovedMembers() []int32 {
+	if x != nil {
+		return x.RemovedMembers
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetRemovedSubscriptions() []int32 {
+	if x != nil {
+		return x.RemovedSubscriptions
+	}
+	return nil
+}
+
+func (x *KafkaTableChange) GetRemovedTopics() []int32 {
+	if x != nil {
+		return x.RemovedTopics
+	}
+	return nil
+}
+
+type KafkaTableMember struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Ref         int32                  `protobuf:"varint,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	Id          []byte                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	Instance    []byte                 `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
+	Rack        []byte                 `protobuf:"bytes,4,opt,name=rack,proto3" json:"rack,omitempty"`
+	ClientId    []byte                 `protobuf:"bytes,5,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	Host        []byte                 `protobuf:"bytes,6,opt,name=host,proto3" json:"host,omitempty"`
+	Assignor    []byte                 `protobuf:"bytes,7,opt,name=assignor,proto3" json:"assignor,omitempty"`
+	SessionMs   int32                  `protobuf:"varint,8,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
+	RebalanceMs int32                  `protobuf:"varint,9,opt,name=rebalance_ms,json=rebalanceMs,proto3" json:"rebalance_ms,omitempty"`
+	// Only a classic member has any.
+	Protocols     [][]byte `protobuf:"bytes,10,rep,name=protocols,proto3" json:"protocols,omitempty"`
+	Subscription  int32    `protobuf:"varint,11,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Epoch         int32    `protobuf:"varint,12,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	PreviousEpoch int32    `protobuf:"varint,13,opt,name=previous_epoch,json=previousEpoch,proto3" json:"previous_epoch,omitempty"`
+	JoinEpoch     int32    `protobuf:"varint,14,opt,name=join_epoch,json=joinEpoch,proto3" json:"join_epoch,omitempty"`
+	Away          bool     `protobuf:"varint,15,opt,name=away,proto3" json:"away,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaTableMember) Reset() {
+	*x = KafkaTableMember{}
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTableMember) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTableMember) ProtoMessage() {}
+
+func (x *KafkaTableMember) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTableMember.ProtoReflect.Descriptor instead.
+func (*KafkaTableMember) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *KafkaTableMember) GetRef() int32 {
+	if x != nil {
+		return x.Ref
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetInstance() []byte {
+	if x != nil {
+		return x.Instance
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetRack() []byte {
+	if x != nil {
+		return x.Rack
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetClientId() []byte {
+	if x != nil {
+		return x.ClientId
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetHost() []byte {
+	if x != nil {
+		return x.Host
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetAssignor() []byte {
+	if x != nil {
+		return x.Assignor
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetSessionMs() int32 {
+	if x != nil {
+		return x.SessionMs
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetRebalanceMs() int32 {
+	if x != nil {
+		return x.RebalanceMs
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetProtocols() [][]byte {
+	if x != nil {
+		return x.Protocols
+	}
+	return nil
+}
+
+func (x *KafkaTableMember) GetSubscription() int32 {
+	if x != nil {
+		return x.Subscription
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetEpoch() int32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetPreviousEpoch() int32 {
+	if x != nil {
+		return x.PreviousEpoch
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetJoinEpoch() int32 {
+	if x != nil {
+		return x.JoinEpoch
+	}
+	return 0
+}
+
+func (x *KafkaTableMember) GetAway() bool {
+	if x != nil {
+		return x.Away
+	}
+	return false
+}
+
+type KafkaTableSubscription struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ref           int32                  `protobuf:"varint,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	Names         [][]byte               `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	Pattern       []byte                 `protobuf:"bytes,3,opt,name=pattern,proto3" json:"pattern,omitempty"`
+	Topics        []int32                `protobuf:"varint,4,rep,packed,name=topics,proto3" json:"topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaTableSubscription) Reset() {
+	*x = KafkaTableSubscription{}
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTableSubscription) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTableSubscription) ProtoMessage() {}
+
+func (x *KafkaTableSubscription) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTableSubscription.ProtoReflect.Descriptor instead.
+func (*KafkaTableSubscription) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *KafkaTableSubscription) GetRef() int32 {
+	if x != nil {
+		return x.Ref
+	}
+	return 0
+}
+
+func (x *KafkaTableSubscription) GetNames() [][]byte {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *KafkaTableSubscription) GetPattern() []byte {
+	if x != nil {
+		return x.Pattern
+	}
+	return nil
+}
+
+func (x *KafkaTableSubscription) GetTopics() []int32 {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+// A replaced topic keeps its owners.
+type KafkaTableTopic struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ref           int32                  `protobuf:"varint,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Uid           []byte                 `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
+	Partitions    int32                  `protobuf:"varint,4,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaTableTopic) Reset() {
+	*x = KafkaTableTopic{}
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTableTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTableTopic) ProtoMessage() {}
+
+func (x *KafkaTableTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTableTopic.ProtoReflect.Descriptor instead.
+func (*KafkaTableTopic) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *KafkaTableTopic) GetRef() int32 {
+	if x != nil {
+		return x.Ref
+	}
+	return 0
+}
+
+func (x *KafkaTableTopic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *KafkaTableTopic) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
+func (x *KafkaTableTopic) GetPartitions() int32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
+}
+
+// New owners of some partitions of a topic. The four lists have the same length.
+type KafkaTableOwners struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Topic      int32                  `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partitions []int32                `protobuf:"varint,2,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	// 0 frees the partition.
+	Members       []int32 `protobuf:"varint,3,rep,packed,name=members,proto3" json:"members,omitempty"`
+	Since         []int32 `protobuf:"varint,4,rep,packed,name=since,proto3" json:"since,omitempty"`
+	Revoked       []bool  `protobuf:"varint,5,rep,packed,name=revoked,proto3" json:"revoked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaTableOwners) Reset() {
+	*x = KafkaTableOwners{}
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaTableOwners) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaTableOwners) ProtoMessage() {}
+
+func (x *KafkaTableOwners) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_kafkagroup_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaTableOwners.ProtoReflect.Descriptor instead.
+func (*KafkaTableOwners) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *KafkaTableOwners) GetTopic() int32 {
+	if x != nil {
+		return x.Topic
+	}
+	return 0
+}
+
+func (x *KafkaTableOwners) GetPartitions() []int32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *KafkaTableOwners) GetMembers() []int32 {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *KafkaTableOwners) GetSince() []int32 {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *KafkaTableOwners) GetRevoked() []bool {
+	if x != nil {
+		return x.Revoked
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_kafkagroup_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_kafkagroup_proto_rawDesc = "" +
@@ -407,12 +884,13 @@ const file_malachi_internal_v1_kafkagroup_proto_rawDesc = "" +
 	"\vKafkaOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n" +
-	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"\x90\x01\n" +
+	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"\xcd\x01\n" +
 	"\rPutKafkaGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06expect\x18\x02 \x01(\x06R\x06expect\x12=\n" +
 	"\x06record\x18\x03 \x01(\v2%.malachi.internal.v1.KafkaGroupRecordR\x06record\x12\x14\n" +
-	"\x05owner\x18\x04 \x01(\x06R\x05owner\"\xf9\x01\n" +
+	"\x05owner\x18\x04 \x01(\x06R\x05owner\x12;\n" +
+	"\x05table\x18\x05 \x01(\v2%.malachi.internal.v1.KafkaTableChangeR\x05table\"\xf9\x01\n" +
 	"\x10KafkaGroupRecord\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x06R\x05stamp\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x10R\x04time\x12\x1e\n" +
@@ -439,7 +917,54 @@ const file_malachi_internal_v1_kafkagroup_proto_rawDesc = "" +
 	"assignment\"?\n" +
 	"\rKafkaProtocol\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x12\x1a\n" +
-	"\bmetadata\x18\x02 \x01(\fR\bmetadataB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
+	"\bmetadata\x18\x02 \x01(\fR\bmetadata\"\xa8\x03\n" +
+	"\x10KafkaTableChange\x12?\n" +
+	"\amembers\x18\x01 \x03(\v2%.malachi.internal.v1.KafkaTableMemberR\amembers\x12Q\n" +
+	"\rsubscriptions\x18\x02 \x03(\v2+.malachi.internal.v1.KafkaTableSubscriptionR\rsubscriptions\x12<\n" +
+	"\x06topics\x18\x03 \x03(\v2$.malachi.internal.v1.KafkaTableTopicR\x06topics\x12=\n" +
+	"\x06owners\x18\x04 \x03(\v2%.malachi.internal.v1.KafkaTableOwnersR\x06owners\x12'\n" +
+	"\x0fremoved_members\x18\x05 \x03(\x05R\x0eremovedMembers\x123\n" +
+	"\x15removed_subscriptions\x18\x06 \x03(\x05R\x14removedSubscriptions\x12%\n" +
+	"\x0eremoved_topics\x18\a \x03(\x05R\rremovedTopics\"\xa5\x03\n" +
+	"\x10KafkaTableMember\x12\x10\n" +
+	"\x03ref\x18\x01 \x01(\x05R\x03ref\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\fR\x02id\x12\x1a\n" +
+	"\binstance\x18\x03 \x01(\fR\binstance\x12\x12\n" +
+	"\x04rack\x18\x04 \x01(\fR\x04rack\x12\x1b\n" +
+	"\tclient_id\x18\x05 \x01(\fR\bclientId\x12\x12\n" +
+	"\x04host\x18\x06 \x01(\fR\x04host\x12\x1a\n" +
+	"\bassignor\x18\a \x01(\fR\bassignor\x12\x1d\n" +
+	"\n" +
+	"session_ms\x18\b \x01(\x05R\tsessionMs\x12!\n" +
+	"\frebalance_ms\x18\t \x01(\x05R\vrebalanceMs\x12\x1c\n" +
+	"\tprotocols\x18\n" +
+	" \x03(\fR\tprotocols\x12\"\n" +
+	"\fsubscription\x18\v \x01(\x05R\fsubscription\x12\x14\n" +
+	"\x05epoch\x18\f \x01(\x05R\x05epoch\x12%\n" +
+	"\x0eprevious_epoch\x18\r \x01(\x05R\rpreviousEpoch\x12\x1d\n" +
+	"\n" +
+	"join_epoch\x18\x0e \x01(\x05R\tjoinEpoch\x12\x12\n" +
+	"\x04away\x18\x0f \x01(\bR\x04away\"r\n" +
+	"\x16KafkaTableSubscription\x12\x10\n" +
+	"\x03ref\x18\x01 \x01(\x05R\x03ref\x12\x14\n" +
+	"\x05names\x18\x02 \x03(\fR\x05names\x12\x18\n" +
+	"\apattern\x18\x03 \x01(\fR\apattern\x12\x16\n" +
+	"\x06topics\x18\x04 \x03(\x05R\x06topics\"i\n" +
+	"\x0fKafkaTableTopic\x12\x10\n" +
+	"\x03ref\x18\x01 \x01(\x05R\x03ref\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x03 \x01(\fR\x03uid\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x04 \x01(\x05R\n" +
+	"partitions\"\x92\x01\n" +
+	"\x10KafkaTableOwners\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\x05R\x05topic\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\x05R\n" +
+	"partitions\x12\x18\n" +
+	"\amembers\x18\x03 \x03(\x05R\amembers\x12\x14\n" +
+	"\x05since\x18\x04 \x03(\x05R\x05since\x12\x18\n" +
+	"\arevoked\x18\x05 \x03(\bR\arevokedB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
 var (
 	file_malachi_internal_v1_kafkagroup_proto_rawDescOnce sync.Once
@@ -453,23 +978,33 @@ func file_malachi_internal_v1_kafkagroup_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_kafkagroup_proto_rawDescData
 }
 
-var file_malachi_internal_v1_kafkagroup_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_malachi_internal_v1_kafkagroup_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_malachi_internal_v1_kafkagroup_proto_goTypes = []any{
-	(*KafkaOffset)(nil),      // 0: malachi.internal.v1.KafkaOffset
-	(*PutKafkaGroup)(nil),    // 1: malachi.internal.v1.PutKafkaGroup
-	(*KafkaGroupRecord)(nil), // 2: malachi.internal.v1.KafkaGroupRecord
-	(*KafkaMember)(nil),      // 3: malachi.internal.v1.KafkaMember
-	(*KafkaProtocol)(nil),    // 4: malachi.internal.v1.KafkaProtocol
+	(*KafkaOffset)(nil),            // 0: malachi.internal.v1.KafkaOffset
+	(*PutKafkaGroup)(nil),          // 1: malachi.internal.v1.PutKafkaGroup
+	(*KafkaGroupRecord)(nil),       // 2: malachi.internal.v1.KafkaGroupRecord
+	(*KafkaMember)(nil),            // 3: malachi.internal.v1.KafkaMember
+	(*KafkaProtocol)(nil),          // 4: malachi.internal.v1.KafkaProtocol
+	(*KafkaTableChange)(nil),       // 5: malachi.internal.v1.KafkaTableChange
+	(*KafkaTableMember)(nil),       // 6: malachi.internal.v1.KafkaTableMember
+	(*KafkaTableSubscription)(nil), // 7: malachi.internal.v1.KafkaTableSubscription
+	(*KafkaTableTopic)(nil),        // 8: malachi.internal.v1.KafkaTableTopic
+	(*KafkaTableOwners)(nil),       // 9: malachi.internal.v1.KafkaTableOwners
 }
 var file_malachi_internal_v1_kafkagroup_proto_depIdxs = []int32{
 	2, // 0: malachi.internal.v1.PutKafkaGroup.record:type_name -> malachi.internal.v1.KafkaGroupRecord
-	3, // 1: malachi.internal.v1.KafkaGroupRecord.members:type_name -> malachi.internal.v1.KafkaMember
-	4, // 2: malachi.internal.v1.KafkaMember.protocols:type_name -> malachi.internal.v1.KafkaProtocol
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	5, // 1: malachi.internal.v1.PutKafkaGroup.table:type_name -> malachi.internal.v1.KafkaTableChange
+	3, // 2: malachi.internal.v1.KafkaGroupRecord.members:type_name -> malachi.internal.v1.KafkaMember
+	4, // 3: malachi.internal.v1.KafkaMember.protocols:type_name -> malachi.internal.v1.KafkaProtocol
+	6, // 4: malachi.internal.v1.KafkaTableChange.members:type_name -> malachi.internal.v1.KafkaTableMember
+	7, // 5: malachi.internal.v1.KafkaTableChange.subscriptions:type_name -> malachi.internal.v1.KafkaTableSubscription
+	8, // 6: malachi.internal.v1.KafkaTableChange.topics:type_name -> malachi.internal.v1.KafkaTableTopic
+	9, // 7: malachi.internal.v1.KafkaTableChange.owners:type_name -> malachi.internal.v1.KafkaTableOwners
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_kafkagroup_proto_init() }
@@ -483,7 +1018,7 @@ func file_malachi_internal_v1_kafkagroup_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_kafkagroup_proto_rawDesc), len(file_malachi_internal_v1_kafkagroup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

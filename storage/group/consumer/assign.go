@@ -1,0 +1,224 @@
+package consumer
+
+import (
+	"cmp"
+	"slices"
+)
+
+// The assignors, as Kafka names them.
+const (
+	// Uniform gives the members equal numbers of partitions, and moves as few as it can.
+	Uniform = "uniform"
+	// Range divides each topic into consecutive ranges, so that members with the same topics get
+	// the same partitions of topics of equal size.
+	Range = "range"
+)
+
+// plan has the member that should own each partition, or 0, by topic and number. It is immutable.
+type plan [][]ref
+
+func (p plan) at(topic ref, number int) ref {
+	if int(topic) >= len(p) || number >= len(p[topic]) {
+		return 0
+	}
+	return p[topic][number]
+}
+
+// electAssignor returns the assignor that most members ask for.
+func (t *Table) electAssignor() string {
+	votes := map[string]int{}
+	for _, m := range t.members.all {
+		votes[m.Assignor]++
+	}
+	if votes[Range] > votes[Uniform] {
+		return Range
+	}
+	return Uniform
+}
+
+// assign returns a plan for all topics that are not held back. It stays close to the previous plan,
+// which may be nil, and to the owners. The plan of a balanced table is therefore that table, and no
+// plan needs to be stored.
+func (t *Table) assign(previous plan, isHeld func(topic ref) bool) plan {
+	next, subscribers := make(plan, len(t.topics)), make([][]ref, len(t.topics))
+	for r := range t.members.all {
+		for _, topic := range t.subscriptionOf(r).topics {
+			if !isHeld(topic) {
+				subscribers[topic] = append(subscribers[topic], r)
+			}
+		}
+	}
+	for r, topic := range t.topics.all {
+		if len(subscribers[r]) > 0 {
+			next[r] = make([]ref, topic.Partitions)
+		}
+	}
+	if t.electAssignor() == Range {
+		t.divideIntoRanges(next, subscribers)
+		return next
+	}
+	b := &balancer{table: t, plan: next, loads: make([]int, len(t.members))}
+	b.keep(previous)
+	b.fill(subscribers)
+	for b.level() { // one pass is enough if all members have the same topics
+	}
+	return next
+}
+
+// divideIntoRanges orders static members by their instances, so that a restart moves nothing.
+func (t *Table) divideIntoRanges(p plan, subscribers [][]ref) {
+	nameOf := func(r ref) string { return cmp.Or(t.members[r].Instance, t.members[r].ID) }
+	for topic, row := range p {
+		members := subscribers[topic]
+		slices.SortStableFunc(members, func(a, b ref) int { return cmp.Compare(nameOf(a), nameOf(b)) })
+		for i, member := range members {
+			left := len(members) - i
+			count := (len(row) + left - 1) / left
+			for number := range count {
+				row[number] = member
+			}
+			row = row[count:]
+		}
+	}
+}
+
+// place identifies a partition in a table.
+type place struct {
+	topic  ref
+	number int
+}
+
+// balancer is the uniform assignor.
+type balancer struct {
+	table *Table
+	plan  plan
+	loads []int // by member
+}
+
+func (b *balancer) give(at place, member ref) {
+	if old := b.plan[at.topic][at.number]; old != 0 {
+		b.loads[old]--
+	}
+	b.plan[at.topic][at.number] = member
+	b.loads[member]++
+}
+
+func (b *balancer) mayRead(member, topic ref) bool {
+	return b.table.members.at(member) != nil && b.table.subscriptionOf(member).includes(topic)
+}
+
+// keep leaves each partition with its planned member, or else with its owner.
+func (b *balancer) keep(previous plan) {
+	for r, topic := range b.table.topics.all {
+		for number := range b.plan[r] {
+			planned, o := previous.at(r, number), topic.owners[number]
+			if b.mayRead(planned, r) {
+				b.give(place{r, number}, planned)
+			} else if !o.isRevoked && b.mayRead(o.member, r) {
+				b.give(place{r, number}, o.member)
+			}
+		}
+	}
+}
+
+// fill gives each other partition to the subscriber that has the fewest. It starts with the topics
+// that leave the least choice.
+func (b *balancer) fill(subscribers [][]ref) {
+	var order []ref
+	for r := range b.table.topics.all {
+		order = append(order, r)
+	}
+	slices.SortStableFunc(order, func(x, y ref) int { return cmp.Compare(len(subscribers[x]), len(subscribers[y])) })
+	byLoad := func(x, y ref) int { return cmp.Compare(b.loads[x], b.loads[y]) }
+	for _, topic := range order {
+		for number, member := range b.plan[topic] {
+			if member == 0 {
+				b.give(place{topic, number}, slices.MinFunc(subscribers[topic], byLoad))
+			}
+		}
+	}
+}
+
+// level moves partitions from the most loaded members to those that have at least two fewer, and
+// reports whether it has moved any. Each move lowers the sum of the squared loads, so repeating it
+// ends.
+func (b *balancer) level() (hasMoved bool) {
+	offers := b.listOffers()
+	for {
+		donor := ref(0)
+		for r := range b.table.members.all {
+			if offers[r] != nil && (donor == 0 || b.loads[r] > b.loads[donor]) {
+				donor = r
+			}
+		}
+		if donor == 0 {
+			return hasMoved
+		}
+		if b.donate(donor, offers[donor]) {
+			hasMoved = true
+		} else {
+			offers[donor] = nil
+		}
+	}
+}
+
+// offer lists a member's partitions in the order in which it gives them away.
+type offer struct {
+	places []place
+	// skipped counts, by subscription, the first places that its members cannot take.
+	skipped map[ref]int
+}
+
+// listOffers puts first the partitions that a member does not own yet, which move at no cost. The
+// others alternate between the topics, so that each topic stays spread over the members.
+func (b *balancer) listOffers() []*offer {
+	offers := make([]*offer, len(b.loads))
+	for topic, row := range b.plan {
+		for number, member := range row {
+			if offers[member] == nil {
+				offers[member] = &offer{skipped: map[ref]int{}}
+			}
+			offers[member].places = append(offers[member].places, place{ref(topic), number})
+		}
+	}
+	for member, o := range offers {
+		if o == nil {
+			continue
+		}
+		cost := func(at place) int {
+			if now := b.table.topics[at.topic].owners[at.number]; now.member == ref(member) && !now.isRevoked {
+				return 1
+			}
+			return 0
+		}
+		slices.SortFunc(o.places, func(x, y place) int {
+			return cmp.Or(cost(x)-cost(y), y.number-x.number, int(x.topic-y.topic))
+		})
+	}
+	return offers
+}
+
+// donate moves one partition to the least loaded member that can take any, if that narrows a gap.
+func (b *balancer) donate(donor ref, o *offer) bool {
+	var recipient ref
+	var gift place
+	limit := b.loads[donor] - 1
+	for r, m := range b.table.members.all {
+		if b.loads[r] >= limit {
+			continue
+		}
+		i := o.skipped[m.subscription]
+		for ; i < len(o.places); i++ {
+			at := o.places[i]
+			if b.plan[at.topic][at.number] == donor && b.mayRead(r, at.topic) {
+				recipient, gift, limit = r, at, b.loads[r]
+				break
+			}
+		}
+		o.skipped[m.subscription] = i
+	}
+	if recipient != 0 {
+		b.give(gift, recipient)
+	}
+	return recipient != 0
+}
