@@ -420,9 +420,9 @@ var settings = []string{
 	  "bucket": "s3://logs/a?region=eu-central-1", "allowed_buckets": ["s3://logs"], "allowed_origins": ["https://app.example.net"], "allowed_hosts": ["logs.example.net"],
 	  "producer_expiry": "1s", "delete_grace": "1s", "drain_grace": "1s", "log_level": "debug", "otlp_endpoint": "https://collector:4317/x",
 	  "transaction_max_timeout": "1s", "transaction_max_bytes": "1MiB", "schema_registry_url": "https://registry:8081/ccompat",
-	  "otlp_protocol": "grpc", "fold_segments": 2, "fold_after": "1s", "memory": "480MiB", "profile_contention": true, "insecure": true}`,
+	  "otlp_protocol": "grpc", "fold_segments": 2, "fold_after": "1s", "memory": "480MiB", "profile_contention": true, "kafka_session_timeout": "1s", "insecure": true}`,
 	`{"vnodes": 1024, "election_timeout": "1m", "replace_after": "9999d", "split_after": "9999d", "segment_max_bytes": "1TiB", "segment_max_age": "366d",
-	  "transaction_max_timeout": "99h", "transaction_max_bytes": "9999GiB", "memory": "9999GiB",
+	  "kafka_session_timeout": "30m", "transaction_max_timeout": "99h", "transaction_max_bytes": "9999GiB", "memory": "9999GiB",
 	  "journal_file_bytes": "1GiB", "journal_max_bytes": "9999GiB", "disk_reserve": "99GiB", "repair_rate": "999GiB", "bucket": "minio://host:9000/bucket?tls=false",
 	  "fold_segments": 2048, "fold_after": "9999d", "admin_keys": ["sha256:` + strings.Repeat(
 		"aB",

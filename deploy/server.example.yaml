@@ -64,6 +64,10 @@ kafka_default_partitions: 1
 # gives. The topic gets only what the policy gives.
 kafka_ignore_guarantees: false
 
+# Time after which a Kafka consumer with `group.protocol=consumer` that sends no heartbeat loses its
+# partitions, from 1s to 30m. A static member must restart within it.
+kafka_session_timeout: 45s
+
 # Bootstrap a single-broker cluster if the data directory is empty. Without `bootstrap`,
 # `bootstrap_expect` or `join`, an empty broker waits for `malachi cluster init` and logs the full
 # command. Default: `false`.

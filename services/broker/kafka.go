@@ -33,7 +33,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})
 	admin.RegisterPasswords(b.kafka, b.users)
-	b.kafkaGroups = groups.New(b.self, groups.Deps{
+	b.kafkaGroups = groups.New(groups.Config{Self: b.self, SessionTimeout: b.cfg.KafkaSessionTimeout}, groups.Deps{
 		Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log,
 		Transactions: b.transactions, AwaitOffsets: b.groups.AwaitOffsets, LogReset: b.groups.LogReset,
 	})

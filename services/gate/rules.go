@@ -357,6 +357,9 @@ var rules = map[string]*rule{
 		actions: append(slices.Clone(seeGroup), access.GroupDescribe), needs: perItem, itemized: true, lists: seeGroup,
 	},
 
+	"kafka/ConsumerGroupHeartbeat": kafkaMember,
+	"kafka/ConsumerGroupDescribe":  seeKafkaGroups,
+
 	"kafka/DescribeCluster":         kafkaAny,
 	"kafka/CreateTopics":            kafkaAdmin,
 	"kafka/DeleteTopics":            kafkaAdmin,

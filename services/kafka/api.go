@@ -18,6 +18,9 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // maxFieldBytes is the default limit of a request, and that of any request without its opaque
@@ -175,18 +178,36 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
-	s.advertiseTransactions(res)
+	s.advertiseFeatures(res)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
 		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
 			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,
 		})
 	}
-	// Without this entry, a librdkafka that is set to the new group protocol waits forever.
-	if c.conn.library == librdkafka {
-		res.ApiKeys = append(res.ApiKeys,
-			kmsg.ApiVersionsResponseApiKey{ApiKey: kmsg.ConsumerGroupHeartbeat.Int16(), MaxVersion: 1})
-	}
 	return nil
+}
+
+// advertiseFeatures lists the versions of Kafka's features that the cluster's level allows.
+func (s *Server) advertiseFeatures(res *kmsg.ApiVersionsResponse) {
+	level := s.deps.ControlPlane.CachedState().Level
+	for _, f := range []struct {
+		name    string
+		version int16
+		level   storage.Level
+	}{
+		{"transaction.version", 2, transaction.Level}, // KIP-890
+		{"group.version", 1, consumer.Level},          // KIP-848
+	} {
+		if level < f.level {
+			continue
+		}
+		res.SupportedFeatures = append(res.SupportedFeatures,
+			kmsg.ApiVersionsResponseSupportedFeature{Name: f.name, MinVersion: 1, MaxVersion: f.version})
+		res.FinalizedFeatures = append(res.FinalizedFeatures, kmsg.ApiVersionsResponseFinalizedFeature{
+			Name: f.name, MinVersionLevel: f.version, MaxVersionLevel: f.version,
+		})
+		res.FinalizedFeaturesEpoch = max(res.FinalizedFeaturesEpoch, int64(f.level))
+	}
 }
 
 // library is a client library that needs special treatment, or 0.

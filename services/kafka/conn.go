@@ -69,7 +69,6 @@ type conn struct {
 	overlap overlap
 	gaps    pipeline.Gaps // only the newest request uses them
 	library library       // by its own account
-	advised bool          // it was told to use the classic group protocol
 	fetches *fetchSession // may be nil
 	// listener is the name of the listener that accepted it.
 	listener string

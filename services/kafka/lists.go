@@ -30,6 +30,8 @@ func boundLists(request kmsg.Request) error {
 		})
 	case *kmsg.DescribeGroupsRequest:
 		r.Groups = mergeRepeats(r.Groups, nil, func(name string) string { return name })
+	case *kmsg.ConsumerGroupDescribeRequest:
+		r.Groups = mergeRepeats(r.Groups, nil, func(name string) string { return name })
 	case *kmsg.DescribeConfigsRequest:
 		type resource = kmsg.DescribeConfigsRequestResource
 		r.Resources = mergeRepeats(r.Resources,

@@ -37,20 +37,6 @@ func (s *Server) registerTransactions() {
 	Register(s, API{}, s.describeProducers)
 }
 
-// advertiseTransactions makes clients use the versions of KIP-890.
-func (s *Server) advertiseTransactions(res *kmsg.ApiVersionsResponse) {
-	const feature, version = "transaction.version", 2
-	if s.deps.ControlPlane.CachedState().Level >= transaction.Level {
-		res.SupportedFeatures = []kmsg.ApiVersionsResponseSupportedFeature{
-			{Name: feature, MinVersion: 1, MaxVersion: version},
-		}
-		res.FinalizedFeatures = []kmsg.ApiVersionsResponseFinalizedFeature{
-			{Name: feature, MinVersionLevel: version, MaxVersionLevel: version},
-		}
-		res.FinalizedFeaturesEpoch = int64(transaction.Level)
-	}
-}
-
 // AuthorizeTransaction checks a transactional ID, and that the caller may use it or has one of the
 // other actions.
 func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...access.Action) error {

@@ -16,7 +16,7 @@ const maxRefusedBytes = maxFieldBytes / 2
 
 // RefuseCoordinator returns the error for a kind of coordinator that does not exist.
 func (c *Call) RefuseCoordinator(ctx context.Context) error {
-	const text = "Malachi does not support this kind of Kafka group: use a classic consumer group"
+	const text = "Malachi does not support this kind of Kafka group: use a consumer group"
 	c.Warn(ctx, text)
 	return Fail(kerr.GroupAuthorizationFailed, text)
 }
@@ -41,17 +41,9 @@ func (s *Server) findAPI(key kmsg.Key, version int16) *API {
 func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
 	key := kmsg.Key(req.Key())
 	text := fmt.Sprintf("Malachi does not support the Kafka call %s in version %d", key.Name(), req.GetVersion())
-	if key == kmsg.ConsumerGroupHeartbeat {
-		text = "Malachi does not support group.protocol=consumer: set group.protocol=classic"
-	}
 	c.Warn(ctx, "refused an unsupported Kafka call", "error", text)
 	c.failure = kerr.UnsupportedVersion
 	fillRefusal(reflect.ValueOf(req).Elem(), reflect.ValueOf(res).Elem(), &text)
-	// librdkafka shows the text only with this code, and then retries. The next response ends it.
-	if beat, ok := res.(*kmsg.ConsumerGroupHeartbeatResponse); ok && c.conn.library == librdkafka && !c.conn.advised {
-		c.conn.advised, c.failure = true, kerr.TopicAuthorizationFailed
-		beat.ErrorCode = c.failure.Code
-	}
 	return nil
 }
 

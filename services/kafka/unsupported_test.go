@@ -52,8 +52,8 @@ func TestEveryOtherCallIsRefusedOnAnOpenConnection(t *testing.T) {
 	if p := elected.Partitions[0]; elected.Topic != "t" || p.Partition != 7 || p.ErrorCode != 35 {
 		t.Errorf("ElectLeaders: %+v", elected)
 	}
-	beat := exchange(t, s, &kmsg.ConsumerGroupHeartbeatRequest{}, 1).(*kmsg.ConsumerGroupHeartbeatResponse)
-	if !strings.Contains(*beat.ErrorMessage, "group.protocol=classic") {
-		t.Errorf("the new group protocol: %s", *beat.ErrorMessage)
+	beat := exchange(t, s, &kmsg.ShareGroupHeartbeatRequest{}, 1).(*kmsg.ShareGroupHeartbeatResponse)
+	if !strings.Contains(*beat.ErrorMessage, "ShareGroupHeartbeat") {
+		t.Errorf("a share group: %s", *beat.ErrorMessage)
 	}
 }

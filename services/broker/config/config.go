@@ -59,6 +59,8 @@ type Config struct {
 	KafkaDefaultPartitions int
 	// KafkaIgnoreGuarantees accepts Kafka topic settings that ask for more than the policy gives.
 	KafkaIgnoreGuarantees bool
+	// KafkaSessionTimeout is that of Kafka consumers with group.protocol=consumer. Default 45 s.
+	KafkaSessionTimeout time.Duration
 	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first
 	// waits until all those brokers report that they have no cluster.
 	Bootstrap bool
@@ -280,6 +282,9 @@ func (c Config) Validate() error {
 	}
 	if err := c.SchemaRegistry.Check(); err != nil {
 		fault("%v", err)
+	}
+	if d := c.KafkaSessionTimeout; d != 0 && (d < time.Second || d > 30*time.Minute) {
+		fault("kafka_session_timeout %v: must be from 1s to 30m", d)
 	}
 	if c.TransactionMaxTimeout < 0 {
 		fault("transaction_max_timeout %v: must not be negative", c.TransactionMaxTimeout)

@@ -19,7 +19,7 @@ import (
 )
 
 // protocolVersion is the Kafka release whose calls tools may expect. It is the last that has the
-// setting inter.broker.protocol.version, and the last without the new group protocol.
+// setting inter.broker.protocol.version.
 const protocolVersion = "3.9-IV0"
 
 const noEffect = "Malachi stores this setting, but it has no effect."

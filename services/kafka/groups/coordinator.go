@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"time"
 
@@ -12,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // slot holds a group in memory. Its requests take turns, also while its record is read or stored.
@@ -19,8 +22,8 @@ type slot struct {
 	name string
 	// turn is full while a goroutine uses the group. It stays full when dropped is closed.
 	turn, dropped chan struct{}
-	group         *classic.Group // nil until it is loaded
-	owner         metadata.Owner // of the last join or sync, which alone make the record grow
+	group         *membership.Group // nil until it is loaded
+	owner         metadata.Owner    // of the last request that can make the record grow
 }
 
 func (s *Service) now() storage.Time { return storage.Time(time.Since(s.started)) }
@@ -43,13 +46,15 @@ func (s *Service) locate(name string) storage.BrokerID {
 
 // apply runs a step on a group that this broker coordinates, and stores what that changes. who may
 // be zero. Errors: the step's, classic.ErrClosed, classic.ErrFull, and retryable ones.
-func (s *Service) apply(ctx context.Context, name string, who classic.Caller, step func(*classic.Group) error) error {
+func (s *Service) apply(
+	ctx context.Context, name string, who classic.Caller, step func(*membership.Group) error,
+) error {
 	return s.applyAs(ctx, name, who, 0, step)
 }
 
 // applyAs is apply for a step whose growth counts against an owner.
 func (s *Service) applyAs(
-	ctx context.Context, name string, who classic.Caller, owner metadata.Owner, step func(*classic.Group) error,
+	ctx context.Context, name string, who classic.Caller, owner metadata.Owner, step func(*membership.Group) error,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
@@ -66,7 +71,7 @@ func (s *Service) applyAs(
 			return err
 		}
 		if held.group == nil {
-			held.group = classic.Load(record, s.now())
+			held.group = membership.Load(record, s.now())
 		}
 	}
 	if !s.isCurrent(held) {
@@ -74,11 +79,14 @@ func (s *Service) applyAs(
 	}
 	held.owner = cmp.Or(owner, held.owner)
 	refusal := step(held.group)
-	if err := s.flush(ctx, held); err != nil {
-		return err
-	}
-	keep = true
-	return refusal
+	err = s.flush(ctx, held)
+	keep = held.group.IsUsable()
+	return cmp.Or(err, refusal)
+}
+
+// deleteRecord deletes the membership of an empty group.
+func (s *Service) deleteRecord(ctx context.Context, name string) error {
+	return s.apply(ctx, name, classic.Caller{}, func(g *membership.Group) error { return g.Delete(s.now()) })
 }
 
 // isCurrent reports whether, by its cache, this broker is the coordinator and has missed no change.
@@ -120,25 +128,32 @@ func (s *Service) endTurn(held *slot, keep bool) {
 }
 
 func (s *Service) flush(ctx context.Context, held *slot) error {
-	return held.group.Flush(func(expect uint64, r classic.Record) (uint64, error) {
+	return held.group.Flush(func(expect uint64, r classic.Record, change *consumer.Change) (uint64, error) {
+		before := s.deps.ControlPlane.CachedKafkaGroup(held.name).CountMembers()
 		if r.Generation != 0 {
 			r.Stamp = rand.Uint64() | 1
 		}
 		err := s.deps.ControlPlane.PutKafkaGroup(
 			ctx,
-			metadata.PutKafkaGroup{Name: held.name, Expect: expect, Record: r, Owner: held.owner},
+			metadata.PutKafkaGroup{Name: held.name, Expect: expect, Record: r, Owner: held.owner, Table: change},
 		)
-		if err == nil && !r.Unassigned {
-			s.deps.Logger.InfoContext(ctx, "the members of a Kafka group changed",
-				"group", held.name, "generation", r.Generation, "members", len(r.Members))
-		}
 		if err == nil {
+			// Most changes of a table only move partitions.
+			members := s.deps.ControlPlane.CachedKafkaGroup(held.name).CountMembers()
+			if !r.Unassigned && (change == nil || members != before) {
+				s.deps.Logger.InfoContext(ctx, "the members of a Kafka group changed",
+					"group", held.name, "generation", r.Generation, "members", members)
+			}
 			return r.Stamp, nil
 		}
+		isFull := errors.Is(err, storage.ErrTooLarge)
+		if isFull && change != nil { // every heartbeat can get here, and its handler logs less often
+			return 0, fmt.Errorf("%s: %w", storage.Text(err), classic.ErrFull)
+		}
 		s.deps.Logger.WarnContext(ctx, "failed to store the members of a Kafka group", "group", held.name, "error", err)
-		if errors.Is(err, storage.ErrTooLarge) {
+		if isFull {
 			return 0, classic.ErrFull
 		}
 		return 0, classic.ErrClosed
-	})
+	}, s.now())
 }

@@ -1,8 +1,12 @@
 // Package groups serves the consumer group APIs of the Kafka protocol.
 //
-//   - coordinator.go runs a classic.Group for each group that this broker coordinates, and run.go
-//     applies their timeouts.
-//   - members.go serves membership, offsets.go commits, and manage.go the calls of tools.
+//   - coordinator.go runs a membership.Group for each group that this broker coordinates, and
+//     run.go applies their timeouts.
+//   - members.go serves the members of the classic protocol, and consumers.go those of the consumer
+//     protocol (KIP-848).
+//   - subscriptions.go finds the topics that the coordinator may assign to a member, and patterns.go
+//     matches their names.
+//   - offsets.go serves commits, and manage.go the calls of tools.
 //   - transactions.go serves the commits in transactions.
 //
 // Offsets and generations are durable in the metadata before a client receives them. Run
@@ -10,9 +14,11 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"log/slog"
 	"sync"
 	"time"
@@ -31,6 +37,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // metadataTimeout bounds the reads and commands of one step.
@@ -38,10 +46,10 @@ const metadataTimeout = 5 * time.Second
 
 // Memberships stores the members of groups.
 type Memberships interface {
-	ReadKafkaGroup(ctx context.Context, name string) (classic.Record, error)
+	ReadKafkaGroup(ctx context.Context, name string) (membership.Record, error)
 	PutKafkaGroup(context.Context, metadata.PutKafkaGroup) error
-	CachedKafkaGroup(name string) classic.Record
-	CachedKafkaGroups(yield func(string, classic.Record) bool)
+	CachedKafkaGroup(name string) membership.Record
+	CachedKafkaGroups(yield func(string, membership.Record) bool)
 	WatchKafkaGroups() *watch.Watcher
 	LeaderOfName(name string) (storage.BrokerID, bool)
 	CheckContact(name string) error
@@ -52,11 +60,24 @@ type ControlPlane interface {
 	Memberships
 	CachedState() *root.State
 	ReadState(context.Context) (*root.State, error)
+	CachedTopic(name string) (*metadata.Topic, bool)
+	CachedTopicsOfAllShards() iter.Seq[*metadata.Topic]
 	CachedGroup(metadata.GroupID) *group.Group
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(context.Context, metadata.GroupChange) (*group.Group, error)
 	CheckGroupChange(metadata.GroupChange) error
+}
+
+// DefaultSessionTimeout is Kafka's default of group.consumer.session.timeout.ms.
+const DefaultSessionTimeout = 45 * time.Second
+
+// Config holds the settings of a Service.
+type Config struct {
+	Self storage.BrokerID
+	// SessionTimeout applies to the members of the consumer protocol that join at this broker.
+	// Default: DefaultSessionTimeout.
+	SessionTimeout time.Duration
 }
 
 // Deps are the collaborators of a Service. All are required.
@@ -73,15 +94,21 @@ type Deps struct {
 
 // Service is the group coordinator of one broker.
 type Service struct {
-	self    storage.BrokerID
-	deps    Deps
-	started time.Time
-	slots   sync.Map // group name -> *slot
+	self      storage.BrokerID
+	sessionMS int32
+	deps      Deps
+	started   time.Time
+	slots     sync.Map // group name -> *slot
+	patterns  *patterns
 }
 
 // New adds the group APIs to the server. It starts nothing.
-func New(self storage.BrokerID, deps Deps) *Service {
-	s := &Service{self: self, deps: deps, started: time.Now()}
+func New(cfg Config, deps Deps) *Service {
+	s := &Service{
+		self: cfg.Self, sessionMS: int32(cmp.Or(cfg.SessionTimeout, DefaultSessionTimeout).Milliseconds()), deps: deps,
+		started: time.Now(),
+	}
+	s.patterns = newPatterns(s.listPartitioned)
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)
 	kafka.Register(deps.Server, kafka.API{Max: 9, TooLarge: kerr.GroupMaxSizeReached}, s.join)
 	kafka.Register(deps.Server, kafka.API{
@@ -89,6 +116,8 @@ func New(self storage.BrokerID, deps Deps) *Service {
 	}, s.sync)
 	kafka.Register(deps.Server, kafka.API{Max: 4}, s.heartbeat)
 	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
+	kafka.Register(deps.Server, kafka.API{Max: 1, TooLarge: kerr.GroupMaxSizeReached}, s.consumerHeartbeat)
+	kafka.Register(deps.Server, kafka.API{Max: 1}, s.describeConsumerGroups)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10, TooLarge: kerr.InvalidCommitOffsetSize}, s.commit)
 	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 10}, s.fetchOffsets)
 	kafka.Register(deps.Server, kafka.API{Max: 5, TooLarge: kerr.InvalidCommitOffsetSize}, s.commitInTransaction)
@@ -141,7 +170,7 @@ func (s *Service) checkName(ctx context.Context, c *kafka.Call, name string) err
 	return kafka.Fail(kerr.InvalidGroupID, "%s", storage.Text(invalid))
 }
 
-// refusals assigns Kafka's codes. The responses have no messages, so some causes are logged.
+// refusals assigns Kafka's codes. Most responses have no messages, so some causes are logged.
 var refusals = []struct {
 	cause  error
 	code   *kerr.Error
@@ -159,6 +188,12 @@ var refusals = []struct {
 	{classic.ErrSession, kerr.InvalidSessionTimeout, true},
 	{classic.ErrInstance, kerr.InvalidRequest, true},
 	{classic.ErrFull, kerr.GroupMaxSizeReached, true},
+	{consumer.ErrFencedEpoch, kerr.FencedMemberEpoch, false},
+	{consumer.ErrStaleEpoch, kerr.StaleMemberEpoch, false},
+	{consumer.ErrBusy, kerr.CoordinatorLoadInProgress, false},
+	{consumer.ErrUnreleased, kerr.UnreleasedInstanceID, true},
+	{consumer.ErrAssignor, kerr.UnsupportedAssignor, true},
+	{consumer.ErrIncompatible, kerr.InconsistentGroupProtocol, true},
 	{group.ErrOtherKind, kerr.InconsistentGroupProtocol, true},
 	{group.ErrMembers, kerr.NonEmptyGroup, false},
 	{storage.ErrTooLarge, kerr.InvalidCommitOffsetSize, true},
@@ -166,6 +201,12 @@ var refusals = []struct {
 
 // report returns the code for an error about a group, or 0 for nil.
 func report(ctx context.Context, c *kafka.Call, name string, err error) int16 {
+	code, _ := explain(ctx, c, name, err)
+	return code
+}
+
+// explain is report for a response that also has a message.
+func explain(ctx context.Context, c *kafka.Call, name string, err error) (int16, *string) {
 	for _, r := range refusals {
 		if errors.Is(err, r.cause) {
 			if r.logged {
@@ -178,14 +219,13 @@ func report(ctx context.Context, c *kafka.Call, name string, err error) int16 {
 					err,
 				)
 			}
-			err = r.code
+			err = kafka.Fail(r.code, "%s", storage.Text(err))
 		}
 	}
 	if isTransient(err) {
 		err = kerr.NotCoordinator // all clients retry this one, in all group APIs
 	}
-	code, _ := c.Report(ctx, err)
-	return code
+	return c.Report(ctx, err)
 }
 
 func isTransient(err error) bool {

@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // manageTimeout bounds a request about many groups. The client retries those that are left.
@@ -29,15 +30,15 @@ const manageTimeout = 20 * time.Second
 // maxResponseBytes is the size above which a request about many groups leaves the rest to a retry.
 const maxResponseBytes = 6 << 20
 
-// groupType is the type of all groups, as Kafka names it.
-const groupType = "classic"
+// The types of groups, as Kafka names them.
+const classicType, consumerType = "classic", "consumer"
 
 // dead is the state of a group that does not exist.
 const dead classic.State = "Dead"
 
 // inspect returns the current membership of a group that this broker coordinates.
-func (s *Service) inspect(ctx context.Context, name string) (state classic.State, r classic.Record, err error) {
-	err = s.apply(ctx, name, classic.Caller{}, func(g *classic.Group) error {
+func (s *Service) inspect(ctx context.Context, name string) (state classic.State, r membership.Record, err error) {
+	err = s.apply(ctx, name, classic.Caller{}, func(g *membership.Group) error {
 		state, r = g.State(), g.Describe()
 		return nil
 	})
@@ -52,29 +53,31 @@ func (s *Service) listGroups(
 	if err != nil {
 		res.ErrorCode = report(ctx, c, "", kerr.CoordinatorLoadInProgress)
 	}
-	passes := func(filter []string, value string) bool {
-		return len(filter) == 0 ||
-			slices.ContainsFunc(filter, func(s string) bool { return strings.EqualFold(s, value) })
-	}
-	if passes(req.TypesFilter, groupType) {
-		states := slices.DeleteFunc([]classic.State{classic.Empty, classic.Joining, classic.Syncing, classic.Stable},
-			func(state classic.State) bool { return !passes(req.StatesFilter, string(state)) })
-		res.Groups = slices.DeleteFunc(groups, func(g kmsg.ListGroupsResponseGroup) bool {
-			return !slices.Contains(states, classic.State(g.GroupState))
-		})
-	}
+	hasType, hasState := parseFilter(req.TypesFilter), parseFilter(req.StatesFilter)
+	res.Groups = slices.DeleteFunc(groups, func(g kmsg.ListGroupsResponseGroup) bool {
+		return !hasType(g.GroupType) || !hasState(g.GroupState)
+	})
 	return nil
+}
+
+// parseFilter returns a test that ignores case. An empty filter passes everything.
+func parseFilter(values []string) func(string) bool {
+	wanted := map[string]bool{}
+	for _, value := range values {
+		wanted[strings.ToLower(value)] = true
+	}
+	return func(value string) bool { return len(wanted) == 0 || wanted[strings.ToLower(value)] }
 }
 
 // collectCoordinated returns the stored memberships of this broker's groups that the caller may
 // see. That of a group with only offsets is zero.
-func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[string]classic.Record, error) {
+func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[string]membership.Record, error) {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return nil, err
 	}
-	records, visible := map[string]classic.Record{}, admission.ListFilter(ctx)
-	add := func(name string, r classic.Record) bool {
+	records, visible := map[string]membership.Record{}, admission.ListFilter(ctx)
+	add := func(name string, r membership.Record) bool {
 		if _, seen := records[name]; seen || !visible(name, "") {
 			return true
 		}
@@ -87,7 +90,7 @@ func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[st
 		return err == nil
 	}
 	if all.KafkaGroups(add); err == nil {
-		all.KafkaGroupTopics(func(name, _ string) bool { return add(name, classic.Record{}) })
+		all.KafkaGroupTopics(func(name, _ string) bool { return add(name, membership.Record{}) })
 	}
 	return records, err
 }
@@ -99,10 +102,14 @@ func (s *Service) listCoordinated(ctx context.Context, c *kafka.Call) (out []kms
 	}
 	for _, name := range slices.Sorted(maps.Keys(records)) {
 		state, r := classic.Empty, records[name]
-		if _, loaded := s.slots.Load(name); loaded || len(r.Members) > 0 {
+		if _, loaded := s.slots.Load(name); loaded || r.CountMembers() > 0 {
 			if state, r, err = s.inspect(ctx, name); err != nil {
 				return nil, err
 			}
+		}
+		groupType := classicType
+		if r.Table != nil {
+			groupType = consumerType
 		}
 		out = append(out, kmsg.ListGroupsResponseGroup{
 			Group: name, ProtocolType: r.ProtocolType, GroupState: string(state), GroupType: groupType,
@@ -137,7 +144,7 @@ func (s *Service) newTopicLister(ctx context.Context, names []string) topicListe
 // findGroup is inspect for a client. A group exists if it has a membership or offsets.
 func (s *Service) findGroup(
 	ctx context.Context, c *kafka.Call, name string, listTopics topicLister, actions ...access.Action,
-) (state classic.State, r classic.Record, err error) {
+) (state classic.State, r membership.Record, err error) {
 	if err := s.require(ctx, c, name, actions); err != nil {
 		return "", r, err
 	}
@@ -162,7 +169,11 @@ func (s *Service) describeGroups(
 		if err == nil && state == dead && req.Version >= 6 {
 			err = kerr.GroupIDNotFound
 		} else if err == nil && c.ResponseBytes > maxResponseBytes {
-			state, r, err = "", classic.Record{}, kerr.CoordinatorLoadInProgress
+			state, r, err = "", membership.Record{}, kerr.CoordinatorLoadInProgress
+		}
+		// Kafka reports such a group as dead, which hides it from monitoring tools of before 4.0.
+		if r.Table != nil && state != classic.Empty {
+			state, r.Record = classic.Stable, r.Table.ShowAsClassic()
 		}
 		out := kmsg.NewDescribeGroupsResponseGroup()
 		out.Group, out.ErrorCode = name, report(ctx, c, name, err)
@@ -231,7 +242,7 @@ func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string, l
 			return err
 		}
 	}
-	return s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete)
+	return s.deleteRecord(ctx, name)
 }
 
 func (s *Service) deleteInTopic(ctx context.Context, c *kafka.Call, topic, name string) error {

@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 func (s *Service) findCoordinator(
@@ -73,32 +75,19 @@ func (s *Service) describeCoordinator(
 	return out
 }
 
-// applyFor is apply for a client, which needs the group grant.
-func (s *Service) applyFor(
-	ctx context.Context, c *kafka.Call, name string, who classic.Caller, step func(*classic.Group) error,
-) error {
-	if err := s.authorize(ctx, c, name); err != nil {
-		return err
-	}
-	return s.apply(ctx, name, who, step)
-}
-
-// await starts a join or a sync that stores up to size bytes, and waits for its reply.
+// await starts an authorized join or sync that stores up to size bytes, and waits for its reply.
 func (s *Service) await(
 	ctx context.Context, c *kafka.Call, name string, who classic.Caller, size int,
-	start func(*classic.Group, classic.Waiter),
+	start func(*membership.Group, classic.Waiter),
 ) classic.Reply {
-	if err := s.authorize(ctx, c, name); err != nil {
-		return classic.Reply{Err: err}
-	}
 	connected, stop := c.WhileConnected(ctx) // not for apply, whose failure affects all members
 	defer stop()
 	c.Ticket.Shrink(size) // the decoded request is not needed any more
-	if err := c.ChargeStored(connected, size); err != nil {
+	if err := s.chargeMember(connected, c, name, who, size); err != nil {
 		return classic.Reply{Err: err}
 	}
 	replied := make(chan classic.Reply, 1)
-	if err := s.applyAs(ctx, name, who, metadata.OwnerOf(c.Ticket.User()), func(g *classic.Group) error {
+	if err := s.applyAs(ctx, name, who, metadata.OwnerOf(c.Ticket.User()), func(g *membership.Group) error {
 		start(g, func(r classic.Reply) { replied <- r })
 		return nil
 	}); err != nil {
@@ -115,12 +104,31 @@ func (s *Service) await(
 	return classic.Reply{Err: classic.ErrClosed}
 }
 
+// chargeMember counts what a request stores against its user's write rate. A member of a group with
+// a table never waits for that, because its session would end meanwhile. What it can add is bounded
+// by the limits of its group, and by its user's quota.
+func (s *Service) chargeMember(ctx context.Context, c *kafka.Call, name string, who classic.Caller, bytes int) error {
+	table := s.deps.ControlPlane.CachedKafkaGroup(name).Table
+	if table == nil || !table.HasMember(who.ID, who.Instance) {
+		return c.ChargeStored(ctx, bytes)
+	}
+	if bytes > 0 {
+		_ = c.Ticket.ChargeStored(bytes) // it fails only if the user is above its rate already
+	}
+	return nil
+}
+
+// describeClient returns the client's ID and host as a member has them.
+func describeClient(c *kafka.Call) (id, host string) {
+	host, _, _ = net.SplitHostPort(c.Peer)
+	return fmt.Sprintf("%.200s", access.Redact(c.ClientID)), "/" + host
+}
+
 func parseJoin(c *kafka.Call, req *kmsg.JoinGroupRequest) classic.Join {
-	client := fmt.Sprintf("%.200s", access.Redact(c.ClientID))
-	host, _, _ := net.SplitHostPort(c.Peer)
+	client, host := describeClient(c)
 	j := classic.Join{
 		Member: classic.Member{
-			ID: req.MemberID, Instance: orEmpty(req.InstanceID), ClientID: client, Host: "/" + host,
+			ID: req.MemberID, Instance: orEmpty(req.InstanceID), ClientID: client, Host: host,
 			SessionMS:   req.SessionTimeoutMillis,
 			RebalanceMS: cmp.Or(max(req.RebalanceTimeoutMillis, 0), req.SessionTimeoutMillis),
 		},
@@ -143,11 +151,21 @@ func (s *Service) join(
 	j := parseJoin(c, req)
 	*req = kmsg.JoinGroupRequest{Group: req.Group, MemberID: req.MemberID} // frees the rest for the wait
 	who := classic.Caller{ID: j.ID, Instance: j.Instance}
+	var resolved *consumer.Subscription
+	err := s.authorize(ctx, c, req.Group)
+	if err == nil {
+		resolved, err = s.resolveJoin(ctx, c, req.Group, j)
+	}
+	if err != nil {
+		res.MemberID, res.ErrorCode = req.MemberID, report(ctx, c, req.Group, err)
+		return nil
+	}
 	size := j.Size()
 	if s.deps.ControlPlane.CachedKafkaGroup(req.Group).Stamp == 0 {
 		size += metadata.KafkaEntryBytes
 	}
-	r := s.await(ctx, c, req.Group, who, size, func(g *classic.Group, w classic.Waiter) { g.Join(j, w, s.now()) })
+	r := s.await(ctx, c, req.Group, who, size,
+		func(g *membership.Group, w classic.Waiter) { g.Join(j, resolved, w, s.now()) })
 	res.MemberID = cmp.Or(r.MemberID, req.MemberID)
 	if res.ErrorCode = report(ctx, c, req.Group, r.Err); r.Err != nil {
 		return nil //nolint:nilerr // the response has the error
@@ -182,12 +200,16 @@ func (s *Service) sync(
 		in.Assignments[a.MemberID] = string(a.MemberAssignment)
 	}
 	*req = kmsg.SyncGroupRequest{Group: req.Group} // frees the rest for the wait
-	if err := authorizeAssignments(ctx, c, req.Group, in); err != nil {
+	err := authorizeAssignments(ctx, c, req.Group, in)
+	if err == nil {
+		err = s.authorize(ctx, c, req.Group)
+	}
+	if err != nil {
 		res.ErrorCode = report(ctx, c, req.Group, err)
 		return nil
 	}
 	r := s.await(ctx, c, req.Group, in.Caller, size,
-		func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
+		func(g *membership.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
 	if err := c.ReserveEntries(0, len(r.Assignment)); err != nil {
 		return err
 	}
@@ -200,15 +222,53 @@ func (s *Service) heartbeat(
 	ctx context.Context, c *kafka.Call, req *kmsg.HeartbeatRequest, res *kmsg.HeartbeatResponse,
 ) error {
 	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
-	err := s.applyFor(ctx, c, req.Group, who, func(g *classic.Group) error { return g.Heartbeat(who, s.now()) })
+	err := s.authorize(ctx, c, req.Group)
+	if err == nil {
+		err = s.renewClassic(ctx, c, req.Group, who)
+	}
 	res.ErrorCode = report(ctx, c, req.Group, err)
 	return nil
+}
+
+// renewClassic also looks for new topics and changed grants, if the coordinator assigns partitions.
+func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, who classic.Caller) error {
+	r := s.newResolver(c, name, who)
+	if !r.isMember {
+		return s.apply(ctx, name, who, func(g *membership.Group) error { return g.Heartbeat(who, nil, s.now()) })
+	}
+	return r.apply(ctx, r.current.Interest, func(g *membership.Group, resolved consumer.Subscription) error {
+		return g.Heartbeat(who, &resolved, s.now())
+	})
+}
+
+// resolveJoin returns nil unless the coordinator assigns the group's partitions. The group refuses
+// a malformed subscription.
+func (s *Service) resolveJoin(
+	ctx context.Context, c *kafka.Call, name string, j classic.Join,
+) (resolved *consumer.Subscription, _ error) {
+	r := s.newResolver(c, name, classic.Caller{ID: j.ID, Instance: j.Instance})
+	if r.table == nil {
+		return resolved, nil
+	}
+	var asked classic.Subscription
+	if len(j.Protocols) > 0 {
+		asked, _ = classic.ParseSubscription(j.Protocols[0].Metadata)
+	}
+	if len(asked.Topics) > consumer.MaxTopics {
+		return nil, classic.ErrFull
+	}
+	return new(r.resolve(ctx, consumer.InterestIn(asked.Topics))), nil
 }
 
 func (s *Service) leave(
 	ctx context.Context, c *kafka.Call, req *kmsg.LeaveGroupRequest, res *kmsg.LeaveGroupResponse,
 ) error {
-	err := s.applyFor(ctx, c, req.Group, classic.Caller{}, func(g *classic.Group) error {
+	err := s.authorize(ctx, c, req.Group)
+	if err != nil {
+		res.ErrorCode = report(ctx, c, req.Group, err)
+		return nil
+	}
+	err = s.apply(ctx, req.Group, classic.Caller{}, func(g *membership.Group) error {
 		if req.Version < 3 {
 			return g.Leave(req.MemberID, "", s.now())
 		}

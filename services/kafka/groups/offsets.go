@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 const (
@@ -153,8 +155,8 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 		return err
 	})
 	if refusal == nil {
-		refusal = s.checkCommitter(ctx, req.Group,
-			classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation})
+		who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
+		refusal = s.checkCommitter(ctx, req.Group, who, listPartitions(req, topics))
 	}
 	for i := range topics {
 		topics[i].err = cmp.Or(refusal, topics[i].err)
@@ -166,15 +168,30 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 	return topics
 }
 
+// listPartitions yields the partitions of a commit, apart from those of the topics that have failed.
+func listPartitions(req *kmsg.OffsetCommitRequest, topics []topicWork) consumer.Committed {
+	return func(yield func(string, int32) bool) {
+		for i, w := range topics {
+			for _, p := range req.Topics[i].Partitions {
+				if w.err == nil && !yield(w.name, p.Partition) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // checkCommitter returns nil if the caller may commit by a membership that is as new as the call. A
 // deposed coordinator learns from the read that its group in memory is not current.
-func (s *Service) checkCommitter(ctx context.Context, name string, who classic.Caller) error {
+func (s *Service) checkCommitter(
+	ctx context.Context, name string, who classic.Caller, partitions consumer.Committed,
+) error {
 	reading, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	if _, err := s.deps.ControlPlane.ReadKafkaGroup(reading, name); err != nil {
 		return err
 	}
-	return s.apply(ctx, name, who, func(g *classic.Group) error { return g.CheckCommit(who, s.now()) })
+	return s.apply(ctx, name, who, func(g *membership.Group) error { return g.CheckCommit(who, partitions, s.now()) })
 }
 
 func checkOffset(t *metadata.Topic, number int32, note *string) error {

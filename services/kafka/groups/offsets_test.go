@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // deposed is the control plane of a coordinator that has missed a rebalance of the group "g".
@@ -34,12 +35,14 @@ type deposed struct {
 func (*deposed) CachedState() *root.State                     { return &root.State{Level: storage.CurrentLevel} }
 func (*deposed) CheckContact(string) error                    { return nil }
 func (*deposed) LeaderOfName(string) (storage.BrokerID, bool) { return 1, true }
-func (d *deposed) CachedKafkaGroup(string) classic.Record     { return d.cached }
-func (d *deposed) CachedGroup(metadata.GroupID) *group.Group  { return d.stored }
+func (d *deposed) CachedKafkaGroup(string) membership.Record {
+	return membership.Record{Record: d.cached}
+}
+func (d *deposed) CachedGroup(metadata.GroupID) *group.Group { return d.stored }
 
-func (d *deposed) ReadKafkaGroup(context.Context, string) (classic.Record, error) {
+func (d *deposed) ReadKafkaGroup(context.Context, string) (membership.Record, error) {
 	d.cached = d.current
-	return d.current, nil
+	return membership.Record{Record: d.current}, nil
 }
 
 func (d *deposed) ReadGroup(context.Context, string, string) (*metadata.Topic, *group.Group, error) {
@@ -88,7 +91,7 @@ func TestCommitOfAnEarlierGenerationNeverReplacesALaterOne(t *testing.T) {
 			Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
 			Observe: func(string, string, time.Duration) {}, Logger: slog.New(slog.DiscardHandler),
 		})
-		s := New(1, Deps{Server: server, ControlPlane: d, Logger: slog.New(slog.DiscardHandler)})
+		s := New(Config{Self: 1}, Deps{Server: server, ControlPlane: d, Logger: slog.New(slog.DiscardHandler)})
 		_, _, _ = s.inspect(t.Context(), "g") // loads generation 1
 		if duringCommit {
 			d.beforeCommand = rebalance

@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/due"
-	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 const (
@@ -90,7 +89,7 @@ func (s *Service) tick(ctx context.Context, held *slot, running *jobs.Group) {
 // listOccupied returns the names of the groups with members, whichever broker coordinates them.
 func (s *Service) listOccupied() (names []string) {
 	for name, record := range s.deps.ControlPlane.CachedKafkaGroups {
-		if len(record.Members) > 0 {
+		if record.CountMembers() > 0 {
 			names = append(names, name)
 		}
 	}
@@ -103,7 +102,7 @@ func (s *Service) adoptGroups(ctx context.Context, names []string) {
 	for _, name := range names {
 		if _, loaded := s.slots.Load(name); !loaded && s.locate(name) == s.self {
 			jobs.Try(ctx, jobs.Subject{Name: name}, func() {
-				_ = s.apply(ctx, name, classic.Caller{}, func(*classic.Group) error { return nil }) // retried next time
+				_, _, _ = s.inspect(ctx, name) // retried next time
 			})
 		}
 	}
@@ -118,12 +117,12 @@ func (s *Service) sweep(ctx context.Context, before map[uint64]bool) map[uint64]
 	}
 	unused, anyTopic := map[uint64]bool{}, maps.Collect(all.KafkaGroupTopics)
 	for name, record := range all.KafkaGroups {
-		if len(record.Members) > 0 || anyTopic[name] != "" {
+		if record.CountMembers() > 0 || anyTopic[name] != "" {
 			continue
 		}
 		if unused[record.Stamp] = true; before[record.Stamp] {
 			jobs.Try(ctx, jobs.Subject{Name: name}, func() {
-				_ = s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete) // retried next time
+				_ = s.deleteRecord(ctx, name) // retried next time
 			})
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // scanned is a control plane with the group "g", and counts the scans of all groups.
@@ -33,9 +34,9 @@ func (*scanned) ReadAll(context.Context) (*metadata.Catalog, error) {
 	return nil, storage.ErrUnavailable
 }
 
-func (s *scanned) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+func (s *scanned) CachedKafkaGroups(yield func(string, membership.Record) bool) {
 	s.scans.Add(1)
-	yield("g", s.current)
+	yield("g", membership.Record{Record: s.current})
 }
 
 func TestGroupsAreScannedOnlyAfterAChangeButAdoptedWithoutOne(t *testing.T) {
@@ -46,7 +47,7 @@ func TestGroupsAreScannedOnlyAfterAChangeButAdoptedWithoutOne(t *testing.T) {
 			Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: alone{}, Logger: log,
 			Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
 		})
-		s := New(1, Deps{Server: server, ControlPlane: plane, Logger: log})
+		s := New(Config{Self: 1}, Deps{Server: server, ControlPlane: plane, Logger: log})
 		go s.Run(t.Context())
 		expect := func(when string, wait time.Duration, wantScans int32, wantLoaded bool) {
 			<-time.After(wait)

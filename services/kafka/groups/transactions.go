@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -109,12 +110,24 @@ func (s *Service) addPositions(
 			if err != nil {
 				return nil, err
 			}
-			return record.CheckTransaction(who), nil
+			return record.CheckTransaction(who, listPositions(positions)), nil
 		})
 	if errors.Is(err, transaction.ErrDoomed) { // a retry of the refused request
 		return classic.ErrGeneration
 	}
 	return c.CodeTransaction(ctx, req.TransactionalID, err, kerr.InvalidProducerEpoch, kerr.NotCoordinator)
+}
+
+func listPositions(positions []transaction.Position) consumer.Committed {
+	return func(yield func(string, int32) bool) {
+		for _, p := range positions {
+			for _, o := range p.Offsets {
+				if !yield(p.Name, o.Partition) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // readStable is readTopic for a consumer that takes over partitions. It lists in w.unstable those

@@ -101,6 +101,7 @@ var settings = []setting{
 	{"kafka_auto_create", boolSetter(func(c *serverConfig) *bool { return &c.KafkaAutoCreate })},
 	{"kafka_default_partitions", intSetter(func(c *serverConfig) *int { return &c.KafkaDefaultPartitions })},
 	{"kafka_ignore_guarantees", boolSetter(func(c *serverConfig) *bool { return &c.KafkaIgnoreGuarantees })},
+	{"kafka_session_timeout", durationSetter(func(c *serverConfig) *time.Duration { return &c.KafkaSessionTimeout })},
 	{"bootstrap", boolSetter(func(c *serverConfig) *bool { return &c.Bootstrap })},
 	{"bootstrap_expect", intSetter(func(c *serverConfig) *int { return &c.BootstrapExpect })},
 	{"founders", listSetter(func(c *serverConfig) *[]string { return &c.Founders })},

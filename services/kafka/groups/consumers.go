@@ -1,0 +1,266 @@
+package groups
+
+import (
+	"context"
+	"crypto/rand"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
+)
+
+// joinBytes is about what a member takes in the metadata, without its subscription.
+const joinBytes = 256
+
+// consumerHeartbeat serves ConsumerGroupHeartbeat.
+func (s *Service) consumerHeartbeat(
+	ctx context.Context, c *kafka.Call, req *kmsg.ConsumerGroupHeartbeatRequest,
+	res *kmsg.ConsumerGroupHeartbeatResponse,
+) error {
+	if req.Version == 0 && req.MemberEpoch == consumer.JoinEpoch && req.MemberID == "" {
+		req.MemberID = rand.Text()
+	}
+	reply, err := s.serveMember(ctx, c, req)
+	res.ErrorCode, res.ErrorMessage = explain(ctx, c, req.Group, err)
+	if res.ErrorCode != 0 {
+		return nil
+	}
+	res.MemberID, res.MemberEpoch, res.HeartbeatIntervalMillis = &req.MemberID, reply.Epoch, reply.IntervalMS
+	if !reply.HasAssignment {
+		return nil
+	}
+	res.Assignment = &kmsg.ConsumerGroupHeartbeatResponseAssignment{}
+	for _, share := range reply.Assignment {
+		res.Assignment.Topics = append(res.Assignment.Topics,
+			kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{TopicID: share.Topic.UID, Partitions: share.Partitions})
+	}
+	return c.ReserveEntries(len(reply.Assignment), measureShares(reply.Assignment))
+}
+
+func (s *Service) serveMember(
+	ctx context.Context, c *kafka.Call, req *kmsg.ConsumerGroupHeartbeatRequest,
+) (reply consumer.Reply, err error) {
+	err = s.authorize(ctx, c, req.Group)
+	if err == nil {
+		err = s.checkLevel(ctx, c)
+	}
+	if err == nil {
+		err = validateHeartbeat(req)
+	}
+	if err == nil && s.locate(req.Group) != s.self {
+		err = classic.ErrClosed
+	}
+	if err != nil {
+		return reply, err
+	}
+	h := s.parseHeartbeat(c, req)
+	var catalog consumer.Catalog
+	step := func(g *membership.Group, resolved consumer.Subscription) (err error) {
+		h.Resolved = resolved
+		reply, err = g.ConsumerHeartbeat(h, catalog, s.now())
+		return err
+	}
+	if h.Generation < 0 {
+		err = s.apply(ctx, req.Group, h.Caller, func(g *membership.Group) error { return step(g, h.Resolved) })
+		return reply, err
+	}
+	r := s.newResolver(c, req.Group, h.Caller)
+	interest := h.Amend(r.current.Interest)
+	if h.Generation == consumer.JoinEpoch || r.isMember { // the group refuses any other request
+		err = s.admitInterest(ctx, r, h, interest)
+	} else {
+		interest = consumer.Interest{}
+	}
+	if err != nil {
+		return reply, err
+	}
+	if record := s.deps.ControlPlane.CachedKafkaGroup(req.Group); needsCatalog(record, h) {
+		catalog = r.readCatalog(ctx)
+	}
+	err = r.apply(ctx, interest, step)
+	return reply, err
+}
+
+// needsCatalog reports whether a heartbeat can convert a classic group that has members.
+func needsCatalog(record membership.Record, h *consumer.Heartbeat) bool {
+	return h.Generation == consumer.JoinEpoch && len(record.Members) > 0 && !record.Unassigned
+}
+
+// admitInterest checks, authorizes and charges what a heartbeat adds to its member's interest.
+func (s *Service) admitInterest(
+	ctx context.Context, r *resolver, h *consumer.Heartbeat, interest consumer.Interest,
+) error {
+	if interest.Pattern != r.current.Pattern {
+		_, err := compilePattern(interest.Pattern)
+		if err != nil {
+			return err
+		}
+	}
+	err := r.authorizeNames(ctx, interest.Names)
+	if err != nil {
+		return err
+	}
+	growth := interest.Size() - r.current.Interest.Size()
+	if h.Generation != consumer.JoinEpoch {
+		return s.chargeMember(ctx, r.call, r.group, h.Caller, growth)
+	}
+	growth = max(growth, 0) + joinBytes
+	if s.deps.ControlPlane.CachedKafkaGroup(r.group).Stamp == 0 {
+		growth += metadata.KafkaEntryBytes
+	}
+	// A client that has given up on this join sends another, which this one must not follow.
+	connected, stop := r.call.WhileConnected(ctx)
+	defer stop()
+	return s.chargeMember(connected, r.call, r.group, h.Caller, growth)
+}
+
+// checkLevel fails with the code on which franz-go and admin clients use the classic protocol.
+func (s *Service) checkLevel(ctx context.Context, c *kafka.Call) error {
+	if s.deps.ControlPlane.CachedState().Level >= consumer.Level {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	state, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil || state.Level >= consumer.Level {
+		return err
+	}
+	tooLow := &controlplane.LevelError{Needs: consumer.Level, Cluster: state.Level}
+	c.Warn(ctx, "refused a Kafka client with group.protocol=consumer", "error", tooLow)
+	return kafka.Fail(kerr.UnsupportedVersion, "group.protocol=consumer: %v; or set group.protocol=classic", tooLow)
+}
+
+func validateHeartbeat(req *kmsg.ConsumerGroupHeartbeatRequest) error {
+	isJoin := req.MemberEpoch == consumer.JoinEpoch
+	var fault string
+	switch {
+	case req.MemberID == "" || len(req.MemberID) > classic.MaxName:
+		fault = "a member ID must have 1 to 255 bytes"
+	case req.InstanceID != nil && (*req.InstanceID == "" || len(*req.InstanceID) > classic.MaxInstance):
+		fault = "group.instance.id must have 1 to 249 bytes"
+	case len(orEmpty(req.RackID)) > classic.MaxName:
+		fault = "client.rack is limited to 255 bytes"
+	case req.MemberEpoch < consumer.AwayEpoch:
+		fault = "a member epoch must be at least -2"
+	case isJoin && req.RebalanceTimeoutMillis <= 0:
+		fault = "a member that joins must send its rebalance timeout"
+	case isJoin && req.SubscribedTopicNames == nil && req.SubscribedTopicRegex == nil:
+		fault = "a member that joins must send its topics or a pattern"
+	case isJoin && len(req.Topics) > 0:
+		fault = "a member that joins must own no partitions"
+	default:
+		return nil
+	}
+	return kafka.Fail(kerr.InvalidRequest, "%s", fault)
+}
+
+func (s *Service) parseHeartbeat(c *kafka.Call, req *kmsg.ConsumerGroupHeartbeatRequest) *consumer.Heartbeat {
+	h := &consumer.Heartbeat{
+		Caller: classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.MemberEpoch},
+		Rack:   orEmpty(req.RackID), Assignor: orEmpty(req.ServerAssignor), SessionMS: s.sessionMS,
+		RebalanceMS: max(req.RebalanceTimeoutMillis, 0), Pattern: req.SubscribedTopicRegex,
+	}
+	h.ClientID, h.Host = describeClient(c)
+	if req.SubscribedTopicNames != nil {
+		h.Names = consumer.InterestIn(req.SubscribedTopicNames).Names
+	}
+	if req.Topics != nil {
+		h.Owned = make(map[storage.TopicUID][]int32, len(req.Topics))
+	}
+	for _, t := range req.Topics {
+		h.Owned[t.TopicID] = append(h.Owned[t.TopicID], t.Partitions...)
+	}
+	return h
+}
+
+// describeConsumerGroups serves ConsumerGroupDescribe.
+func (s *Service) describeConsumerGroups(
+	ctx context.Context, c *kafka.Call, req *kmsg.ConsumerGroupDescribeRequest, res *kmsg.ConsumerGroupDescribeResponse,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
+	defer cancel()
+	for _, name := range req.Groups {
+		d, err := s.describeConsumers(ctx, c, name)
+		out := kmsg.NewConsumerGroupDescribeResponseGroup()
+		out.Group, out.State, out.AssignorName = name, string(d.State), d.Assignor
+		out.Epoch, out.AssignmentEpoch = d.Epoch, d.Epoch // the plan is never behind
+		out.ErrorCode, out.ErrorMessage = explain(ctx, c, name, err)
+		for _, m := range d.Members {
+			entries := 1 + len(m.Assigned) + len(m.Planned)
+			bytes := m.Member.Size() + m.Interest.Size() + measureShares(m.Assigned) + measureShares(m.Planned)
+			err = c.ReserveEntries(entries, bytes)
+			if err != nil {
+				return err
+			}
+			out.Members = append(out.Members, encodeMember(m))
+		}
+		res.Groups = append(res.Groups, out)
+	}
+	return nil
+}
+
+// describeConsumers fails for a classic group with the code on which tools try DescribeGroups.
+func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name string) (consumer.Description, error) {
+	var d consumer.Description
+	err := s.authorize(ctx, c, name, access.View)
+	if err != nil {
+		return d, err
+	}
+	if c.ResponseBytes > maxResponseBytes {
+		return d, kerr.CoordinatorLoadInProgress
+	}
+	// A former coordinator must not report a group as missing.
+	_, err = s.deps.ControlPlane.ReadKafkaGroup(ctx, name)
+	if err != nil {
+		return d, err
+	}
+	err = s.apply(ctx, name, classic.Caller{}, func(g *membership.Group) error {
+		var isConsumer bool
+		d, isConsumer = g.DescribeConsumers()
+		if !isConsumer {
+			return kafka.Fail(kerr.GroupIDNotFound, "the group does not exist, or is a classic group")
+		}
+		return nil
+	})
+	return d, err
+}
+
+func encodeMember(m consumer.MemberDescription) kmsg.ConsumerGroupDescribeResponseGroupMember {
+	const classicMember, consumerMember = 0, 1
+	out := kmsg.ConsumerGroupDescribeResponseGroupMember{
+		MemberID: m.ID, InstanceID: orNull(m.Instance), RackID: orNull(m.Rack), MemberEpoch: m.Epoch,
+		ClientID: m.ClientID, ClientHost: m.Host, SubscribedTopics: m.Names, SubscribedTopicRegex: orNull(m.Pattern),
+		Assignment: encodeAssignment(m.Assigned), TargetAssignment: encodeAssignment(m.Planned),
+		MemberType: consumerMember,
+	}
+	if m.IsClassic() {
+		out.MemberType = classicMember
+	}
+	if m.IsAway {
+		out.MemberEpoch = consumer.AwayEpoch
+	}
+	return out
+}
+
+func encodeAssignment(shares []consumer.Share) (out kmsg.Assignment) {
+	for _, s := range shares {
+		out.TopicPartitions = append(out.TopicPartitions,
+			kmsg.AssignmentTopicPartition{TopicID: s.Topic.UID, Topic: s.Topic.Name, Partitions: s.Partitions})
+	}
+	return out
+}
+
+func measureShares(shares []consumer.Share) (bytes int) {
+	for _, s := range shares {
+		bytes += len(s.Topic.Name) + 4*len(s.Partitions)
+	}
+	return bytes
+}

@@ -1,0 +1,248 @@
+package groups
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage/group/classic"
+	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/group/membership"
+)
+
+// resolveTimeout bounds the reads and the matching that precede a heartbeat. After it, the member
+// keeps the topics that it has.
+const resolveTimeout = time.Second
+
+// resolver finds the topics that the coordinator may assign to one member. Only a member's own
+// requests show its grants, so each of them is resolved, and always from the member's whole
+// interest: a topic that a change of grants has taken away returns with the grant.
+//
+// It works from the caches, outside the group's turn. They are enough to add a topic, but taking
+// one away needs a linearizable read (INV-W4).
+type resolver struct {
+	service *Service
+	call    *kafka.Call
+	group   string
+	who     classic.Caller
+
+	table    *consumer.Table // nil for a classic group
+	isMember bool
+	current  consumer.Subscription // of the member
+
+	all     map[string]*metadata.Topic // see readAll
+	hasRead bool
+}
+
+func (s *Service) newResolver(c *kafka.Call, name string, who classic.Caller) *resolver {
+	r := &resolver{service: s, call: c, group: name, who: who, table: s.deps.ControlPlane.CachedKafkaGroup(name).Table}
+	if r.table != nil {
+		r.current, r.isMember = r.table.FindSubscription(who.ID, who.Instance)
+	}
+	return r
+}
+
+// apply runs a member's step with its resolved subscription. If the group has no room for new
+// topics or partitions, the member continues with those that it has.
+func (r *resolver) apply(
+	ctx context.Context, interest consumer.Interest, step func(*membership.Group, consumer.Subscription) error,
+) error {
+	try := func(resolved consumer.Subscription) error {
+		return r.service.applyAs(ctx, r.group, r.who, metadata.OwnerOf(r.call.Ticket.User()),
+			func(g *membership.Group) error { return step(g, resolved) })
+	}
+	resolved := r.resolve(ctx, interest)
+	err := try(resolved)
+	if !errors.Is(err, classic.ErrFull) || !r.isMember || !interest.Equal(r.current.Interest) {
+		return err
+	}
+	r.call.Warn(ctx, "a Kafka group has no room for new topics or partitions, and does not read them: "+
+		"divide its topics among several groups, or delete unused groups", "group", access.Redact(r.group), "error", err)
+	return try(r.withoutGrowth(resolved))
+}
+
+func (r *resolver) withoutGrowth(s consumer.Subscription) consumer.Subscription {
+	had, out := r.mapCurrent(), consumer.Subscription{Interest: s.Interest}
+	for _, t := range s.Topics {
+		if old, isHeld := had[t.Name]; isHeld {
+			t.Partitions = min(t.Partitions, old.Partitions)
+			out.Topics = append(out.Topics, t)
+		}
+	}
+	return out
+}
+
+func (r *resolver) mapCurrent() map[string]consumer.Topic {
+	had := make(map[string]consumer.Topic, len(r.current.Topics))
+	for _, t := range r.current.Topics {
+		had[t.Name] = t
+	}
+	return had
+}
+
+// resolve returns the subscription for an interest. It leaves out the topics that do not exist, and
+// those that the caller may not consume.
+func (r *resolver) resolve(ctx context.Context, interest consumer.Interest) consumer.Subscription {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	var stored map[string]consumer.Topic
+	if r.table != nil {
+		stored = r.table.MapTopics()
+	}
+	had, out := r.mapCurrent(), consumer.Subscription{Interest: interest}
+	for _, name := range r.listCandidates(ctx, interest) {
+		_, isHeld := had[name]
+		_, isNamed := slices.BinarySearch(interest.Names, name)
+		if !r.mayConsume(ctx, name, isHeld) {
+			continue
+		}
+		t := r.findTopic(ctx, name, stored[name], isNamed)
+		if t.Partitions > 0 || isHeld {
+			out.Topics = append(out.Topics, t)
+		}
+	}
+	return out
+}
+
+// listCandidates returns the names that an interest selects, whether or not they exist.
+func (r *resolver) listCandidates(ctx context.Context, interest consumer.Interest) []string {
+	names := slices.DeleteFunc(slices.Clone(interest.Names), func(name string) bool {
+		return metadata.ValidTopicName(name) != nil
+	})
+	if interest.Pattern == "" {
+		return names
+	}
+	matched, err := r.service.patterns.match(ctx, interest.Pattern)
+	if err != nil {
+		r.call.Warn(ctx, "failed to match a Kafka consumer's pattern in time, so it gets no new topics yet",
+			"group", access.Redact(r.group), "error", err)
+	}
+	names = append(names, matched...)
+	// The list of all topics can lack one that the pattern has matched before.
+	for _, t := range r.current.Topics {
+		_, wasNamed := slices.BinarySearch(r.current.Names, t.Name)
+		if !wasNamed && interest.Pattern == r.current.Pattern {
+			names = append(names, t.Name)
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// permits reports whether, by the cached grants, the caller may both fetch and commit.
+func (r *resolver) permits(topic string) bool {
+	commit := access.Need{
+		Actions: []access.Action{access.Consume, access.Manage}, Name: topic, Group: access.EscapeGroup(r.group),
+	}
+	fetch := access.Need{Actions: []access.Action{access.Read}, Name: topic}
+	return r.call.Ticket.Permits(commit) && r.call.Ticket.Permits(fetch)
+}
+
+// authorize is permits by the current grants. A denial is audited.
+func (r *resolver) authorize(ctx context.Context, topic string) error {
+	if r.permits(topic) {
+		return nil
+	}
+	err := authorizeOffsets(ctx, r.call, topic, r.group, access.Manage)
+	if err != nil {
+		return err
+	}
+	return r.call.Ticket.Authorize(ctx, access.Read, topic)
+}
+
+func (r *resolver) mayConsume(ctx context.Context, topic string, isHeld bool) bool {
+	if !isHeld {
+		return r.permits(topic)
+	}
+	denial, isDenied := errors.AsType[*access.Denial](r.authorize(ctx, topic))
+	if isDenied {
+		r.call.Warn(ctx, "a member of a Kafka group has lost its grant for a topic, and its partitions there",
+			"group", access.Redact(r.group), "error", denial.Text)
+	}
+	return !isDenied
+}
+
+// authorizeNames refuses a topic that the member names for the first time, and may not consume.
+// Leaving it out would look like a topic without records.
+func (r *resolver) authorizeNames(ctx context.Context, names []string) error {
+	for _, name := range names {
+		_, isKnown := slices.BinarySearch(r.current.Names, name)
+		if isKnown || metadata.ValidTopicName(name) != nil {
+			continue
+		}
+		err := r.authorize(ctx, name)
+		if denial, ok := errors.AsType[*access.Denial](err); ok {
+			return kafka.Fail(kerr.TopicAuthorizationFailed, "%s", denial.Text)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// findTopic returns a topic without partitions if there is none to assign. stored is the group's
+// version of it, or zero.
+func (r *resolver) findTopic(ctx context.Context, name string, stored consumer.Topic, isNamed bool) consumer.Topic {
+	cached, _ := r.service.deps.ControlPlane.CachedTopic(name)
+	t := showTopic(cached, stored, isNamed)
+	t.Name = name
+	takesAway := stored.Partitions > 0 && (t.UID != stored.UID || t.Partitions < stored.Partitions)
+	if !takesAway {
+		return t
+	}
+	all := r.readAll(ctx)
+	if all == nil {
+		return stored
+	}
+	return showTopic(all[name], stored, isNamed)
+}
+
+// showTopic returns what replaces a group's version of a topic, which is nil if it does not exist.
+// An elastic topic has one partition if it is named, so that its consumer fails as a classic one
+// does.
+func showTopic(t *metadata.Topic, stored consumer.Topic, isNamed bool) consumer.Topic {
+	if t == nil || (t.Partitions.Count == 0 && !isNamed) {
+		stored.Partitions = 0
+		return stored
+	}
+	return consumer.Topic{Name: t.Name, UID: t.UID, Partitions: int32(max(t.Partitions.Count, 1))}
+}
+
+// readAll reads all topics linearizably, once. It returns nil if a metadata shard does not respond.
+func (r *resolver) readAll(ctx context.Context) map[string]*metadata.Topic {
+	if r.hasRead {
+		return r.all
+	}
+	r.hasRead = true
+	catalog, err := r.service.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return nil
+	}
+	r.all = map[string]*metadata.Topic{}
+	for t := range catalog.Topics() {
+		if !t.IsStaging() {
+			r.all[t.Name] = t
+		}
+	}
+	return r.all
+}
+
+// readCatalog returns what the conversion of a classic group needs, or nil.
+func (r *resolver) readCatalog(ctx context.Context) consumer.Catalog {
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	all := r.readAll(ctx)
+	if all == nil {
+		return nil
+	}
+	return func(name string) (consumer.Topic, bool) {
+		return showTopic(all[name], consumer.Topic{}, true), all[name] != nil
+	}
+}
