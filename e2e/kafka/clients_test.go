@@ -63,7 +63,7 @@ func TestClientsExplainUnsupportedSettings(t *testing.T) {
 	for name, command := range clients {
 		t.Run(name, func(t *testing.T) {
 			out := launch(t, command, c.seeds[0]).finish(t)
-			for _, want := range []string{"group.protocol=classic", "transaction timeout is larger than the maximum"} {
+			for _, want := range []string{"assignor", "transaction timeout is larger than the maximum"} {
 				if !strings.Contains(strings.ToLower(out), want) {
 					t.Errorf("its errors do not contain %q", want)
 				}

@@ -101,8 +101,7 @@ func (c *cluster) dial(broker int) wire {
 	return w
 }
 
-// call sends requests of versions without tags, and returns the first response, or nil if the
-// connection ends.
+// call sends requests, and returns the first response, or nil if the connection ends.
 func (w wire) call(requests ...kmsg.Request) kmsg.Response {
 	for _, req := range requests {
 		w.Write(new(kmsg.RequestFormatter).AppendRequest(nil, req, 1))
@@ -113,7 +112,11 @@ func (w wire) call(requests ...kmsg.Request) kmsg.Response {
 	}
 	body, res := make([]byte, size), requests[0].ResponseKind()
 	_, err := io.ReadFull(w, body)
-	check(w.t, errors.Join(err, res.ReadFrom(body[4:])))
+	header := 4
+	if res.IsFlexible() && res.Key() != kmsg.ApiVersions.Int16() {
+		header++ // its tags
+	}
+	check(w.t, errors.Join(err, res.ReadFrom(body[header:])))
 	return res
 }
 

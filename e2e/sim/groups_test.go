@@ -155,12 +155,15 @@ func (r *run) shareGroup(s step) string {
 }
 
 // newKafkaMember rebalances eagerly. In a cooperative rebalance, a commit would wait for a mutex of
-// the client, and stop the clock.
+// the client, and stop the clock. The options can select the consumer protocol, which has no such
+// mutex.
 func (r *run) newKafkaMember(topic, group string, options ...kgo.Opt) *kgo.Client {
-	return r.newKafka(append(options, kgo.ConsumeTopics(topic), kgo.KeepControlRecords(),
+	return r.newKafka(append([]kgo.Opt{
+		kgo.ConsumeTopics(topic), kgo.KeepControlRecords(),
 		kgo.ConsumerGroup(group), kgo.Balancers(kgo.RoundRobinBalancer()), kgo.DisableAutoCommit(),
 		kgo.BlockRebalanceOnPoll(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
-		kgo.HeartbeatInterval(sessionTimeout/12))...)
+		kgo.HeartbeatInterval(sessionTimeout / 12),
+	}, options...)...)
 }
 
 func (r *run) consumeInKafkaGroup(s step) string {
@@ -183,7 +186,8 @@ func (r *run) catchUpKafkaGroup(t *model.Topic, options ...kgo.Opt) {
 	r.compare(t, model.Read{Reader: model.KafkaGroup})
 }
 
-// shareKafkaGroup is shareGroup for Kafka consumers.
+// shareKafkaGroup is shareGroup for Kafka consumers. In a mixed group, the second member converts
+// the group, and the third joins it with the classic protocol.
 func (r *run) shareKafkaGroup(s step) string {
 	t := r.pickTopic(s[1], isPartitioned)
 	if t == nil {
@@ -194,6 +198,9 @@ func (r *run) shareKafkaGroup(s step) string {
 		var options []kgo.Opt
 		if dies { // a static member does not leave
 			options = append(options, kgo.InstanceID(name))
+		}
+		if s[3] == "consumer" || (s[3] == "mixed" && name == "member1") {
+			options = append(options, kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer()))
 		}
 		k := r.newKafkaMember(t.Name, kafkaGroup(t), options...)
 		defer k.CloseAllowingRebalance()

@@ -106,7 +106,8 @@ var kinds = []kind{
 	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
 		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
 	{"members TOPIC leave|die|healthy", 2, (*run).shareGroup, "Heartbeat"},
-	{"kafka-members PARTITIONED leave|die", 2, (*run).shareKafkaGroup, ""},
+	{"kafka-members PARTITIONED leave|die classic|consumer|mixed", 2, (*run).shareKafkaGroup,
+		"kafka/ConsumerGroupHeartbeat"},
 	{"late-commit PARTITIONED at-once|after-split", 1, (*run).commitLate, ""},
 	{"rewind TOPIC reset|delete|kafka|kafka-offsets", 2, (*run).rewindGroups,
 		"ResetGroup DeleteGroup kafka/DeleteGroups kafka/OffsetDelete"},
@@ -172,7 +173,7 @@ var kinds = []kind{
 var omittedCalls = map[string]string{
 	"Subscribe kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
-		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers " +
+		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers kafka/ConsumerGroupDescribe " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +

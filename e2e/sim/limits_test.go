@@ -99,6 +99,7 @@ func (l limits) configure(c *broker.Config) {
 	c.SegmentMaxBytes, c.SegmentMaxAge = segmentMaxBytes, segmentMaxAge
 	c.DiskReserve = cmp.Or(uint64(l["disk-reserve"]), c.DiskReserve)
 	c.ResponseBytes = int64(l["response-bytes"])
+	c.KafkaSessionTimeout = sessionTimeout
 	if l["fold-segments"] > 0 {
 		c.FoldSegments, c.FoldAfter = l["fold-segments"], time.Second
 	}

@@ -7,11 +7,12 @@ import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Prints the errors of the new group protocol and of a long transaction timeout. Neither call can time out. */
+/** Prints the errors of an unknown assignor and of a long transaction timeout. Neither call can time out. */
 public class Refused {
   public static void main(String[] args) {
     Map<String, Object> config = Map.of("bootstrap.servers", args[0], "group.id", "g", "group.protocol", "consumer",
-        "transactional.id", "x", "transaction.timeout.ms", 7_200_000, "max.block.ms", Integer.MAX_VALUE);
+        "group.remote.assignor", "unknown", "transactional.id", "x", "transaction.timeout.ms", 7_200_000,
+        "max.block.ms", Integer.MAX_VALUE);
     try (var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
       consumer.subscribe(List.of("t"));
       consumer.poll(Duration.ofDays(1));
