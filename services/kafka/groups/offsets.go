@@ -168,7 +168,8 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 	return topics
 }
 
-// listPartitions yields the partitions of a commit, apart from those of the topics that have failed.
+// listPartitions yields the partitions of a commit, apart from those of the topics that have
+// failed.
 func listPartitions(req *kmsg.OffsetCommitRequest, topics []topicWork) consumer.Committed {
 	return func(yield func(string, int32) bool) {
 		for i, w := range topics {

@@ -41,7 +41,8 @@ type resolver struct {
 }
 
 func (s *Service) newResolver(c *kafka.Call, name string, who classic.Caller) *resolver {
-	r := &resolver{service: s, call: c, group: name, who: who, table: s.deps.ControlPlane.CachedKafkaGroup(name).Table}
+	r := &resolver{service: s, call: c, group: name, who: who}
+	r.table = s.deps.ControlPlane.CachedKafkaGroup(name).Table
 	if r.table != nil {
 		r.current, r.isMember = r.table.FindSubscription(who.ID, who.Instance)
 	}

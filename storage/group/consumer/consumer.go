@@ -1,6 +1,6 @@
-// Package consumer is the coordinator's side of Kafka's consumer group protocol (KIP-848), as a pure
-// state machine. The coordinator plans who should own each partition, and each member approaches
-// that plan on its own, with its heartbeats.
+// Package consumer is the coordinator's side of Kafka's consumer group protocol (KIP-848), as a
+// pure state machine. The coordinator plans who should own each partition, and each member
+// approaches that plan on its own, with its heartbeats.
 //
 // A partition moves in three steps: the coordinator revokes it, its owner reports having released
 // it, and another member gets it. Each step is stored by compare-and-swap before a member learns of
@@ -39,7 +39,7 @@ var (
 	ErrBusy = errors.New("the group is changing: retry")
 )
 
-// The states of a group, besides classic.Empty and classic.Stable.
+// Reconciling is the state of a group that is neither classic.Empty nor classic.Stable.
 const Reconciling classic.State = "Reconciling"
 
 const millisecond storage.Time = 1e6
@@ -293,7 +293,8 @@ func (g *Group) Describe() Description {
 		}
 	}
 	for r, m := range g.table.members.all {
-		d.Members = append(d.Members, MemberDescription{*m, g.table.subscriptionOf(r).Interest, assigned[r], planned[r]})
+		interest := g.table.subscriptionOf(r).Interest
+		d.Members = append(d.Members, MemberDescription{*m, interest, assigned[r], planned[r]})
 	}
 	return d
 }

@@ -10,8 +10,8 @@ import (
 )
 
 // A classic member takes each step towards the plan in a rebalance of its own, which no other
-// member waits for. Its heartbeat asks it to join, the join revokes or adds partitions, and the sync
-// returns its assignment. Its generation is its epoch, and it is never the leader.
+// member waits for. Its heartbeat asks it to join, the join revokes or adds partitions, and the
+// sync returns its assignment. Its generation is its epoch, and it is never the leader.
 
 // JoinClassic serves a JoinGroup request, whose subscription the caller has resolved.
 func (g *Group) JoinClassic(j classic.Join, resolved Subscription, now storage.Time) classic.Reply {
@@ -138,7 +138,8 @@ func (g *Group) SyncClassic(in classic.Sync, now storage.Time) classic.Reply {
 	}
 	m, session := g.table.members[r], g.sessions[r]
 	protocol := cmp.Or(in.Protocol, m.Protocols[0])
-	if cmp.Or(in.ProtocolType, classic.ConsumerType) != classic.ConsumerType || !slices.Contains(m.Protocols, protocol) {
+	isConsumer := in.ProtocolType == "" || in.ProtocolType == classic.ConsumerType
+	if !isConsumer || !slices.Contains(m.Protocols, protocol) {
 		return classic.Reply{Err: classic.ErrProtocol}
 	}
 	if claims := session.claims; claims != nil { // a new coordinator has none, and asks for a join

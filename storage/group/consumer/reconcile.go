@@ -97,8 +97,8 @@ func (g *Group) advance(member ref, now storage.Time) (hasChanged bool) {
 // nextEpoch stays positive if it overflows.
 func (g *Group) nextEpoch() int32 { return max(g.epoch+1, 1) }
 
-// raiseEpoch gives a member an epoch that no member has had. That fences the requests of its earlier
-// epochs, even if it has left and returned under the same ID.
+// raiseEpoch gives a member an epoch that no member has had. That fences the requests of its
+// earlier epochs, even if it has left and returned under the same ID.
 func (g *Group) raiseEpoch(member ref) {
 	g.epoch = g.nextEpoch()
 	m := g.editMember(member)

@@ -338,8 +338,8 @@ type Committed = iter.Seq2[string, int32]
 
 // CheckCommit returns nil if the caller is a member that may commit offsets of some partitions. Its
 // epoch can rise while a commit is on its way, so an earlier epoch is valid for the partitions that
-// it has owned ever since (INV-W12). A classic member starts over at each join, and needs its current
-// epoch. Errors: classic.ErrUnknownMember, classic.ErrFenced, ErrStaleEpoch, and
+// it has owned ever since (INV-W12). A classic member starts over at each join, and needs its
+// current epoch. Errors: classic.ErrUnknownMember, classic.ErrFenced, ErrStaleEpoch, and
 // classic.ErrGeneration for a classic member.
 func (t *Table) CheckCommit(c classic.Caller, partitions Committed) error {
 	r, err := t.find(c.ID, c.Instance)

@@ -159,7 +159,8 @@ func (g *Group) Describe() Record {
 	if g.consumer == nil {
 		return Record{Record: g.classic.Describe()}
 	}
-	return Record{classic.Record{Generation: g.consumer.Epoch(), ProtocolType: classic.ConsumerType}, g.consumer.Table()}
+	header := classic.Record{Generation: g.consumer.Epoch(), ProtocolType: classic.ConsumerType}
+	return Record{header, g.consumer.Table()}
 }
 
 // DescribeConsumers reports false for a classic group.

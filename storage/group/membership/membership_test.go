@@ -51,7 +51,8 @@ func TestJoinCostsOnlyItsMoves(t *testing.T) {
 		// A partition that pauses starts a new tenure, even with the same reader.
 		moves, written := w.countMoves(tenures), w.raftBytes-before
 		t.Logf("%+v: %d moves, %d bytes", size, moves, written)
-		if least := size.partitions / (size.members + 1); moves != least || len(w.clients[size.members].reading) != least {
+		least := size.partitions / (size.members + 1)
+		if moves != least || len(w.clients[size.members].reading) != least {
 			t.Errorf("%+v: %d partitions have moved or paused, want %d", size, moves, least)
 		}
 		if most := 300 + 400*moves; written > most {
@@ -209,7 +210,7 @@ func TestStaticMemberGetsThePartitionsOfItsPredecessor(t *testing.T) {
 		w.replace(0, modern, false)
 		w.add()
 		if got := w.clients[0].listReading(); !reflect.DeepEqual(got, had) || w.countMoves(tenures) != len(had["a"]) {
-			t.Errorf("%s: the successor has %v instead of %v, after %d moves", assignor, got, had, w.countMoves(tenures))
+			t.Errorf("%s: got %v, want %v, after %d moves", assignor, got, had, w.countMoves(tenures))
 		}
 		_, err = w.coordinators[0].ConsumerHeartbeat(&consumer.Heartbeat{Caller: old}, nil, w.now)
 		wantError(t, err, classic.ErrFenced)
@@ -281,7 +282,8 @@ func TestClassicGroupWithItsOwnAssignmentsIsNotConverted(t *testing.T) {
 		}
 		_, _ = w.store(0, record, nil)
 		w.restart(0)
-		_, err := w.coordinators[0].ConsumerHeartbeat(&consumer.Heartbeat{Caller: classic.Caller{ID: "m"}}, w.findTopic, 0)
+		join := &consumer.Heartbeat{Caller: classic.Caller{ID: "m"}}
+		_, err := w.coordinators[0].ConsumerHeartbeat(join, w.findTopic, 0)
 		w.flush(0)
 		if !errors.Is(err, c.want) || (w.stored().Table != nil) != (c.want == nil) {
 			t.Errorf("%+v: got %v", c, err)

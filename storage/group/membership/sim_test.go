@@ -162,7 +162,8 @@ func (w *world) checkOwners() {
 	}
 }
 
-// commit sends a commit that can be delayed for long. It must fail if a partition has changed hands.
+// commit sends a commit that can be delayed for long. It must fail if a partition has changed
+// hands.
 func (w *world) commit(c *client) {
 	who, tenures := c.Caller, maps.Clone(c.reading)
 	partitions := func(yield func(string, int32) bool) {
