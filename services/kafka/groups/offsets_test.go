@@ -111,6 +111,15 @@ func TestCommitOfAnEarlierGenerationNeverReplacesALaterOne(t *testing.T) {
 
 // commitOnce runs the server for one commit of the member "old", in the oldest version.
 func commitOnce(t *testing.T, server *kafka.Server, offset int64) int16 {
+	req := &kmsg.OffsetCommitRequest{Version: 1, Group: "g", Generation: 1, MemberID: "old"}
+	req.Topics = []kmsg.OffsetCommitRequestTopic{
+		{Topic: "t", Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: offset}}},
+	}
+	return serveOnce(t, server, req).(*kmsg.OffsetCommitResponse).Topics[0].Partitions[0].ErrorCode
+}
+
+// serveOnce runs the server for one request.
+func serveOnce(t *testing.T, server *kafka.Server, req kmsg.Request) kmsg.Response {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -122,16 +131,15 @@ func commitOnce(t *testing.T, server *kafka.Server, offset int64) int16 {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	req := &kmsg.OffsetCommitRequest{Version: 1, Group: "g", Generation: 1, MemberID: "old"}
-	req.Topics = []kmsg.OffsetCommitRequestTopic{
-		{Topic: "t", Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: offset}}},
-	}
 	conn.Write(new(kmsg.RequestFormatter).AppendRequest(nil, req, 1))
 	conn.(*net.TCPConn).CloseWrite()
 	body, err := io.ReadAll(conn)
-	res := &kmsg.OffsetCommitResponse{Version: 1}
-	if err != nil || len(body) < 8 || res.ReadFrom(body[8:]) != nil {
+	res, header := req.ResponseKind(), 8
+	if res.IsFlexible() {
+		header++ // its tags
+	}
+	if err != nil || len(body) < header || res.ReadFrom(body[header:]) != nil {
 		t.Fatalf("got %x, %v", body, err)
 	}
-	return res.Topics[0].Partitions[0].ErrorCode
+	return res
 }

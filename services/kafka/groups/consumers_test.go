@@ -1,0 +1,61 @@
+package groups
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/storage/group/consumer"
+)
+
+// outdated is the control plane of a cluster whose level has not been raised.
+type outdated struct{ ControlPlane }
+
+func (outdated) CachedState() *root.State { return &root.State{Level: consumer.Level - 1} }
+
+func (o outdated) ReadState(context.Context) (*root.State, error) { return o.CachedState(), nil }
+
+func TestConsumerProtocolNeedsItsLevel(t *testing.T) {
+	log := slog.New(slog.DiscardHandler)
+	server := kafka.New(kafka.Config{Self: 1, Advertise: "localhost:1"}, kafka.Deps{
+		Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: alone{}, Logger: log,
+		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
+		Observe: func(string, string, time.Duration) {},
+	})
+	New(Config{Self: 1}, Deps{Server: server, ControlPlane: outdated{}, Logger: log})
+	res := serveOnce(t, server, &kmsg.ConsumerGroupHeartbeatRequest{Version: 1, Group: "g", MemberID: "m"})
+	if code := res.(*kmsg.ConsumerGroupHeartbeatResponse).ErrorCode; code != kerr.UnsupportedVersion.Code {
+		t.Errorf("got the code %d", code)
+	}
+}
+
+func TestPatternsMatchWholeNamesOfTheCurrentTopics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		topics := []string{"a", "ab", "b", "ca"}
+		p := newPatterns(func() []string { return topics })
+		expect := func(pattern string, want ...string) {
+			t.Helper()
+			got, err := p.match(t.Context(), pattern)
+			if err != nil || !slices.Equal(got, want) {
+				t.Errorf("%s matches %v, want %v: %v", pattern, got, want, err)
+			}
+		}
+		expect("a|b", "a", "b")
+		expect(`\Qa`, "a")
+		expect("(?i)A.*", "a", "ab")
+		topics = []string{"0", "ab", "ac", "b"}
+		<-time.After(listInterval)
+		expect("(?i)A.*", "ab", "ac")
+		expect("a|b", "b")
+	})
+}
