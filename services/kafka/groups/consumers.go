@@ -3,6 +3,8 @@ package groups
 import (
 	"context"
 	"crypto/rand"
+	"errors"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -193,6 +195,9 @@ func (s *Service) describeConsumerGroups(
 		out.Group, out.State, out.AssignorName = name, string(d.State), d.Assignor
 		out.Epoch, out.AssignmentEpoch = d.Epoch, d.Epoch // the plan is never behind
 		out.ErrorCode, out.ErrorMessage = explain(ctx, c, name, err)
+		if req.IncludeAuthorizedOperations && err == nil {
+			out.AuthorizedOperations = c.ListGroupOperations(name)
+		}
 		for _, m := range d.Members {
 			entries := 1 + len(m.Assigned) + len(m.Planned)
 			bytes := m.Member.Size() + m.Interest.Size() + measureShares(m.Assigned) + measureShares(m.Planned)
@@ -210,7 +215,7 @@ func (s *Service) describeConsumerGroups(
 // describeConsumers fails for a classic group with the code on which tools try DescribeGroups.
 func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name string) (consumer.Description, error) {
 	var d consumer.Description
-	err := s.authorize(ctx, c, name, access.View)
+	err := s.require(ctx, c, name, toDescribe)
 	if err != nil {
 		return d, err
 	}
@@ -230,7 +235,39 @@ func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name str
 		}
 		return nil
 	})
-	return d, err
+	if err == nil {
+		err = authorizeDescription(ctx, c, name, d)
+	}
+	if err != nil {
+		return consumer.Description{}, err
+	}
+	return d, nil
+}
+
+// authorizeDescription follows Kafka, where a group's ACL alone does not reveal its topics. The
+// grants for a group do, as they do for a classic one.
+func authorizeDescription(ctx context.Context, c *kafka.Call, name string, d consumer.Description) error {
+	byGrant := access.Need{Actions: []access.Action{access.Group, access.View}, Name: access.EscapeGroup(name)}
+	if c.Ticket.Permits(byGrant) {
+		return nil
+	}
+	for _, m := range d.Members {
+		for _, share := range slices.Concat(m.Assigned, m.Planned) {
+			need := access.Need{Actions: access.ToSeeTopic, Name: share.Topic.Name}
+			if c.Ticket.Permits(need) {
+				continue
+			}
+			err := c.Ticket.Require(ctx, need)
+			if _, isDenied := errors.AsType[*access.Denial](err); isDenied { // its text would name the topic
+				return kafka.Fail(kerr.TopicAuthorizationFailed,
+					"the group reads topics that the caller may not describe: ask an admin for DESCRIBE on them")
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 func encodeMember(m consumer.MemberDescription) kmsg.ConsumerGroupDescribeResponseGroupMember {

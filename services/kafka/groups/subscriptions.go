@@ -139,9 +139,10 @@ func (r *resolver) listCandidates(ctx context.Context, interest consumer.Interes
 // permits reports whether, by the cached grants, the caller may both fetch and commit.
 func (r *resolver) permits(topic string) bool {
 	commit := access.Need{
-		Actions: []access.Action{access.Consume, access.Manage}, Name: topic, Group: access.EscapeGroup(r.group),
+		Actions: []access.Action{access.Consume, access.Manage, access.OffsetsCommit},
+		Name:    topic, Group: access.EscapeGroup(r.group),
 	}
-	fetch := access.Need{Actions: []access.Action{access.Read}, Name: topic}
+	fetch := access.Need{Actions: access.ToRead, Name: topic}
 	return r.call.Ticket.Permits(commit) && r.call.Ticket.Permits(fetch)
 }
 
@@ -154,7 +155,7 @@ func (r *resolver) authorize(ctx context.Context, topic string) error {
 	if err != nil {
 		return err
 	}
-	return r.call.Ticket.Authorize(ctx, access.Read, topic)
+	return r.call.Ticket.Require(ctx, access.Need{Actions: access.ToRead, Name: topic})
 }
 
 func (r *resolver) mayConsume(ctx context.Context, topic string, isHeld bool) bool {
