@@ -63,7 +63,8 @@ var (
 	ErrPlaintext = errors.New("the credential would be sent unencrypted: use https, or set AllowPlaintext")
 )
 
-// Record limits. The client rejects a record that exceeds one without sending it.
+// The default limits of a record. A topic can allow more, with max.message.bytes or its policy's
+// record_max_bytes. Otherwise Produce rejects a record that exceeds one without sending it.
 const (
 	// MaxRecordBytes is the size of a record: key, value and headers.
 	MaxRecordBytes = storage.MaxRecordBytes
@@ -74,6 +75,9 @@ const (
 	// MaxHeaderKeyBytes is the size of a header's key.
 	MaxHeaderKeyBytes = storage.MaxHeaderKey
 )
+
+// MaxLargeRecordBytes is the size of the largest record that a topic can allow.
+const MaxLargeRecordBytes = storage.MaxLargeRecordBytes
 
 // Error is the final failure of a call or batch: it is not retryable, or DeliveryTimeout has
 // expired.

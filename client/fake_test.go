@@ -63,6 +63,7 @@ type fake struct {
 	faults   func(n int) fault // nil: none; n counts the calls from 0
 	calls    int
 	fetches  int
+	maxBytes int32 // of a record, as GetRoutes confirms it; its cache has the default
 	fetchErr func(n int) error
 	hold     chan struct{} // if set, Produce waits for it before it does anything
 	arrived  chan struct{} // gets one per Produce that waits
@@ -282,6 +283,9 @@ func (f *fake) GetRoutes(_ context.Context, r *malachiv1.GetRoutesRequest) (*mal
 	}
 	resp := &malachiv1.GetRoutesResponse{Servers: f.servers}
 	f.set(func() { resp.Level = f.level })
+	if r.ConfirmLimit {
+		f.set(func() { resp.RecordMaxBytes = f.maxBytes })
+	}
 	for _, r := range f.ranges[:cmp.Or(f.before, len(f.ranges))] {
 		resp.Routes = append(resp.Routes, &malachiv1.Route{
 			Slice: &malachiv1.KeySlice{Prefix: r.slice.Prefix, Depth: uint32(r.slice.Depth)},

@@ -113,7 +113,7 @@ func (l *lane) addRecord(r *Record, e entry) error {
 		return fmt.Errorf("produce: %w", err)
 	}
 	p.entries, p.newest = append(p.entries, e), now
-	p.cost += int64(bufferCost(r))
+	p.cost += c.bufferCost(b.Bytes())
 	if len(p.entries) == c.cfg.MaxBatchRecords || p.builder.Bytes() >= c.cfg.MaxBatchBytes {
 		p.filled = true
 		l.sealBatch(p)

@@ -10,7 +10,7 @@ import (
 )
 
 // batchVersion is the newest batch format that pageReader decodes.
-const batchVersion = 2
+const batchVersion = 3
 
 // pageReader decodes the records of a page one at a time.
 type pageReader struct {

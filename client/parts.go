@@ -140,7 +140,7 @@ func (l *lane) rebuildForRetry(p *pendingBatch, outcomeOf func(i int) *partOutco
 			e.recordFailure(f.failed, f.failedUnknown)
 		}
 		if !f.needsRetry() {
-			one := entryCost + int64(r.Bytes())
+			one := l.topic.client.bufferCost(r.Bytes())
 			f.done, f.cost, cost = append(f.done, e), f.cost+one, cost-one
 			continue
 		}

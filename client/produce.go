@@ -102,6 +102,9 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	if err != nil {
 		return err
 	}
+	if err := t.checkLimits(ctx, records); err != nil {
+		return err
+	}
 	w := &waiter{topic: t, done: make(chan struct{})}
 	w.left.Store(int64(len(records)) + 1)
 	var held heldLanes
@@ -128,8 +131,8 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	return w.result(len(records))
 }
 
-// ProduceAsync copies a record into the buffer and returns. It blocks while the buffer is full and
-// on the first use of a topic; ctx bounds only that wait.
+// ProduceAsync copies a record into the buffer and returns. It blocks while the buffer is full, on
+// the first use of a topic, and to confirm the topic's size limit; ctx bounds only that wait.
 //
 // Unless ProduceAsync returns an error, it calls then exactly once with the result. The callback
 // runs on the lane's goroutine and must not block on the client. If it is nil, a failure is logged
@@ -140,6 +143,9 @@ func (c *Client) ProduceAsync(ctx context.Context, topicName string, record Reco
 	}
 	t, err := c.topicFor(ctx, topicName)
 	if err != nil {
+		return err
+	}
+	if err := t.checkLimit(ctx, &record); err != nil {
 		return err
 	}
 	return t.enqueueRecord(ctx, &record, entry{then: then}, nil)
@@ -170,17 +176,11 @@ func validateRecord(r *Record) error {
 	if p := r.ToPartition; p != nil && (*p < 0 || *p >= partition.Max) {
 		return fmt.Errorf("partition %d: want 0 to %d: %w", *p, partition.Max-1, ErrInvalid)
 	}
-	n := len(r.Key) + len(r.Value)
-	if len(r.Headers) > 0 {
-		b := batch.Record{Key: r.Key, Value: r.Value, Headers: make([]batch.RecordHeader, len(r.Headers))}
-		for i, h := range r.Headers {
-			b.Headers[i] = batch.RecordHeader{Key: []byte(h.Key), Value: h.Value}
-		}
-		if err := batch.CheckRecord(&b); err != nil {
+	if len(r.Headers) > 0 || isLarge(r) {
+		stored := toStored(r)
+		if err := batch.CheckRecord(&stored); err != nil {
 			return err
 		}
-	} else if len(r.Key) > storage.MaxKeyBytes || n > storage.MaxRecordBytes {
-		return batch.CheckRecord(&batch.Record{Key: r.Key, Value: r.Value})
 	}
 	if !r.Time.IsZero() && (r.Time.Before(earliestTime) || r.Time.After(latestTime)) {
 		return fmt.Errorf("record time %s does not fit 64 bits of nanoseconds: %w", r.Time.UTC(), storage.ErrInvalid)
@@ -278,6 +278,8 @@ type topic struct {
 	orderedSlice storage.Slice // with KeylessInOrder, the position of keyless records
 	pinned       sync.Map      // of *lane by partition, for the records that name one
 
+	recordLimit atomic.Int64 // a batch.Limit, as last reported
+
 	zoneRoutes atomic.Pointer[zoneRoutes] // nil without Config.Zone
 	refreshing atomic.Bool                // zoneRoutes is being fetched
 }
@@ -285,10 +287,12 @@ type topic struct {
 // openLanes fetches the topic's ranges and creates matching lanes.
 func (t *topic) openLanes(ctx context.Context) error {
 	depth := bits.Len(uint(t.client.cfg.Lanes - 1))
-	routes, err := t.client.fetchRoutes(ctx, t.name)
+	resp, err := t.client.Routes(ctx, t.name)
 	if err != nil {
 		return err
 	}
+	t.noteLimit(resp)
+	routes := resp.GetRoutes()
 	for _, r := range routes {
 		depth = max(depth, int(min(r.GetSlice().GetDepth(), storage.MaxDepth)))
 	}
@@ -312,16 +316,20 @@ func (t *topic) openLanes(ctx context.Context) error {
 	return nil
 }
 
-// Routes returns what a writer may know of a topic: its ranges, its number of Kafka partitions, and
-// the cluster's feature level. It discovers brokers as a side effect.
+// Routes returns what a writer may know of a topic: its ranges, its number of Kafka partitions, its
+// size limit, and the cluster's feature level. It discovers brokers as a side effect.
 func (c *Client) Routes(ctx context.Context, topicName string) (*malachiv1.GetRoutesResponse, error) {
+	return c.getRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topicName})
+}
+
+func (c *Client) getRoutes(ctx context.Context, req *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
 	var resp *malachiv1.GetRoutesResponse
 	err := c.retry(ctx, "get routes", c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
-		resp, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topicName})
+		resp, err = s.produce.GetRoutes(ctx, req)
 		return err
 	})
 	if err == nil {
-		c.brokers.pin.topics.Store(topicName, resp.GetTopicUid())
+		c.brokers.pin.topics.Store(req.GetTopic(), resp.GetTopicUid())
 	}
 	c.noteLevel(resp.GetLevel())
 	c.brokers.addDiscovered(resp.GetServers())
@@ -372,7 +380,7 @@ func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *hel
 
 func (t *topic) bufferRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
 	c := t.client
-	size := int64(bufferCost(r))
+	size := c.bufferCost(countBytes(r))
 	if !c.records.TryAcquire(1) {
 		if held != nil {
 			held.release() // what we hold back may be what fills the buffer
@@ -425,13 +433,10 @@ func (t *topic) laneOf(r *Record) *lane {
 	return t.keyed[uint64(p)>>t.shift].findOwner(p) // a shift by 64 gives 0: the only lane
 }
 
-// bufferCost returns a record's share of MaxBufferedBytes.
-func bufferCost(r *Record) int {
-	n := entryCost + len(r.Key) + len(r.Value)
-	for i := range r.Headers {
-		n += len(r.Headers[i].Key) + len(r.Headers[i].Value)
-	}
-	return n
+// bufferCost returns a record's share of MaxBufferedBytes. A record that is larger than the buffer
+// takes all of it.
+func (c *Client) bufferCost(recordBytes int) int64 {
+	return int64(min(entryCost+recordBytes, c.cfg.MaxBufferedBytes))
 }
 
 // flush flushes all lanes and returns the channels to wait on.

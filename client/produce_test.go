@@ -684,6 +684,21 @@ func TestRecordLimits(t *testing.T) {
 	}
 }
 
+func TestLargeRecordIsSentOnceItsTopicAllowsIt(t *testing.T) {
+	f := newFake(0)
+	c := open(t, f.serve(t), func(cfg *Config) { cfg.MaxBufferedBytes = 2 << 20 }) // less than the record
+	large := Record{Value: make([]byte, 3<<20)}
+	f.set(func() { f.maxBytes = 3<<20 - 1 })
+	err := c.Produce(t.Context(), "t", large)
+	if !errors.Is(err, ErrTooLarge) || !strings.Contains(err.Error(), "limit 3145727: raise") {
+		t.Errorf("one byte above the limit: %v", err)
+	}
+	f.set(func() { f.maxBytes = 3 << 20 })
+	if err := c.Produce(t.Context(), "t", large, large); err != nil || !slices.Equal(f.sent(), []int{1, 1}) {
+		t.Errorf("at the limit: sent %v, %v", f.sent(), err)
+	}
+}
+
 func TestValidateReportsAllProblems(t *testing.T) {
 	err := Config{
 		Servers: []string{"ftp://x", "http://"}, Lanes: -1, MaxBatchRecords: 1 << 20, MaxBatchBytes: 1,

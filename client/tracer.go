@@ -12,12 +12,12 @@ type Tracer interface {
 	StartProcess(ctx context.Context, topic, group string, r Record) (_ context.Context, end func(error))
 }
 
-// withHeaders returns r with more headers, and true. If they exceed a limit, it returns r
-// unchanged.
+// withHeaders returns r with more headers, and true. If they exceed a limit, or would make r large,
+// it returns r unchanged.
 func withHeaders(r Record, more []Header) (Record, bool) {
 	longer := r
 	longer.Headers = append(r.Headers[:len(r.Headers):len(r.Headers)], more...)
-	if validateRecord(&longer) != nil {
+	if validateRecord(&longer) != nil || (isLarge(&longer) && !isLarge(&r)) {
 		return r, false
 	}
 	return longer, true

@@ -17,12 +17,21 @@ var (
 	LimitHeaders   = Limit{"headers", "record", "headers", MaxHeaders}
 	LimitHeaderKey = Limit{"header_key_bytes", "header key", "bytes", MaxHeaderKey}
 	LimitJSONDepth = Limit{"json_depth", "json payload", "levels", 100}
+	LimitJSONItems = Limit{"json_items", "json payload", "commas", 1 << 20}
 	LimitRecords   = Limit{"batch_records", "batch or request", "records", MaxBatchRecords}
 	LimitBatch     = Limit{"batch_bytes", "batch", "bytes", MaxBatchBytes}
 	LimitRequest   = Limit{"request_bytes", "request", "bytes", MaxRequestBytes}
 	LimitFields    = Limit{"fields", "request", "fields", 1 << 16}
 	LimitCursor    = Limit{"cursor_bytes", "cursor", "bytes", MaxCursorBytes}
 	LimitGuest     = Limit{"guest_request_bytes", "request that needs no credential", "bytes", 4 << 10}
+)
+
+// The limits of a large record. They have the names of the limits that they replace.
+var (
+	LimitLargeRecord    = LimitRecord.WithMax(MaxLargeRecordBytes)
+	LimitLargeKey       = LimitKey.WithMax(MaxLargeKeyBytes)
+	LimitLargeHeaders   = LimitHeaders.WithMax(MaxLargeHeaders)
+	LimitLargeHeaderKey = LimitHeaderKey.WithMax(MaxLargeRecordBytes)
 )
 
 // The limits of a transaction.
@@ -44,22 +53,34 @@ var (
 	LimitOTLPObjects = Limit{"otlp_objects", "OTLP/JSON request", "objects", 1 << 20}
 )
 
+// WithMax returns the limit with another maximum.
+func (l Limit) WithMax(most int) Limit {
+	l.Max = most
+	return l
+}
+
 // Exceeded returns the error for input of a size. 0 means that the input was
 // refused before its size was known.
-func (l Limit) Exceeded(actual int) error { return &LimitError{l, actual} }
+func (l Limit) Exceeded(actual int) error { return &LimitError{Limit: l, Actual: actual} }
 
 // LimitError is an ErrTooLarge that names its limit.
 type LimitError struct {
 	Limit
 	Actual int // 0: unknown
+	// Advice says how to raise the limit. It is empty if the limit is fixed.
+	Advice string
 }
 
 // Error states the size and the limit.
 func (e *LimitError) Error() string {
+	text := fmt.Sprintf("%s of %d %s, limit %d", e.Subject, e.Actual, e.Unit, e.Max)
 	if e.Actual == 0 {
-		return fmt.Sprintf("%s of more than %d %s: %v", e.Subject, e.Max, e.Unit, ErrTooLarge)
+		text = fmt.Sprintf("%s of more than %d %s", e.Subject, e.Max, e.Unit)
 	}
-	return fmt.Sprintf("%s of %d %s, limit %d: %v", e.Subject, e.Actual, e.Unit, e.Max, ErrTooLarge)
+	if e.Advice != "" {
+		text += ": " + e.Advice
+	}
+	return text + ": " + ErrTooLarge.Error()
 }
 
 // Unwrap returns ErrTooLarge.

@@ -252,6 +252,8 @@ const (
 	LevelBatchV2 Level = 11
 	// LevelKafkaProducers allows batches of Kafka producers, and version 2 of the producer table.
 	LevelKafkaProducers Level = 13
+	// LevelLargeRecords allows version 3 of the batch format, and the settings that lead to it.
+	LevelLargeRecords Level = 21
 	// CurrentLevel is the highest level this build supports, and the level of clusters it
 	// bootstraps. In an older cluster, the build writes at that cluster's level.
 	CurrentLevel Level = 21
@@ -285,7 +287,8 @@ func (t Time) Add(d Time) Time {
 	return t + d
 }
 
-// Input limits, in bytes unless noted. They are checked before any work or allocation.
+// Input limits, in bytes unless noted. They are checked before any work or allocation. A record
+// that exceeds one of the four limits of a record is large, and needs a topic that allows that.
 const (
 	MaxRecordBytes = 1 << 20 // key + value + headers of one record
 	// BatchHeaderBytes is what a batch has before its payload: see package batch.
@@ -299,4 +302,14 @@ const (
 	MaxTopicName     = 249      // a topic's name
 	MaxCursorBytes   = 256 << 10
 	MaxInitialRanges = 256
+)
+
+// The limits of a large record. They are frozen with LevelLargeRecords.
+const (
+	// MaxLargeRecordBytes leaves room in a batch, and in a request, for the framing of the most
+	// headers.
+	MaxLargeRecordBytes = MaxBatchBytes - 256<<10
+	MaxLargeKeyBytes    = 1 << 20
+	// MaxLargeHeaders bounds the memory of a decoded record, because a header can be empty.
+	MaxLargeHeaders = 1 << 14
 )

@@ -218,8 +218,9 @@ func metricsPage(t *testing.T) string {
 func limitsPage(*testing.T) string {
 	var out strings.Builder
 	out.WriteString("# Limits\n\n" +
-		"These limits are not configurable. The timeout and the size of a Kafka transaction are\n" +
-		"[settings](configuration.md). For hardware requirements, see [sizing](../sizing.md).\n\n" +
+		"A topic can raise the first four limits, for [large records](../large-records.md). The others are\n" +
+		"fixed. The timeout and the size of a Kafka transaction are [settings](configuration.md). For\n" +
+		"hardware requirements, see [sizing](../sizing.md).\n\n" +
 		"## Requests\n\n" +
 		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
 		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
@@ -229,6 +230,7 @@ func limitsPage(*testing.T) string {
 		"| --- | --- | --- |\n")
 	for _, l := range []storage.Limit{
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
+		storage.LimitJSONItems,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
 		storage.LimitFilter, storage.LimitFilterHeaders,
 		storage.LimitTransactionTopics, storage.LimitTransactionalID, transaction.LimitRecord,

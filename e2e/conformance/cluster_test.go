@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"
 )
 
@@ -20,6 +21,7 @@ import (
 type cluster struct {
 	urls    []string
 	brokers []*testcluster.Broker
+	kafka   string // the first broker's listener
 	key     string // of an admin
 	client  *client.Client
 }
@@ -40,8 +42,9 @@ func startClusterOf(t *testing.T, size int, binary string) *cluster {
 	for _, b := range c.Brokers {
 		b.Vnodes, b.AdminKeys, b.Bucket = 2, []access.KeyHash{hash}, bucket
 	}
+	c.Brokers[0].Kafka = testport.Reserve(t, 1)[0]
 	c.Start()
-	return &cluster{c.URLs(), c.Brokers, key, openClient(t, key, c.URLs()...)}
+	return &cluster{c.URLs(), c.Brokers, c.Brokers[0].Kafka, key, openClient(t, key, c.URLs()...)}
 }
 
 // openClient has one lane, so that a write to a single range is one batch.

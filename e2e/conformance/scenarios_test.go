@@ -61,12 +61,15 @@ var scenarios = []struct {
 func TestConformance(t *testing.T) {
 	inv.Covers(t, "INV-G13", "INV-P12")
 	in := install(t)
-	sdks := append(in.startNativeSDKs(t), in.startBrowserSDKs(t)...)
+	native := in.startNativeSDKs(t)
+	sdks := slices.Concat(native, in.startBrowserSDKs(t))
 	// A single broker has no elections, so nothing but a scenario's own fault disturbs it.
 	single := startCluster(t, 1)
 	for _, scenario := range scenarios {
 		t.Run(scenario.name, func(t *testing.T) { runWithEach(t, single, sdks, scenario.run) })
 	}
+	// Browsers are left out, because nginx limits their requests to 1 MiB.
+	t.Run("large", func(t *testing.T) { runWithEach(t, single, native, largeRecordsTravelFromKafkaAndBack) })
 	t.Run("kill", func(t *testing.T) {
 		c := startCluster(t, 3)
 		var starting atomic.Int32 // SDKs that do not use the broker yet

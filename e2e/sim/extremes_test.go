@@ -2,17 +2,20 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// The limits of a record (reference/limits.md).
+// The default limits of a record (reference/limits.md).
 const maxRecordBytes, maxKeyBytes = 1 << 20, 64 << 10
 
 // produceEmpty writes null and empty keys and values.
@@ -59,6 +62,54 @@ func (r *run) produceMaximal(s step) string {
 	r.consume(t)
 	r.lookUp(t, "k0")
 	r.compare(t, r.readWithKafka(t))
+	return ""
+}
+
+// storeLargeRecords raises the limit of a compacted topic, writes large records among small ones,
+// and lowers the limit again. The stored records must outlast that.
+func (r *run) storeLargeRecords(s step) string {
+	const limit = maxRecordBytes + 128<<10
+	r.heal(nil) // a broker that is cut off learns of a lower limit late
+	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{Compaction: new(true), KeyIndex: new(r.isOneIn(2))})
+	defer remove()
+	setLimit := func(bytes int) {
+		if s[2] != "policy" {
+			r.override(step{"", t.Name, fmt.Sprint("max.message.bytes=", bytes), s[2]})
+			return
+		}
+		settings := &v1.PolicySettings{RecordMaxBytes: new(uint64(bytes))}
+		call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: t.Policy, Settings: settings})
+	}
+	ways := "native transact"
+	if t.Partitions == 1 { // with more, Kafka producers would choose other partitions for the keys
+		ways += " kafka"
+	}
+	requireRefusal := func(bytes int) {
+		beyond := t.Stage("k0", r.newValue(), model.Native)
+		beyond.Value += strings.Repeat(".", bytes-beyond.Size())
+		err := r.sendInvalid(r.choose(ways), t, []*model.Record{beyond})
+		if !errors.Is(err, client.ErrTooLarge) && !errors.Is(err, kerr.MessageTooLarge) {
+			r.violate("limit", "the write of a record of %d bytes has returned %v", bytes, err)
+		}
+	}
+	setLimit(limit)
+	longKey := strings.Repeat("k", 3*maxKeyBytes)
+	for _, key := range []string{"k0", longKey, pick(r.rng, keys)} {
+		r.send(t, r.newRecords(t, "k1", 2, model.Native)...)
+		large := t.Write(key, r.newValue(), model.Native)
+		large.Value += strings.Repeat(".", maxRecordBytes+1-large.Size())
+		r.sendBy(r.choose(ways), t, large)
+		r.causeEvent(t, "none seal flush crash fail-over cursor group")
+	}
+	requireRefusal(limit + 1)
+	setLimit(maxRecordBytes)
+	r.world.Sleep(failoverTime / 4)
+	requireRefusal(limit - 1<<10)
+	r.compact(step{"", t.Name})
+	r.awaitRewrites(t)
+	t.CompletePass()
+	r.lookUp(t, longKey)
+	r.checkOwn(t)
 	return ""
 }
 

@@ -52,6 +52,7 @@ var kinds = []kind{
 	{"trim-older TOPIC time|offset", 2, (*run).trimOlder, ""},
 	{"produce-empty TOPIC KEY WAY", 5, (*run).produceEmpty, ""},
 	{"produce-maximal WAY", 1, (*run).produceMaximal, ""},
+	{"large-records 0|1|2 policy|native|kafka", 1, (*run).storeLargeRecords, ""},
 	{"compact t0|t1|t1|t1|t1|t2", 5, (*run).compact, "CompactTopic"},
 
 	{"transact TOPIC TOPIC KEY 1|4|8 value|value|tombstone", 4, (*run).transact, "Transact"},

@@ -167,6 +167,7 @@ var All = []Setting{
 	{Name: "tombstone_retention", Usage: "delete compacted tombstones and erase markers after this long, or off"},
 	{Name: "validate_keys", Usage: "refuse keys that fit no schema of the subject TOPIC-key: on or off"},
 	{Name: "validate_values", Usage: "refuse values that fit no schema of the subject TOPIC-value: on or off"},
+	{Name: "record_max_bytes", Usage: "refuse records above this size, 1MiB to 7936KiB"},
 }
 
 // KeepNothing reports whether s has a retention of 0, which deletes every segment when it is

@@ -63,11 +63,14 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, err
 	case key == nil:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set key: records without a key cannot be erased")
-	case len(key) > storage.MaxKeyBytes:
-		return nil, storage.LimitKey.Exceeded(len(key))
+	case len(key) > storage.MaxLargeKeyBytes:
+		return nil, storage.LimitLargeKey.Exceeded(len(key))
 	case len(req.GetKeySchemaHeader()) > maxKeySchemaHeaderBytes:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "key_schema_header has more than %d bytes",
 			maxKeySchemaHeaderBytes)
+	}
+	if err := s.checkMarkerLevel(ctx, key); err != nil {
+		return nil, err
 	}
 	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
 	if err == nil {
@@ -90,6 +93,19 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, key, headers...)
 	out.IsBackupPending = err == nil && !s.deps.Tier.BackUpErasure(ctx, t)
 	return out, err
+}
+
+// checkMarkerLevel refuses a key whose erase marker the cluster cannot store. The topic's limit does
+// not apply, because the topic can hold keys from a time when the limit was higher.
+func (s *Service) checkMarkerLevel(ctx context.Context, key []byte) error {
+	if len(key) <= storage.MaxKeyBytes {
+		return nil
+	}
+	state, err := s.deps.Cluster.ReadState(ctx)
+	if err == nil && state.Level < storage.LevelLargeRecords {
+		return storage.LimitKey.Exceeded(len(key))
+	}
+	return err
 }
 
 // GetCompaction reports on a topic's compaction and erasures.

@@ -143,6 +143,10 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	for _, text := range t.Overrides.Declared.ListWarnings() {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, text))
 	}
+	if t.Overrides.HasDormantSize() {
+		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
+			"at that level, declare it again", override.NameMessageBytes, t.Name, storage.LevelLargeRecords))
+	}
 	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, s.Text))
 	}

@@ -120,6 +120,9 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	case n.Partitions > 0:
 		cmd.Choice = partition.Open
 	}
+	if n.Partitions > 0 && c.core.CachedState().Level >= storage.LevelLargeRecords {
+		cmd.Overrides.KafkaSizes = true
+	}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err

@@ -77,7 +77,7 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 		return nil, err
 	}
 	p.maxValueBytes, err = parseLimit("max_value_bytes", req.GetMaxValueBytes(),
-		storage.MaxRecordBytes, storage.MaxRecordBytes)
+		storage.MaxLargeRecordBytes, storage.MaxLargeRecordBytes)
 	return p, err
 }
 
@@ -280,10 +280,7 @@ func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 	size := len(r.Value)
 	r.Value = truncateText(r.Value, p.maxValueBytes)
 	r = r.Clone()
-	values := 0
-	if p.encoding == v1.Encoding_JSON {
-		values = rpc.JSONValues(r)
-	}
+	encoding, values := planEncoding(r, p.encoding)
 	p.values += values
 	if p.ended = len(p.records) > 0 && p.values > maxValues; p.ended {
 		return nil
@@ -294,7 +291,7 @@ func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 		}
 		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
 	}
-	out := rpc.RecordTo(r, m.AppendTime, p.encoding)
+	out := rpc.RecordTo(r, m.AppendTime, encoding)
 	place.labelRecord(out, m)
 	uses.label(out)
 	if len(r.Value) < size {

@@ -48,6 +48,14 @@ func (s *Service) fetchPage(
 // maxPagesPerBatch limits how far pages shrink, because each of them decodes its whole batch.
 const maxPagesPerBatch = 32
 
+// valuesPerHeader is the memory of a header in a response, in units of rpc.ValueBytes.
+const valuesPerHeader = 3
+
+// errOldClient stops a client before a batch that it cannot decode. Given the batch, it would report
+// damage, and let the application skip the records (INV-C17). No client retries this reason.
+var errOldClient = rpc.Fail(v1.Reason_CONFLICT, map[string]string{"batch_version": fmt.Sprint(batch.Version)},
+	"the next batch has a large record, which this client cannot decode: upgrade the Go SDK or the CLI to 0.6.0")
+
 // protoPage is the Sink that builds a FetchResponse.
 type protoPage struct {
 	req      *request
@@ -127,6 +135,9 @@ func (p *protoPage) takesWhole(h *batch.Header) bool {
 func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32) (_ Taken, err error) {
 	scanned := len(data)
 	if uint32(h.Version) > p.req.batchVersion {
+		if h.HasLargeRecord() {
+			return Taken{}, errOldClient
+		}
 		scanned = batch.HeaderSize + int(h.PlainBytes)
 		if ok, err := p.reserve(scanned); !ok {
 			return Taken{}, err
@@ -220,10 +231,14 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 		}
 	}
 	r, size := &m.Record, m.Bytes()
-	if ok, err = p.reserveRecord(r); !ok {
+	encoding, values := planEncoding(r, p.req.encoding)
+	if ok, err = p.reserveValues(values); !ok {
 		return false, err
 	}
-	if p.req.encoding == v1.Encoding_RAW {
+	if encoding == v1.Encoding_RAW {
+		if r.IsLarge() {
+			return false, errOldClient
+		}
 		data, err := batch.DowngradeRecord(r, m.Offset, m.AppendTime, h.Slice)
 		if err != nil {
 			return false, err
@@ -233,7 +248,7 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 		}
 		p.out.Batches, size = append(p.out.Batches, p.place.newBatch(data, 0)), len(data)
 	} else {
-		rec := rpc.RecordTo(r, m.AppendTime, p.req.encoding)
+		rec := rpc.RecordTo(r, m.AppendTime, encoding)
 		p.place.labelRecord(rec, m)
 		uses.label(rec)
 		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
@@ -265,13 +280,25 @@ func (p *protoPage) addSpan(h *batch.Header, offset uint64) {
 	})
 }
 
-// reserveRecord reports whether there is time and memory for one more record, and reserves the
-// memory. The first record needs only memory.
-func (p *protoPage) reserveRecord(r *batch.Record) (bool, error) {
-	values := 0
-	if p.req.encoding == v1.Encoding_JSON {
-		values = rpc.JSONValues(r)
+// planEncoding returns the encoding of a record in a response, and how many values of
+// rpc.ValueBytes it takes there besides its bytes.
+func planEncoding(r *batch.Record, asked v1.Encoding) (_ v1.Encoding, values int) {
+	if len(r.Headers) > storage.MaxHeaders { // empty headers count towards no other limit of a page
+		values = valuesPerHeader * len(r.Headers)
 	}
+	if asked != v1.Encoding_JSON {
+		return asked, values
+	}
+	inPayloads := rpc.JSONValues(r)
+	if inPayloads > maxValues && r.IsLarge() { // no budget could hold its parsed form
+		return v1.Encoding_TEXT, values
+	}
+	return asked, values + inPayloads
+}
+
+// reserveValues reports whether there is time and memory for one more record, and reserves the
+// memory of its values. The first record needs only memory.
+func (p *protoPage) reserveValues(values int) (bool, error) {
 	if p.records > 0 {
 		// Encoding takes about as long as building did.
 		late := !p.deadline.IsZero() && time.Until(p.deadline) < time.Since(p.began)

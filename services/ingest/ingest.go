@@ -5,6 +5,7 @@
 //   - records.go is POST /v1/topics/{topic}/records.
 //   - otlp.go is OTLP over HTTP and gRPC, transcode.go decodes OTLP/JSON, and otlpjson.go converts
 //     log records to the JSON that is stored.
+//   - limit.go applies the topic's size limit.
 //   - report.go counts and logs what is not stored.
 //   - status.go turns errors into HTTP responses.
 //
@@ -30,13 +31,15 @@ import (
 )
 
 const (
-	// A chunk is one produce request. With one more record and its framing it fits in a batch.
-	chunkBytes   = 4 << 20
-	chunkRecords = storage.MaxBatchRecords
+	// A chunk is one produce request. It is full at chunkBytes, and only a single record can take it
+	// above maxChunkBytes. With their framing, its records thus fit in a batch.
+	chunkBytes    = 4 << 20
+	maxChunkBytes = chunkBytes + storage.MaxRecordBytes
+	chunkRecords  = storage.MaxBatchRecords
 	// recordOverhead estimates the memory of a decoded record without its key and value.
 	recordOverhead = 200
 	// maxChunkMemory is what a chunk takes at most.
-	maxChunkMemory = chunkRecords*recordOverhead + 2*(chunkBytes+storage.MaxRecordBytes)
+	maxChunkMemory = max(chunkRecords*recordOverhead+2*maxChunkBytes, recordOverhead+2*storage.MaxLargeRecordBytes)
 	// chunkTimeout bounds all attempts to store one chunk.
 	chunkTimeout = 10 * time.Second
 	// minRetryDelay is the shortest pause between those attempts.
@@ -46,6 +49,7 @@ const (
 // Appender stores records. See produce.Service.
 type Appender interface {
 	Append(ctx context.Context, ticket *admission.Ticket, topic string, req produce.Request) ([]produce.Result, error)
+	FindRecordLimit(ctx context.Context, topic string, confirmed bool) (batch.Limit, error)
 	CheckTopic(ctx context.Context, topic string) error
 	NewEncoder(ctx context.Context, topic string) (func(*batch.Record) error, error)
 	ChooseSequence(topic, zone, producer string, last uint64) uint64
@@ -107,7 +111,7 @@ func (s *service) returnIdentity(id *identity) {
 const arrivalTime storage.Time = math.MinInt64
 
 // source passes each record of a request to emit, which may keep its bytes. It gives the same
-// records each time it is called.
+// records each time it is called, and they have passed recordLimit.check.
 type source func(emit func(batch.Record) error) error
 
 // chunk collects the records of one append. It implements produce.Records.
@@ -116,7 +120,10 @@ type chunk struct {
 	bytes   int
 }
 
-func (c *chunk) full() bool { return c.bytes >= chunkBytes || len(c.records) == chunkRecords }
+func (c *chunk) hasRoomFor(r *batch.Record) bool {
+	isFull := c.bytes >= chunkBytes || len(c.records) == chunkRecords
+	return len(c.records) == 0 || (!isFull && c.bytes+r.Bytes() <= maxChunkBytes)
+}
 
 // memory includes the batch that the produce service builds.
 func (c *chunk) memory() int { return len(c.records)*recordOverhead + 2*c.bytes }
@@ -146,14 +153,13 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 	ticket, total, reserved, decoded := admission.From(ctx), 0, 0, 0
 	err := records(func(r batch.Record) error {
 		decoded += r.Bytes()
-		if err := batch.CheckRecord(&r); err != nil {
-			return err
-		}
 		needed := maxChunkMemory // for the later chunks, so that none is refused after the first is stored
-		if total++; !next.full() {
+		isFirstChunk := total == next.Len() // no earlier record was left for a later chunk
+		if isFirstChunk && next.hasRoomFor(&r) {
 			next.add(&r)
 			needed = next.memory()
 		}
+		total++
 		if needed <= reserved {
 			return nil
 		}
@@ -185,7 +191,13 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 			if seen++; seen <= stored {
 				return nil
 			}
-			if next.add(&r); next.full() || seen == total {
+			if !next.hasRoomFor(&r) {
+				if err := flush(); err != nil {
+					return err
+				}
+			}
+			next.add(&r)
+			if seen == total {
 				return flush()
 			}
 			return nil

@@ -37,6 +37,10 @@ func (*hookProducer) NewEncoder(context.Context, string) (func(*batch.Record) er
 	return nil, nil
 }
 
+func (*hookProducer) FindRecordLimit(context.Context, string, bool) (batch.Limit, error) {
+	return batch.DefaultLimit, nil
+}
+
 func (*hookProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }
 
 func (p *hookProducer) Append(context.Context, *admission.Ticket, string, produce.Request) ([]produce.Result, error) {

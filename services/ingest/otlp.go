@@ -98,11 +98,15 @@ func (s *service) export(
 	if topic == "" {
 		return nil, invalid("the header %s is missing: set it to the name of a topic", rpc.TopicHeader)
 	}
+	limit, err := s.findLimit(ctx, topic)
+	if err != nil {
+		return nil, err
+	}
 	var rejected rejections
-	_, err := s.store(ctx, topic, func(emit func(batch.Record) error) error {
+	_, err = s.store(ctx, topic, func(emit func(batch.Record) error) error {
 		rejected = rejections{} // the request may be read twice
 		index := -1
-		return convertLogs(request.message, func(r batch.Record, rejection error) error {
+		return convertLogs(request.message, limit, func(r batch.Record, rejection error) error {
 			if index++; index < len(request.undecodable) && request.undecodable[index] {
 				rejection = request.firstError
 			}

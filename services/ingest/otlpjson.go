@@ -73,6 +73,7 @@ type field struct {
 // And the protobuf library refuses a whole request for one string that is not UTF-8, which the
 // Collector sends if a log file contains one.
 type logConverter struct {
+	limit     *recordLimit
 	out       []byte
 	malformed bool
 	// pending is the least size of the members that the open objects have yet to write.
@@ -82,8 +83,8 @@ type logConverter struct {
 }
 
 // convertLogs calls each for every log record, with a record or the reason for rejecting it.
-func convertLogs(request []byte, each func(r batch.Record, rejection error) error) error {
-	var c logConverter
+func convertLogs(request []byte, limit *recordLimit, each func(r batch.Record, rejection error) error) error {
+	c := logConverter{limit: limit}
 	total := 0
 	for resourceLogs := range c.items(request, listItem) {
 		resource := c.find(resourceLogs, groupDescription).bytes
@@ -100,7 +101,10 @@ func convertLogs(request []byte, each func(r batch.Record, rejection error) erro
 				r := batch.Record{Key: service, Time: cmp.Or(c.writeLog(log), arrivalTime)}
 				if c.rejection == nil {
 					r.Value = bytes.Join([][]byte{c.out, resourceJSON, scopeJSON, []byte("}")}, nil)
-					c.rejection = batch.CheckRecord(&r)
+					c.rejection = limit.check(&r)
+				}
+				if limit.failure != nil {
+					return limit.failure
 				}
 				// Every record repeats its resource, so a small request can be very large.
 				if total += max(len(c.out), len(r.Value)); total > storage.LimitOTLPBytes.Max {
@@ -202,8 +206,8 @@ func (c *logConverter) writeString(prefix string, s []byte) {
 
 // checkSize reports whether n more bytes may fit in a record, and rejects the record otherwise.
 func (c *logConverter) checkSize(n int) bool {
-	if c.rejection == nil && len(c.out)+c.pending+n > storage.MaxRecordBytes {
-		c.rejection = storage.LimitRecord.Exceeded(0)
+	if c.rejection == nil {
+		c.rejection = c.limit.checkBytes(len(c.out) + c.pending + n)
 	}
 	return c.rejection == nil
 }
@@ -263,7 +267,7 @@ func (c *logConverter) writeScope(scope []byte) {
 // keyOf returns the key of a KeyValue as writeString writes it.
 func (c *logConverter) keyOf(pair []byte) []byte {
 	key := c.find(pair, pairKey).bytes
-	if !utf8.Valid(key) && len(key) <= storage.MaxRecordBytes {
+	if !utf8.Valid(key) && c.limit.checkBytes(len(key)) == nil {
 		return bytes.Map(func(r rune) rune { return r }, key) // replaces each invalid byte
 	}
 	return key

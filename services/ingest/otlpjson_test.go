@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 func wrapField(t tag, value []byte) []byte {
@@ -28,7 +29,7 @@ func nestMaps(levels, keys int) (value []byte) {
 }
 
 func TestNestedMapsShareOneMemoryBound(t *testing.T) {
-	var c logConverter
+	c := logConverter{limit: &recordLimit{known: batch.DefaultLimit}}
 	allocated := func(levels int) uint64 {
 		value := nestMaps(levels, 100_000)
 		var before, after runtime.MemStats

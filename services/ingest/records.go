@@ -127,21 +127,24 @@ func parseQuery(raw string) (k options, _ error) {
 	return k, nil
 }
 
-func (k options) makeRecord(value []byte) (r batch.Record, err error) {
+func (k options) makeRecord(value []byte, limit *recordLimit) (r batch.Record, err error) {
 	r = batch.Record{Key: k.key, Value: value, Time: arrivalTime}
-	if k.keyField != "" && len(value) <= storage.MaxRecordBytes { // a longer one is refused anyway
+	if err := limit.check(&r); err != nil { // before an oversized value is parsed
+		return r, err
+	}
+	if k.keyField != "" {
 		if r.Key, err = textinput.KeyField(value, k.keyField); err != nil {
 			return r, err
 		}
 	}
-	if k.timeField != "" && len(value) <= storage.MaxRecordBytes {
+	if k.timeField != "" {
 		t, err := textinput.TimeField(value, k.timeField)
 		if err != nil {
 			return r, err
 		}
 		r.Time = storage.Time(t.UnixNano())
 	}
-	return r, batch.CheckRecord(&r)
+	return r, limit.check(&r)
 }
 
 // recordsResponse is the body of a successful response.
@@ -238,15 +241,19 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	if err != nil {
 		return wrapProduceError(err, false)
 	}
+	limit, err := s.findLimit(r.Context(), r.PathValue("topic"))
+	if err != nil {
+		return err
+	}
 	var res recordsResponse
 	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
 		skipped = unreadable // the text may be read twice
-		emit = encodeBefore(emit, encode)
+		emit = encodeBefore(emit, encode, limit)
 		each := func(value []byte) error {
 			if err := decoded.Check(value); err != nil {
 				return err
 			}
-			record, err := opts.makeRecord(value)
+			record, err := opts.makeRecord(value, limit)
 			if err != nil {
 				return err
 			}
@@ -272,7 +279,9 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 
 // encodeBefore makes emit encode each record first, unless encode is nil. It bounds how much the
 // defaults of a schema add to a request.
-func encodeBefore(emit func(batch.Record) error, encode func(*batch.Record) error) func(batch.Record) error {
+func encodeBefore(
+	emit func(batch.Record) error, encode func(*batch.Record) error, limit *recordLimit,
+) func(batch.Record) error {
 	if encode == nil {
 		return emit
 	}
@@ -286,7 +295,7 @@ func encodeBefore(emit func(batch.Record) error, encode func(*batch.Record) erro
 			return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, nil,
 				"the schema adds more than %d MiB to the records: send fewer at a time", storage.LimitBody.Max>>20)
 		}
-		if err := batch.CheckRecord(&r); err != nil { // so that both readings of a body skip the same lines
+		if err := limit.check(&r); err != nil {
 			return err
 		}
 		return emit(r)

@@ -37,6 +37,10 @@ func (*scriptedProducer) NewEncoder(context.Context, string) (func(*batch.Record
 	return nil, nil
 }
 
+func (*scriptedProducer) FindRecordLimit(context.Context, string, bool) (batch.Limit, error) {
+	return batch.DefaultLimit, nil
+}
+
 func (*scriptedProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }
 
 func (p *scriptedProducer) Append(

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/tiering/override"
 )
 
 // codedError is an error with an explicit Kafka code.
@@ -60,8 +60,9 @@ func describeError(err error) (*kerr.Error, string) {
 		return code, access.Redact(err.Error())
 	}
 	_, text, detail, _ := rpc.Describe(err)
-	switch code := codes[detail.GetReason()]; {
-	case detail.GetOutcomeUnknown() && code == kerr.InvalidRecord:
+	code := cmp.Or(codeOfLimit(err), codes[detail.GetReason()])
+	switch {
+	case detail.GetOutcomeUnknown() && (code == kerr.InvalidRecord || code == kerr.MessageTooLarge):
 		return kerr.UnknownServerError, text // it ends the retries without denying that records are stored
 	case detail.GetOutcomeUnknown() && code != kerr.OutOfOrderSequenceNumber && code != kerr.InvalidProducerEpoch:
 		return kerr.RequestTimedOut, text // no retry could resolve the other two
@@ -105,10 +106,25 @@ func (c *Call) nameOutcome(err error) string {
 	return "NONE"
 }
 
+// codeOfLimit returns the code for an exceeded limit of a record or a batch, and otherwise nil.
+func codeOfLimit(err error) *kerr.Error {
+	exceeded, ok := errors.AsType[*storage.LimitError](err)
+	if !ok {
+		return nil
+	}
+	switch exceeded.Name {
+	case storage.LimitRecord.Name, storage.LimitRecords.Name, storage.LimitBatch.Name, override.LimitMessage.Name:
+		return kerr.MessageTooLarge
+	case storage.LimitKey.Name, storage.LimitHeaders.Name, storage.LimitHeaderKey.Name:
+		return kerr.InvalidRecord
+	}
+	return nil
+}
+
 // wrapBatchError gives its code to an error of records.Importer.
 func wrapBatchError(err error) error {
 	code := kerr.InvalidRecord
-	switch limit, _ := errors.AsType[*storage.LimitError](err); {
+	switch limit := codeOfLimit(err); {
 	case errors.Is(err, records.ErrChecksum):
 		code = kerr.CorruptMessage
 	case errors.Is(err, records.ErrOldFormat):
@@ -116,12 +132,7 @@ func wrapBatchError(err error) error {
 	case errors.Is(err, records.ErrTimestamp):
 		code = kerr.InvalidTimestamp
 	case limit != nil:
-		if slices.Contains(
-			[]storage.Limit{storage.LimitRecord, storage.LimitRecords, storage.LimitBatch},
-			limit.Limit,
-		) {
-			code = kerr.MessageTooLarge
-		}
+		code = limit
 	case errors.Is(err, batch.ErrUnknownCodec), !errors.Is(err, storage.ErrInvalid):
 		return err
 	}

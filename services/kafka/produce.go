@@ -70,6 +70,7 @@ type write struct {
 	routed     *metadata.Topic // when the batch was last sent
 	routedTo   *metadata.Range
 	batch      []byte // as it was sent, until it is converted
+	sentBytes  int
 	order      batchOrder
 	keyless    int // records without a key, once it is converted
 	idempotent bool
@@ -79,7 +80,7 @@ type write struct {
 }
 
 func newWrite(topicHash uint64, partition int32, batch []byte) *write {
-	w := &write{batch: batch, idempotent: records.IsIdempotent(batch)}
+	w := &write{batch: batch, sentBytes: len(batch), idempotent: records.IsIdempotent(batch)}
 	w.response.Default()
 	w.response.Partition = partition
 	w.response.BaseOffset = -1 // an elastic topic has no offsets
@@ -257,7 +258,7 @@ func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
 		id := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}
 		w.order = batchOrder{overlap: &p.conn.overlap, request: p.turn, partition: id}
 		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Order: &w.order, WaitUntil: began}
-		request.FormerIDs = w
+		request.FormerIDs, request.SentBytes = w, w.sentBytes
 		if _, blocked := s.blocked.Load(id); !blocked && !p.waitedInVain {
 			request.WaitUntil = began.Add(failoverWait)
 		}

@@ -184,7 +184,7 @@ func (p *produceCall) stageInto(
 
 // validateStaged accepts the retry of a staged batch, because a commit would publish that batch.
 func (s *Server) validateStaged(ctx context.Context, w *write) error {
-	refusal := s.deps.Produce.ValidateBatch(ctx, w.target, w.batch)
+	refusal := s.deps.Produce.ValidateBatch(ctx, w.target, w.batch, w.sentBytes)
 	if refusal == nil {
 		return nil
 	}

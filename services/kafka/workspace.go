@@ -9,9 +9,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxBatchWorkspace bounds the memory for converting one batch: two buffers to decompress it, and
-// two copies in which its records can grow.
-const maxBatchWorkspace = 4*storage.MaxBatchBytes + 2<<20
+// maxBatchWorkspace bounds the memory for converting one batch: two buffers to decompress it, two
+// copies in which its records can grow, and the headers of one record.
+const maxBatchWorkspace = 4*storage.MaxBatchBytes + 3<<20
 
 // errPostponed marks a write that needs the next workspace. It never reaches a client.
 var errPostponed = errors.New("the workspace is full")

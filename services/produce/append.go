@@ -34,6 +34,8 @@ type Request struct {
 	// again. Like records, it waits for failovers. A pinned one goes whole to the range at its
 	// position.
 	Transcoded []byte
+	// SentBytes is the size of the Kafka batch that Transcoded was built from.
+	SentBytes int
 	// FormerIDs, if not nil, lets Transcoded be deduplicated across a conversion of the topic.
 	FormerIDs FormerIDs
 	// WaitUntil, if not zero, ends the retries for a blocked range. A batch that a primary has

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -30,11 +31,11 @@ type Item struct {
 	Err     error
 }
 
-func (i *Item) countBytes() int {
+func (i *Item) data() []byte {
 	if len(i.Batches) > 0 {
-		return len(i.Batches[0])
+		return i.Batches[0]
 	}
-	return len(i.Transcoded)
+	return i.Transcoded
 }
 
 // AppendEach is Append for each item, with a ticket that has paid for all. ctx must have a
@@ -52,7 +53,7 @@ func (s *Service) AppendEach(ctx context.Context, ticket *admission.Ticket, item
 	began, queued := time.Now(), 0
 	for i := range items {
 		e.members[i].job = job{s: s, ticket: ticket, req: &items[i].Request, began: began}
-		queued += items[i].countBytes() // before another goroutine can change the item
+		queued += len(items[i].data()) // before another goroutine can change the item
 		if e.start(ctx, i); queued >= maxQueuedBytes || i == len(items)-1 {
 			s.deps.Flush()
 			queued = 0
@@ -118,7 +119,7 @@ func (e *each) start(ctx context.Context, i int) {
 func (s *Service) mayWait(item *Item) bool {
 	t, cached := s.deps.Topics.CachedTopic(item.Topic)
 	switch {
-	case !cached || s.isValidated(t):
+	case !cached || s.isValidated(t) || s.mayBeOversized(t, item):
 		return true
 	case item.Transcoded != nil:
 		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)
@@ -128,6 +129,11 @@ func (s *Service) mayWait(item *Item) bool {
 			h, err := batch.ParseHeader(b)
 			return err == nil && (h.Version > 1 || h.Pinned)
 		})
+}
+
+func (s *Service) mayBeOversized(t *metadata.Topic, item *Item) bool {
+	h, err := batch.ParseHeader(item.data())
+	return err == nil && s.mayExceedSizes(t, &h, item.SentBytes)
 }
 
 // advance finishes an attached item if that takes no wait, or detaches it if it needs a retry.

@@ -95,6 +95,11 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	out := &v1.GetRoutesResponse{
 		TopicUid: t.UID.String(), MetaVersion: t.MetaVersion, KafkaPartitions: int32(t.Partitions.Count),
 	}
+	limit, err := s.FindRecordLimit(ctx, t.Name, req.GetConfirmLimit())
+	if err != nil {
+		return nil, err
+	}
+	out.RecordMaxBytes = int32(limit)
 	if s.deps.Servers != nil {
 		out.Servers = s.deps.Servers()
 	}

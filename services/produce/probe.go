@@ -15,10 +15,10 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// A policy or a subject can change between two attempts, so validation can refuse the retry of a
-// stored write. A probe asks the primaries about that. It is a conditional append whose condition
-// is never true: a primary deduplicates before it checks a condition, so it recognizes a stored
-// batch, and appends nothing.
+// A policy, a size limit or a subject can change between two attempts, so validation can refuse the
+// retry of a stored write. A probe asks the primaries about that. It is a conditional append whose
+// condition is never true: a primary deduplicates before it checks a condition, so it recognizes a
+// stored batch, and appends nothing.
 
 const (
 	// impossibleID is too short to be the ID of a record.
@@ -48,7 +48,7 @@ func (s *Service) confirmRefusal(
 			probes = append(probes, new(*w))
 		}
 	}
-	if len(probes) == 0 || !isInvalidRecord(refusal) {
+	if len(probes) == 0 || !s.mayFollowSuccess(refusal) {
 		return refusal
 	}
 	if err := s.findResends(ctx, ticket, t, req, probes); err != nil {
@@ -68,6 +68,16 @@ func (s *Service) confirmRefusal(
 	c.unordered, c.probeSlots = true, make(chan struct{}, maxProbes)
 	c.run(ctx)
 	return judgeProbes(probes, len(probes) == len(writes), refusal)
+}
+
+// mayFollowSuccess reports whether an earlier attempt can have passed the check that has failed.
+func (s *Service) mayFollowSuccess(refusal error) bool {
+	if isOversized(refusal) {
+		// Below this level the limits are fixed, and a primary may not be able to read the probe. The
+		// cached level is current, because the refusal has just read it.
+		return s.deps.Cluster.CachedState().Level >= storage.LevelLargeRecords
+	}
+	return isInvalidRecord(refusal)
 }
 
 func isInvalidRecord(err error) bool {

@@ -90,6 +90,9 @@ func (s *Service) Divide(
 			return nil, "", rpc.InRecord(i, err)
 		}
 	}
+	if err := s.checkRecordSizes(ctx, t, parsed); err != nil {
+		return nil, "", err
+	}
 	err := s.validate(ctx, t, len(parsed), func(check recordCheck) error {
 		for i := range parsed {
 			if err := check(&parsed[i]); err != nil {

@@ -118,16 +118,20 @@ type binding struct {
 	policy string
 }
 
-// ValidateBatch returns the error with which Append would refuse the records of a batch.
-func (s *Service) ValidateBatch(ctx context.Context, t *metadata.Topic, data []byte) error {
+// ValidateBatch returns the error with which Append would refuse the records of a batch. sent is
+// as in Request.SentBytes.
+func (s *Service) ValidateBatch(ctx context.Context, t *metadata.Topic, data []byte, sent int) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
 		return err
 	}
-	return s.validateWrites(ctx, t, &Request{}, []*write{{header: h, data: data}})
+	return s.validateWrites(ctx, t, &Request{SentBytes: sent}, []*write{{header: h, data: data}})
 }
 
 func (s *Service) validateWrites(ctx context.Context, t *metadata.Topic, req *Request, writes []*write) error {
+	if err := s.checkSizes(ctx, t, req, writes); err != nil {
+		return err
+	}
 	records := 0
 	for _, w := range writes {
 		records += int(w.header.Records)
@@ -155,7 +159,7 @@ func (w *write) checkRecords(d *batch.Decoder, check recordCheck) error {
 		case err == nil:
 		case w.indexes != nil:
 			return rpc.InRecord(int(w.indexes[i]), err)
-		case isInvalidRecord(err) && !w.header.Producer.IsZero() && !w.header.Kafka: // as from an SDK
+		case (isInvalidRecord(err) || isOversized(err)) && !w.header.Producer.IsZero() && !w.header.Kafka: // as from an SDK
 			return rpc.InRecord(i, rpc.Annotate(err, "", invalidRecordsKey, listInvalid(d, i, check).String()))
 		default:
 			return rpc.InRecord(i, err)
@@ -183,6 +187,8 @@ func listInvalid(d *batch.Decoder, first int, check recordCheck) indexRuns {
 		if refusal, ok := errors.AsType[*rpc.Error](err); ok && isInvalidRecord(refusal) {
 			invalid.add(i)
 			schemas[refusal.Metadata["schema_id"]] = true
+		} else if isOversized(err) {
+			invalid.add(i)
 		} else if err != nil {
 			break
 		}

@@ -45,7 +45,7 @@ func TestPolicyThatIsNotCachedStillValidates(t *testing.T) {
 	w, refusal := newWorld(t, 1), errors.New("refused")
 	s, cluster := w.service(), behind{func(*batch.Record) error { return refusal }}
 	s.deps.Cluster, s.deps.Schemas = cluster, cluster
-	if err := s.ValidateBatch(t.Context(), &metadata.Topic{}, w.batch("k", "k")); !errors.Is(err, refusal) {
+	if err := s.ValidateBatch(t.Context(), &metadata.Topic{}, w.batch("k", "k"), 0); !errors.Is(err, refusal) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -56,7 +56,7 @@ func TestAbsenceOfAPolicyIsReadOnce(t *testing.T) {
 	s := w.service()
 	s.deps.Cluster, s.deps.Schemas = atLevel(storage.CurrentLevel), validating(nil)
 	waits := s.isValidated(topic)
-	if err := s.ValidateBatch(t.Context(), topic, w.batch("k", "k")); err != nil || !waits || s.isValidated(topic) {
+	if err := s.ValidateBatch(t.Context(), topic, w.batch("k", "k"), 0); err != nil || !waits || s.isValidated(topic) {
 		t.Errorf("the first write waits: %v, the next: %v; %v", waits, s.isValidated(topic), err)
 	}
 }

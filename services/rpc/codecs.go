@@ -173,7 +173,7 @@ func countFields(data []byte, msg any) error {
 			if records++; records > storage.LimitRecords.Max+4 {
 				return tooLarge(storage.LimitRecords)
 			}
-			return fields(valueOf(field), storage.LimitHeaders, 7, nil)
+			return fields(valueOf(field), storage.LimitLargeHeaders, 7, nil)
 		})
 	}
 	switch msg.(type) {
@@ -362,8 +362,8 @@ func extractJSONPayloads(raw jsontext.Value) (text []byte, payloads [][]byte, er
 			if k == jsontext.KindBeginObject && from.StackDepth() == 3 { // depth 3 is record, header list, header
 				headers++
 			}
-			if headers > storage.MaxHeaders {
-				return nil, nil, storage.LimitHeaders.Exceeded(0)
+			if headers > storage.MaxLargeHeaders {
+				return nil, nil, storage.LimitLargeHeaders.Exceeded(0)
 			}
 			continue
 		}
@@ -408,8 +408,8 @@ func nameEquals(v jsontext.Value, name string) bool {
 // canonicalizeJSON returns the stored form of a json payload. appendJSON does the same for a
 // protobuf Value.
 func canonicalizeJSON(v jsontext.Value) ([]byte, error) {
-	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // every comma is stored
-		return nil, storage.LimitRecord.Exceeded(0)
+	if n := bytes.Count(v, []byte{','}); n > storage.LimitJSONItems.Max { // sorting members takes memory
+		return nil, &storage.LimitError{Limit: storage.LimitJSONItems, Actual: n, Advice: "send the payload as text"}
 	}
 	dec := jsontext.NewDecoder(bytes.NewBuffer(v))
 	for first := true; first || dec.StackDepth() > 0; first = false {

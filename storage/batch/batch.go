@@ -27,10 +27,12 @@ import (
 const (
 	HeaderSize = storage.BatchHeaderBytes // bytes before the payload
 	Magic      = 0x5441424d               // "MBAT" read as little endian
-	// Version is the newest version. A batch is written in version 1 unless it needs version 2.
-	Version = 2
+	// Version is the newest version. A batch is written in the lowest version that can hold it.
+	Version = 3
 	// MaxSpan is the largest number of offsets that a sparse or lost batch occupies.
 	MaxSpan = 1<<31 - 1
+
+	largeVersion = 3 // of a batch with a large record
 
 	minRecordBytes    = 4 // flags, value length, header count, time delta
 	minTombstoneBytes = 3
@@ -191,6 +193,9 @@ func (h *Header) Stored() uint32 {
 // HasData reports whether the batch has records for consumers.
 func (h *Header) HasData() bool { return h.Kind == KindData || h.Kept > 0 }
 
+// HasLargeRecord reports whether a record of the batch exceeds DefaultLimit.
+func (h *Header) HasLargeRecord() bool { return h.Version >= largeVersion }
+
 func (h *Header) isSpan() bool { return h.Kind == KindLost || h.Kind == KindSparse }
 
 // FitsIn reports whether s contains all positions of the batch, according to the header.
@@ -292,8 +297,10 @@ func (h Header) check() error {
 func (h Header) checkVersion2() error {
 	var fault string
 	switch sparse := h.Kind == KindSparse; {
-	case h.Kind == KindControl:
+	case h.Kind == KindControl && !h.HasLargeRecord():
 		fault = "must have version 1"
+	case h.HasLargeRecord() && !h.HasData() && !h.IsShadow():
+		fault = "cannot have a large record"
 	case h.Records > MaxSpan:
 		fault = "spans too many offsets"
 	case h.Kept > min(h.Records, storage.MaxBatchRecords), h.Kept > 0 && !sparse:

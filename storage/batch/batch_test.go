@@ -300,18 +300,20 @@ func TestBuilderLimits(t *testing.T) {
 		r    Record
 		want error
 	}{
-		"record at the limit":  {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 10)}, nil},
-		"record beyond":        {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 9)}, storage.ErrTooLarge},
-		"key at the limit":     {Record{Key: big(storage.MaxKeyBytes)}, nil},
-		"key beyond":           {Record{Key: big(storage.MaxKeyBytes + 1)}, storage.ErrTooLarge},
-		"headers at the limit": {Record{Headers: make([]RecordHeader, storage.MaxHeaders)}, nil},
-		"headers beyond":       {Record{Headers: make([]RecordHeader, storage.MaxHeaders+1)}, storage.ErrTooLarge},
+		"record at the limit":  {Record{Key: big(10), Value: big(int(MaxLimit) - 10)}, nil},
+		"record beyond":        {Record{Key: big(10), Value: big(int(MaxLimit) - 9)}, storage.ErrTooLarge},
+		"key at the limit":     {Record{Key: big(storage.MaxLargeKeyBytes)}, nil},
+		"key beyond":           {Record{Key: big(storage.MaxLargeKeyBytes + 1)}, storage.ErrTooLarge},
+		"headers at the limit": {Record{Headers: make([]RecordHeader, storage.MaxLargeHeaders)}, nil},
+		"headers beyond": {
+			Record{Headers: make([]RecordHeader, storage.MaxLargeHeaders+1)}, storage.ErrTooLarge,
+		},
 		"header key beyond": {
-			Record{Headers: []RecordHeader{{Key: big(storage.MaxHeaderKey + 1)}}}, storage.ErrTooLarge,
+			Record{Headers: []RecordHeader{{Key: big(int(MaxLimit) + 1)}}}, storage.ErrTooLarge,
 		},
 		"header key no UTF-8": {Record{Headers: []RecordHeader{{Key: []byte{0xff}}}}, storage.ErrInvalid},
 		"header value counts, too": {
-			Record{Headers: []RecordHeader{{Value: big(storage.MaxRecordBytes + 1)}}}, storage.ErrTooLarge,
+			Record{Headers: []RecordHeader{{Value: big(int(MaxLimit) + 1)}}}, storage.ErrTooLarge,
 		},
 	}
 	for name, tt := range tests {

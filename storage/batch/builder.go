@@ -20,6 +20,7 @@ type Builder struct {
 	records    int
 	tombstones int
 	flags      byte // of all records
+	hasLarge   bool
 	first      storage.Time
 	max        storage.Time
 	low, high  storage.Position
@@ -89,7 +90,7 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 	if r.Tombstone {
 		tombstones++
 	}
-	if len(b.buf)+tombstones > storage.MaxBatchBytes { // never the first one: a record is far smaller
+	if len(b.buf)+tombstones > storage.MaxBatchBytes { // never the first one: see MaxLargeRecordBytes
 		b.buf = b.buf[:at]
 		return ErrFull
 	}
@@ -97,6 +98,7 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 	b.low, b.high = min(b.low, p), max(b.high, p)
 	b.tombstones = tombstones
 	b.flags |= b.buf[at]
+	b.hasLarge = b.hasLarge || r.IsLarge()
 	b.records++
 	return nil
 }
@@ -148,6 +150,9 @@ func (b *Builder) header(o Options) (Header, error) {
 	}
 	if b.flags&^flagKey != 0 || o.Kafka || o.Pinned {
 		h.Version = 2
+	}
+	if b.hasLarge {
+		h.Version = largeVersion
 	}
 	if o.Pinned {
 		h.Lowest, h.Highest = o.Slice.First(), o.Slice.First()

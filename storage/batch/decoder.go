@@ -114,8 +114,8 @@ func (d *Decoder) Err() error { return d.err }
 func Check(b []byte) (Header, error) { return checkBatch(b, allFlags) }
 
 // CheckNative is Check for a batch from a client of Malachi's own API. Of version 2, it allows
-// tombstones, null header values and the pinned flag. The caller checks the feature level, and the
-// partition of a pinned batch.
+// tombstones, null header values and the pinned flag. The caller checks the feature level, the
+// topic's Limit, and the partition of a pinned batch.
 func CheckNative(b []byte) (Header, error) {
 	h, err := checkBatch(b, allFlags&^flagErase)
 	if h.Kind == KindSparse || h.Kafka {
@@ -149,6 +149,8 @@ func checkRecords(h Header, plain []byte, allowed byte) error {
 	d.start(&h, plain)
 	w := &d.w
 	w.allowed &= allowed
+	lacksLarge := h.HasLargeRecord()
+	w.keep = lacksLarge // IsLarge needs the headers
 	sizeV1 := HeaderSize + len(plain)
 	low, high := ^storage.Position(0), storage.Position(0)
 	latest, keyless := h.FirstTime, h.KeylessPosition()
@@ -169,6 +171,7 @@ func checkRecords(h Header, plain []byte, allowed byte) error {
 		if r.Tombstone {
 			sizeV1++
 		}
+		lacksLarge = lacksLarge && !r.IsLarge()
 		latest = max(latest, r.Time)
 		if r.Key == nil && h.Producer.IsZero() {
 			free = true
@@ -182,6 +185,9 @@ func checkRecords(h Header, plain []byte, allowed byte) error {
 	}
 	if err := w.checkEnd(); err != nil && h.Stored() > 0 {
 		return err
+	}
+	if lacksLarge { // it would stop older consumers, also in a topic that allows no large records
+		return fmt.Errorf("batch of version %d without a large record: %w", h.Version, storage.ErrInvalid)
 	}
 	if sizeV1 > storage.MaxBatchBytes && h.Kind == KindData {
 		return storage.LimitBatch.Exceeded(sizeV1)

@@ -8,7 +8,8 @@ import (
 )
 
 // Downgrade rebuilds a data batch in version 1, with the same offsets, times and IDs. Tombstones
-// and null header values become empty values. It cannot fail for a data batch that passes Check.
+// and null header values become empty values. For a data batch that passes Check, it fails only
+// with storage.ErrTooLarge, if the batch has a large record.
 func Downgrade(data []byte) ([]byte, error) {
 	var d Decoder
 	h, err := d.Open(data)
@@ -42,6 +43,9 @@ func DowngradeRecord(r *Record, offset storage.Offset, appended storage.Time, sl
 }
 
 func (b *Builder) addVersion1(r Record, from *Header) error {
+	if exceeded := defaultBounds.findExceeded(&r); exceeded != nil {
+		return exceeded
+	}
 	r.Tombstone, r.Erase = false, false
 	if r.flags()&flagNulls != 0 {
 		r.Headers = slices.Clone(r.Headers)

@@ -37,8 +37,7 @@ type RecordHeader struct {
 	Null bool
 }
 
-// Bytes is the size that storage.MaxRecordBytes bounds: key, value, and the headers' keys and
-// values.
+// Bytes is the size that a Limit bounds: key, value, and the headers' keys and values.
 func (r *Record) Bytes() int {
 	n := len(r.Key) + len(r.Value)
 	for i := range r.Headers {
@@ -77,8 +76,9 @@ func (h *Header) KeylessPosition() storage.Position {
 	return KeylessPosition(h.Producer, h.Sequence)
 }
 
-// CheckRecord validates r against the record limits. Errors: storage.ErrTooLarge, naming the limit;
-// storage.ErrInvalid for a header key that is not UTF-8, or for fields that contradict each other.
+// CheckRecord reports whether the format can hold r. A topic can have a lower Limit. Errors:
+// storage.ErrTooLarge, naming the limit; storage.ErrInvalid for a header key that is not UTF-8, or
+// for fields that contradict each other.
 func CheckRecord(r *Record) error {
 	if r.Tombstone && len(r.Value) > 0 {
 		return fmt.Errorf("a tombstone cannot have a value: remove the value: %w", storage.ErrInvalid)
@@ -86,11 +86,8 @@ func CheckRecord(r *Record) error {
 	if r.Erase && (!r.Tombstone || r.Key == nil || len(r.Headers) > 0) {
 		return errMarker()
 	}
-	if len(r.Headers) > storage.MaxHeaders {
-		return storage.LimitHeaders.Exceeded(len(r.Headers))
-	}
-	if len(r.Key) > storage.MaxKeyBytes {
-		return storage.LimitKey.Exceeded(len(r.Key))
+	if exceeded := largeBounds.findExceeded(r); exceeded != nil {
+		return exceeded
 	}
 	for i := range r.Headers {
 		if err := checkHeaderKey(r.Headers[i].Key); err != nil {
@@ -100,7 +97,7 @@ func CheckRecord(r *Record) error {
 			return fmt.Errorf("a null header cannot have a value: %w", storage.ErrInvalid)
 		}
 	}
-	return checkRecordBytes(r.Bytes())
+	return nil
 }
 
 func errMarker() error {
@@ -108,18 +105,8 @@ func errMarker() error {
 }
 
 func checkHeaderKey(k []byte) error {
-	if len(k) > storage.MaxHeaderKey {
-		return storage.LimitHeaderKey.Exceeded(len(k))
-	}
 	if !utf8.Valid(k) { // the API hands header keys out as text
 		return fmt.Errorf("header key is not UTF-8: %w", storage.ErrInvalid)
-	}
-	return nil
-}
-
-func checkRecordBytes(n int) error {
-	if n > storage.MaxRecordBytes {
-		return storage.LimitRecord.Exceeded(n)
 	}
 	return nil
 }
@@ -194,10 +181,14 @@ type recordReader struct {
 	headers []RecordHeader
 	keep    bool
 	allowed byte // record flags
+	bounds  *bounds
 }
 
 func newRecordReader(h *Header, plain []byte) recordReader {
-	w := recordReader{rest: plain, first: h.FirstTime, allowed: allFlags}
+	w := recordReader{rest: plain, first: h.FirstTime, allowed: allFlags, bounds: &defaultBounds}
+	if h.HasLargeRecord() {
+		w.bounds = &largeBounds
+	}
 	if h.Version == 1 {
 		w.allowed = flagKey
 	}
@@ -222,8 +213,8 @@ func (w *recordReader) next(r *Record) error {
 		if r.Key, err = w.readBytes(); err != nil {
 			return err
 		}
-		if len(r.Key) > storage.MaxKeyBytes {
-			return storage.LimitKey.Exceeded(len(r.Key))
+		if len(r.Key) > w.bounds.key.Max {
+			return w.bounds.key.Exceeded(len(r.Key))
 		}
 	}
 	if r.Tombstone {
@@ -246,8 +237,8 @@ func (w *recordReader) next(r *Record) error {
 		}
 		size += more
 	}
-	if size > storage.MaxRecordBytes {
-		return checkRecordBytes(size)
+	if size > w.bounds.record.Max {
+		return w.bounds.record.Exceeded(size)
 	}
 	z, ok := w.readUvarint()
 	if !ok {
@@ -258,8 +249,8 @@ func (w *recordReader) next(r *Record) error {
 }
 
 func (w *recordReader) readHeaders(r *Record, n uint64, nulls bool) (size int, err error) {
-	if n > storage.MaxHeaders {
-		return 0, storage.LimitHeaders.Exceeded(int(min(n, math.MaxInt32)))
+	if n > uint64(w.bounds.headers.Max) {
+		return 0, w.bounds.headers.Exceeded(int(min(n, math.MaxInt32)))
 	}
 	w.headers = w.headers[:0]
 	foundNull := false
@@ -267,6 +258,9 @@ func (w *recordReader) readHeaders(r *Record, n uint64, nulls bool) (size int, e
 		var h RecordHeader
 		if h.Key, err = w.readBytes(); err != nil {
 			return 0, err
+		}
+		if len(h.Key) > w.bounds.headerKey.Max {
+			return 0, w.bounds.headerKey.Exceeded(len(h.Key))
 		}
 		if err = checkHeaderKey(h.Key); err != nil {
 			return 0, err

@@ -18,6 +18,7 @@ type SparseBuilder struct {
 	buf        []byte // the ID and the encoding of each record
 	entries    []sparseEntry
 	first, max storage.Time
+	hasLarge   bool
 	out        Builder
 }
 
@@ -41,7 +42,7 @@ type SparseOptions struct {
 }
 
 // Reset forgets all records and keeps the memory.
-func (b *SparseBuilder) Reset() { b.buf, b.entries = b.buf[:0], b.entries[:0] }
+func (b *SparseBuilder) Reset() { b.buf, b.entries, b.hasLarge = b.buf[:0], b.entries[:0], false }
 
 // Records is the number of records added since the last Reset.
 func (b *SparseBuilder) Records() int { return len(b.entries) }
@@ -77,6 +78,7 @@ func (b *SparseBuilder) Add(r *Record, offset storage.Offset, appended storage.T
 		return ErrFull
 	}
 	b.max = max(b.max, r.Time)
+	b.hasLarge = b.hasLarge || r.IsLarge()
 	b.entries = append(b.entries, sparseEntry{offset, appended, len(b.buf)})
 	return nil
 }
@@ -93,6 +95,9 @@ func (b *SparseBuilder) Build(dst []byte, o SparseOptions) ([]byte, error) {
 		Version: 2, Kind: KindSparse, Codec: cmp.Or(o.Codec, CodecNone), Records: uint32(span), Kept: uint32(n),
 		Base: o.Base, AppendTime: o.AppendTime, FirstTime: b.first, MaxTime: b.max,
 		Slice: o.Slice, Lowest: o.Slice.First(), Highest: o.Slice.Last(),
+	}
+	if b.hasLarge {
+		h.Version = largeVersion
 	}
 	for _, e := range b.entries {
 		h.AppendTime = max(h.AppendTime, e.appended)

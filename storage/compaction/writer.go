@@ -59,9 +59,17 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 			}
 			return w.writeBatch(raw)
 		}
+		// A large record gets a batch of its own. It may not fit beside others, and older consumers
+		// must still be able to read those.
+		isLarge := h.HasLargeRecord() && rec.IsLarge()
+		if isLarge && w.builder.Records() > 0 {
+			if err := w.flush(); err != nil {
+				return err
+			}
+		}
 		w.end, w.appended, w.codec = storage.EndAfter(d.Offset(), 1), d.AppendTime(), max(w.codec, h.Codec)
 		err := w.builder.Add(rec, d.Offset(), d.AppendTime(), d.ID(rec))
-		if err == nil && w.builder.Bytes() >= batchBytes {
+		if err == nil && (isLarge || w.builder.Bytes() >= batchBytes) {
 			err = w.flush()
 		}
 		return err

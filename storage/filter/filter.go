@@ -39,13 +39,15 @@ type Filter struct {
 
 // Check validates a filter. Errors: *storage.LimitError, storage.ErrInvalid.
 func (f *Filter) Check() error {
-	size := len(f.Key) + len(f.KeyPrefix) + len(f.DecodedKey) + len(f.Contains)
+	size := len(f.KeyPrefix) + len(f.DecodedKey) + len(f.Contains)
 	for _, h := range f.Headers {
 		size += len(h.Key) + len(h.Value)
 	}
 	switch {
 	case len(f.Headers) > storage.LimitFilterHeaders.Max:
 		return storage.LimitFilterHeaders.Exceeded(len(f.Headers))
+	case len(f.Key) > storage.LimitLargeKey.Max: // every stored key can be looked up
+		return storage.LimitLargeKey.Exceeded(len(f.Key))
 	case size > storage.LimitFilter.Max:
 		return storage.LimitFilter.Exceeded(size)
 	case f.From != nil && f.Until != nil && *f.From > *f.Until:

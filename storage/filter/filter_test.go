@@ -39,7 +39,8 @@ func TestEmptyConditionsDifferFromAbsentOnes(t *testing.T) {
 
 func TestCheckNamesTheLimit(t *testing.T) {
 	for name, f := range map[string]Filter{
-		"filter_bytes":   {Key: []byte("k"), Contains: make([]byte, storage.LimitFilter.Max)},
+		"filter_bytes":   {KeyPrefix: []byte("k"), Contains: make([]byte, storage.LimitFilter.Max)},
+		"key_bytes":      {Key: make([]byte, storage.MaxLargeKeyBytes+1)},
 		"filter_headers": {Headers: make([]batch.RecordHeader, 17)},
 	} {
 		if e, ok := errors.AsType[*storage.LimitError](f.Check()); !ok || e.Name != name {

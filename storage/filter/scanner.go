@@ -124,8 +124,12 @@ type Suffix struct {
 	Erased bool
 }
 
+// maxSuffixHeaders bounds the memory of a Suffix, because a batch can have millions of headers.
+const maxSuffixHeaders = 4 * storage.MaxLargeHeaders
+
 // ScanLast returns the last n matches of a batch among the offsets from (inclusive) to to
-// (exclusive), which must be within the batch. n must be positive. Errors: those of Scan.
+// (exclusive), which must be within the batch. It returns fewer if they have very many headers. n
+// must be positive. Errors: those of Scan.
 func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset, n int) (Suffix, error) {
 	first, decodes := s.filter, s.filter != nil && (s.filter.Decode != nil || s.filter.DecodedKey != nil)
 	if decodes {
@@ -151,9 +155,16 @@ func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset
 		indexes = indexes[len(indexes)-n:]
 		out = Suffix{From: h.Base + storage.Offset(indexes[0])}
 	}
+	headers := 0
 	for m := range s.Records(indexes) {
 		out.Matches = append(out.Matches, *m)
 		out.Matches[len(out.Matches)-1].Headers = slices.Clone(m.Headers)
+		headers += len(m.Headers)
+		for headers > maxSuffixHeaders { // never the last match, which has fewer
+			headers -= len(out.Matches[0].Headers)
+			out.Matches = slices.Delete(out.Matches, 0, 1)
+			out.From, out.Erased = out.Matches[0].Offset, false
+		}
 	}
 	return out, nil
 }

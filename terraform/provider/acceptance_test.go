@@ -111,6 +111,7 @@ func TestPolicySettingsUpdateInPlace(t *testing.T) {
 		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"}, "key_index": {"true", "false"},
 		"compaction": {"false", "false"}, "tombstone_retention": {"7 days", "off"},
 		"validate_keys": {"true", "false"}, "validate_values": {"false", "true"},
+		"record_max_bytes": {"7MiB", "8 MB"},
 	}
 	if names := slices.Sorted(maps.Keys(values)); len(names) != len(settings.All) {
 		t.Fatalf("%d settings are tried, of %d", len(names), len(settings.All))

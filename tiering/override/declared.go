@@ -198,5 +198,5 @@ func (d Declared) ListWarnings() (texts []string) {
 		texts = append(texts, fmt.Sprintf("%s is %d, but the shortest lag that applies is %d",
 			NameMaxCompactionLag, millis, LeastMaxCompactionLag.Milliseconds()))
 	}
-	return texts
+	return append(texts, d.listSizeWarnings()...)
 }

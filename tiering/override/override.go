@@ -97,6 +97,9 @@ type Set struct {
 	// a conversion, which passes through one range, from lowering the limit.
 	FormerPartitions uint32
 	Declared         Declared
+	// KafkaSizes makes the topic limit Kafka batches as Kafka does: see Sizes. From
+	// storage.LevelLargeRecords, a new partitioned topic has it, and AfterDeclaring sets it.
+	KafkaSizes bool
 }
 
 // IsZero reports whether nothing is overridden.
@@ -105,7 +108,7 @@ func (s Set) IsZero() bool { return s == Set{} }
 // KeepsLike reports whether s and other differ only in settings that remove no records.
 func (s Set) KeepsLike(other Set) bool {
 	sameLag := s.Declared.CompactionLag() == other.Declared.CompactionLag()
-	s.Declared = other.Declared
+	s.Declared, s.KafkaSizes = other.Declared, other.KafkaSizes
 	return sameLag && s == other
 }
 
@@ -222,6 +225,7 @@ func (s Set) ToProto() *intrav1.TopicOverrides {
 	}
 	p := &intrav1.TopicOverrides{
 		Cleanup: uint32(s.Cleanup), FormerPartitions: s.FormerPartitions, Declared: string(s.Declared),
+		KafkaSizes: s.KafkaSizes,
 	}
 	if s.Millis.IsSet {
 		p.Millis = new(s.Millis.Value)
@@ -240,5 +244,6 @@ func FromProto(p *intrav1.TopicOverrides) Set {
 	return Set{
 		Cleanup: Cleanup(p.Cleanup), FormerPartitions: p.FormerPartitions, Declared: Declared(p.Declared),
 		Millis: Limit{p.Millis != nil, p.GetMillis()}, Bytes: Limit{p.Bytes != nil, p.GetBytes()},
+		KafkaSizes: p.KafkaSizes,
 	}
 }

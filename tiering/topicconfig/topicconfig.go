@@ -84,6 +84,8 @@ func ifChanged[T comparable](next *T, current T) *T {
 // Level returns the feature level that is required to store s.
 func Level(s Settings) storage.Level {
 	switch { // highest level first
+	case s.Overrides.KafkaSizes:
+		return storage.LevelLargeRecords
 	case s.Overrides.Declared.Level() >= schema.Level:
 		return s.Overrides.Declared.Level()
 	case s.Transactions != 0:
@@ -102,6 +104,8 @@ func Level(s Settings) storage.Level {
 // even if it sets the zero value, because an older version would ignore it.
 func UpdateLevel(u Update) storage.Level {
 	switch { // highest level first
+	case u.Overrides != nil && u.Overrides.KafkaSizes:
+		return storage.LevelLargeRecords
 	case u.Overrides != nil && u.Overrides.Declared.Level() >= schema.Level:
 		return u.Overrides.Declared.Level()
 	case u.Transactions != 0:

@@ -67,6 +67,7 @@ export const sections: Record<string, Setting[]> = {
     setting(field.compaction, toggle, "Delete all but the last record of each key; needs a bucket"),
     setting(field.tombstoneRetention, orOff(duration), "Delete compacted tombstones and erase markers after this time"),
   ],
+  Records: [setting(field.recordMaxBytes, size, "Refuse records above this size, from 1MiB to 7936KiB")],
   Schemas: [
     setting(field.validateKeys, toggle, "Refuse keys that fit no schema of the subject TOPIC-key"),
     setting(field.validateValues, toggle, "Refuse values that fit no schema of the subject TOPIC-value"),

@@ -229,7 +229,9 @@ func (f *fixture) listWriters() map[string]func(value []byte) error {
 	broker := f.connectTo(f.Running()[0])
 	toRecords := func(value []byte) []*v1.Record { return []*v1.Record{{Key: text("k"), Value: data(value)}} }
 	writeKafka := func(value []byte, options ...kgo.Opt) error {
-		k, err := f.NewKafkaClient(options...)
+		k, err := f.NewKafkaClient(append([]kgo.Opt{
+			kgo.ProducerBatchMaxBytes(8 << 20), kgo.ProducerBatchCompression(kgo.NoCompression()),
+		}, options...)...)
 		f.must(err)
 		defer k.Close()
 		if len(options) > 0 {
@@ -239,7 +241,7 @@ func (f *fixture) listWriters() map[string]func(value []byte) error {
 		if len(options) > 0 {
 			_ = k.EndTransaction(f.ctx, kgo.TryCommit) // it must publish nothing that was refused
 		}
-		if err != nil && !errors.Is(err, kerr.InvalidRecord) {
+		if err != nil && !errors.Is(err, kerr.InvalidRecord) && !errors.Is(err, kerr.MessageTooLarge) {
 			f.t.Errorf("a Kafka producer got %v", err)
 		}
 		return err

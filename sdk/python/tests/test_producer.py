@@ -115,6 +115,20 @@ def test_records_are_checked_against_the_limits(serve: Serve) -> None:
             producer.send({})  # type: ignore[arg-type]
 
 
+def test_large_record_is_sent_once_its_topic_allows_it(serve: Serve) -> None:
+    routes = GetRoutesResponse(level=21)
+    broker = serve(lambda call: routes if call.method == "GetRoutes" else at_level(21, acknowledge)(call))
+    headers = [(str(i), b"") for i in range(65)]
+    with Client(broker.url) as client, Producer(client, "t", compress=False) as producer:
+        with pytest.raises(MalachiError, match=r"header count is 65: the limit is 64: raise .* record_max_bytes"):
+            producer.enqueue("a", headers=headers)
+        routes.record_max_bytes = 2 << 20
+        producer.send("b", headers=headers)
+        with pytest.raises(MalachiError, match="the limit is 2097152"):
+            producer.enqueue(bytes(2 << 20), key="k")
+    assert sent(broker) == [[b"b"]]
+
+
 @pytest.fixture
 def overdue() -> Iterator[threading.Event]:
     """Turn an endless wait into a failure."""

@@ -56,12 +56,25 @@ export interface TombstoneInput extends Omit<RecordInput, "value"> {
   tombstone: true;
 }
 
+/** The size of a large record, and the first default limit that it exceeds. */
+export interface Large {
+  readonly content: number;
+  readonly excess: string;
+}
+
+/** The limits of every topic whose own limit is not above `defaults.content`. */
+const defaults = { content: 1 << 20, key: 64 << 10, headers: 64, headerKey: 256 } as const;
+/** The most that a topic can allow. */
+const highest = { content: 7936 << 10, key: 1 << 20, headers: 1 << 14 } as const;
+
 interface Encoded {
   /** A `Record` message with its length prefix. */
   encoded: Uint8Array;
   key: Uint8Array | undefined;
   /** The feature level that the record needs, or 0. */
   level: number;
+  /** Set if the record exceeds a default limit, so that its topic must allow it. */
+  large: Large | undefined;
   endSpan?: (error: unknown) => void;
 }
 
@@ -82,8 +95,8 @@ const noHeaders: readonly Header[] = [];
 const utf8 = new TextEncoder();
 
 /**
- * Copies records into their protobuf encoding. It checks the broker's limits, because one invalid
- * record would fail its whole batch.
+ * Copies records into their protobuf encoding. It checks the limits that no topic can raise,
+ * because one invalid record would fail its whole batch.
  *
  * This is the producer's hot path. A buffered record is one view of a shared slab: with generated
  * messages, the garbage collector took most of the time.
@@ -100,7 +113,7 @@ export class RecordEncoder {
     try {
       const { key, value, time, tombstone, toPartition } = record as RecordInput;
       const plain = { key, value, time, tombstone, toPartition, headers };
-      const traced = this.encodeIfFits({ ...plain, headers: [...headers, ...span.headers] });
+      const traced = this.encodeIfFits({ ...plain, headers: [...headers, ...span.headers] }, plain);
       return { ...(traced ?? this.encode(plain)), endSpan: span.end };
     } catch (error) {
       span.end(error);
@@ -108,10 +121,14 @@ export class RecordEncoder {
     }
   }
 
-  /** Like `encode`, but returns nothing for a record that exceeds a limit. */
-  encodeIfFits(record: RecordInput | TombstoneInput): Encoded | undefined {
+  /**
+   * Like `encode`, for a record that has more headers than its original. It returns nothing if the
+   * record exceeds a limit, or if only those headers make it large.
+   */
+  encodeIfFits(record: RecordInput, original: RecordInput): Encoded | undefined {
     try {
-      return this.encode(record);
+      const encoded = this.encode(record);
+      return encoded.large && !this.encode(original).large ? undefined : encoded;
     } catch (error) {
       if (error instanceof MalachiError && error.reason === Reason.LIMIT_EXCEEDED) return undefined;
       throw error;
@@ -120,10 +137,10 @@ export class RecordEncoder {
 
   encode(record: RecordInput | TombstoneInput): Encoded {
     const list = listHeaders(record);
-    const key = record.key == null ? undefined : this.#toBytes("key", record.key, 64 << 10);
+    const key = record.key == null ? undefined : this.#toBytes("key", record.key, highest.key);
     const tombstone = record.tombstone ?? false;
     if (typeof tombstone !== "boolean") throw invalid("the record's tombstone is not a boolean: use true or false");
-    const value = this.#toBytes("value", tombstone ? (record.value ?? "") : record.value, 1 << 20);
+    const value = this.#toBytes("value", tombstone ? (record.value ?? "") : record.value, highest.content);
     if (tombstone && value.length > 0) throw invalid("a tombstone cannot have a value");
     const partition = record.toPartition == null ? undefined : checkRange("toPartition", record.toPartition, 0, 2047);
     const time = record.time == null ? undefined : (findExactTime(record.time) ?? encodeTime(record.time));
@@ -131,10 +148,12 @@ export class RecordEncoder {
     let length =
       (key ? payloadSize(key) : 0) + (tombstone ? 2 : payloadSize(value)) + (time ? fieldSize(time.length) : 0);
     if (partition !== undefined) length += partition < 0x80 ? 2 : 3;
-    checkLimit("header list", list.length, 64, "entries");
+    checkLimit("header list", list.length, highest.headers, "entries");
+    let longestName = 0;
     const headers = list.map((header) => {
-      const name = this.#toBytes("header key", header.key, 256);
-      const data = this.#toBytes("header value", header.value, 1 << 20);
+      const name = this.#toBytes("header key", header.key, highest.content);
+      longestName = Math.max(longestName, name.length);
+      const data = this.#toBytes("header value", header.value, highest.content);
       const isNull = header.null === true;
       if (isNull && data.length > 0) throw invalid("a null header cannot have a value");
       const size = fieldSize(name.length) + payloadSize(data) + (isNull ? 2 : 0);
@@ -142,7 +161,13 @@ export class RecordEncoder {
       length += fieldSize(size);
       return { name, data, isNull, size };
     });
-    checkLimit("content", content, 1 << 20, "bytes");
+    checkLimit("content", content, highest.content, "bytes");
+    const excess =
+      describeExcess("key", key?.length ?? 0, defaults.key, "bytes") ??
+      describeExcess("header list", list.length, defaults.headers, "entries") ??
+      describeExcess("header key", longestName, defaults.headerKey, "bytes") ??
+      describeExcess("content", content, defaults.content, "bytes");
+    const large = excess === undefined ? undefined : { content, excess };
 
     const start = this.#reserve(fieldSize(length));
     this.#writeVarint(length);
@@ -158,7 +183,7 @@ export class RecordEncoder {
     if (tombstone) this.#writeNumber(field.tombstone, 1);
     if (partition !== undefined) this.#writeNumber(field.toPartition, partition);
     const level = partition !== undefined || (tombstone && !key) ? placeLevel : tombstone ? stateLevel : 0;
-    return { encoded: this.#slab.subarray(start, this.#at), key, level };
+    return { encoded: this.#slab.subarray(start, this.#at), key, level, large };
   }
 
   #toBytes(name: string, data: unknown, limit: number): Uint8Array {
@@ -271,8 +296,23 @@ function encodeTime(time: Date | number): Uint8Array {
   throw invalid(`the record's time is ${String(time)}: use a Date from 1678 to 2261`);
 }
 
+/** Returns why a topic refuses a large record, if it does. Brokers before 0.6.0 report a limit of 0. */
+export function findRefusal({ content, excess }: Large, topicLimit: number): MalachiError | undefined {
+  const tooLong = describeExcess("content", content, topicLimit || defaults.content, "bytes");
+  const cause = tooLong ?? (topicLimit > defaults.content ? undefined : excess);
+  if (cause === undefined) return undefined;
+  return tooLarge(`${cause}: raise the topic's max.message.bytes, or record_max_bytes in its policy`);
+}
+
+function describeExcess(name: string, actual: number, limit: number, unit: string): string | undefined {
+  return actual > limit ? `the record's ${name} has ${actual} ${unit}: the limit is ${limit}` : undefined;
+}
+
 function checkLimit(name: string, actual: number, limit: number, unit: string): void {
-  if (actual <= limit) return;
-  const message = `the record's ${name} has ${actual} ${unit}: the limit is ${limit}`;
-  throw new MalachiError(Code.ResourceExhausted, message, { reason: Reason.LIMIT_EXCEEDED });
+  const excess = describeExcess(name, actual, limit, unit);
+  if (excess !== undefined) throw tooLarge(excess);
+}
+
+function tooLarge(message: string): MalachiError {
+  return new MalachiError(Code.ResourceExhausted, message, { reason: Reason.LIMIT_EXCEEDED });
 }

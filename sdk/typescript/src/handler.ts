@@ -132,7 +132,7 @@ export function makeDeadLetter(
     ...record,
     headers: [...record.headers.filter(({ key }) => !key.startsWith(headerPrefix)), ...added],
   };
-  if (new RecordEncoder().encodeIfFits(letter)) return letter;
+  if (new RecordEncoder().encodeIfFits(letter, record)) return letter;
   logger.warn(`a dead letter had no room for these headers: ${JSON.stringify(fields)}`);
   return record;
 }

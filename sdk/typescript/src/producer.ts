@@ -4,7 +4,14 @@ import { type Clear, recordClear, reportFlush } from "./clears.js";
 import type { Client } from "./client.js";
 import { Compressor } from "./compressor.js";
 import { type Connection, connectionOf } from "./connection.js";
-import { produceRequest, RecordEncoder, type RecordInput, type TombstoneInput } from "./encoder.js";
+import {
+  findRefusal,
+  type Large,
+  produceRequest,
+  RecordEncoder,
+  type RecordInput,
+  type TombstoneInput,
+} from "./encoder.js";
 import { canceled, checkRange, fromProduceError, invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
@@ -48,6 +55,8 @@ interface Pending {
   readonly bytes: number;
   /** The feature level that the record needs, or 0. */
   readonly level: number;
+  /** Set for a large record, until the topic's limit is known to allow it. */
+  unchecked: Large | undefined;
   readonly sender: Sender;
   readonly onResult: EnqueueOptions["onResult"];
   readonly epoch: Epoch;
@@ -82,7 +91,7 @@ export class Producer {
   readonly #senders: Sender[];
   readonly #encoder = new RecordEncoder();
   readonly #abort = new AbortController();
-  /** Records that wait for buffer space, in order, and how to wake their callers. */
+  /** Records that wait for buffer space or the topic's limit, in order, and how to wake their callers. */
   readonly #waiting = new Map<Pending, () => void>();
   #bufferedBytes = 0;
   #epoch: Epoch = { pending: 0 };
@@ -96,6 +105,8 @@ export class Producer {
   readonly #compressor: Compressor | undefined;
   /** -1 until it is known. */
   #level = -1;
+  /** The topic's size limit as last reported, or 0. */
+  #recordLimit = 0;
   #routesExpireAt = 0;
   #closed = false;
   /** The next turn of the event loop, and since when it has been due. */
@@ -141,9 +152,9 @@ export class Producer {
   }
 
   /**
-   * Copies a record into the buffer, and waits only while that is full. If it throws, the record is
-   * not sent. A later failure goes to `onResult`. Without it, `flush` and `close` throw the
-   * failure.
+   * Copies a record into the buffer. It waits only while that is full, or to confirm the topic's
+   * size limit. If it throws, the record is not sent. A later failure goes to `onResult`. Without
+   * it, `flush` and `close` throw the failure.
    */
   async enqueue(record: RecordInput | TombstoneInput, options?: EnqueueOptions): Promise<void> {
     if (options !== undefined) checkFunctions(checkOptions(options), "onResult");
@@ -165,15 +176,17 @@ export class Producer {
         unlisten();
         resolve();
       });
-      if (!signal) return;
-      unlisten = onAbort(signal, () => {
-        this.#waiting.delete(pending);
+      const refuse = (error: MalachiError): void => {
+        if (!this.#waiting.delete(pending)) return;
+        unlisten();
         this.#leaveEpoch(pending);
         this.#admitWaiting();
-        const error = canceled(signal);
         notify(pending.endSpan, error);
         reject(error);
-      });
+      };
+      if (signal) unlisten = onAbort(signal, () => refuse(canceled(signal)));
+      // The record keeps its place meanwhile, so that later ones cannot overtake it.
+      if (pending.unchecked) this.#confirmLimit(pending, pending.unchecked).catch(refuse);
     });
   }
 
@@ -217,14 +230,29 @@ export class Producer {
   }
 
   #prepare(record: RecordInput | TombstoneInput, onResult: Pending["onResult"]): Pending {
-    const { encoded, key, level, endSpan } = this.#encoder.encodeTraced(record, this.#topic, this.#connection.tracer);
+    const { tracer } = this.#connection;
+    const { encoded, key, level, large, endSpan } = this.#encoder.encodeTraced(record, this.#topic, tracer);
+    const unchecked = large && findRefusal(large, this.#recordLimit) ? large : undefined;
     const bytes = encoded.length + recordOverhead;
     const sender = this.#pickSender(key, record.toPartition);
-    return { encoded, bytes, level, sender, onResult, epoch: this.#epoch, endSpan };
+    return { encoded, bytes, level, unchecked, sender, onResult, epoch: this.#epoch, endSpan };
+  }
+
+  /** Lets a waiting large record continue, or throws. The limit may have been raised since it was read. */
+  async #confirmLimit(pending: Pending, large: Large): Promise<void> {
+    const request = { topic: this.#topic, confirmLimit: true };
+    const options = { signal: this.#abort.signal };
+    const { message } = await this.#connection.unary(ProduceService.method.getRoutes, request, options);
+    this.#recordLimit = message.recordMaxBytes;
+    const refusal = findRefusal(large, message.recordMaxBytes);
+    if (refusal) throw refusal;
+    pending.unchecked = undefined;
+    this.#admitWaiting();
   }
 
   /** A record larger than the whole buffer is admitted alone. */
-  #fits({ bytes }: Pending): boolean {
+  #fits({ bytes, unchecked }: Pending): boolean {
+    if (unchecked) return false;
     return this.#bufferedBytes === 0 || this.#bufferedBytes + bytes <= this.#maxBufferedBytes;
   }
 
@@ -365,6 +393,7 @@ export class Producer {
         options,
       );
       this.#level = Math.max(this.#level, message.level);
+      this.#recordLimit = message.recordMaxBytes;
     } catch (error) {
       if (this.#level < needed) throw error;
     }

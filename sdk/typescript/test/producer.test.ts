@@ -237,3 +237,23 @@ for (const level of [20, 21]) {
     assert.deepEqual([sent().flat(), most], [values, level < 21 ? 1 : 8]);
   });
 }
+
+test("a large record keeps its place while the topic's limit is confirmed", async () => {
+  let recordMaxBytes = 0;
+  const sizes: number[] = [];
+  const fetch = fakeFetch((call) => {
+    if (call.method !== "Produce") {
+      return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 21, recordMaxBytes });
+    }
+    sizes.push(...call.produce().records.map(({ value }) => (value?.form.value as Uint8Array).length));
+    return acknowledge(call);
+  });
+  const producer = new Producer(new Client({ servers: ["https://a.test"], fetch }), "t", { compression: false });
+  const send = (size: number) => producer.send({ value: new Uint8Array(size) });
+  const refusal = { reason: Reason.LIMIT_EXCEEDED, message: /the limit is 1048576: raise .* record_max_bytes/ };
+  await Promise.all([send(1), assert.rejects(send(2 << 20), refusal), send(2)]);
+  recordMaxBytes = 2 << 20;
+  await Promise.all([send(3), send(2 << 20), assert.rejects(send((2 << 20) + 1), /limit is 2097152/), send(4)]);
+  await producer.close();
+  assert.deepEqual(sizes, [1, 2, 3, 2 << 20, 4]);
+});

@@ -29,6 +29,10 @@ func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
 	if n := p.Settings.MinReplicas; n != nil && *n == 0 {
 		out = append(out, "min_replicas 0: want the quorum or more; unset, it follows the quorum")
 	}
+	if n := p.Settings.RecordMaxBytes; n != nil && (*n < r.minRecordMaxBytes || *n > r.maxRecordMaxBytes) {
+		out = append(out, fmt.Sprintf("record_max_bytes %d: want %d (1 MiB) to %d (7936 KiB)",
+			*n, r.minRecordMaxBytes, r.maxRecordMaxBytes))
+	}
 	return out
 }
 
@@ -53,6 +57,12 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	p.unresolved = true
 	p.applyDeclared(t.Overrides.Declared)
 	return p, false
+}
+
+// SizesOf returns the limits of a topic's records. A policy that does not exist raises none.
+func (s *State) SizesOf(t *metadata.Topic) override.Sizes {
+	p, _ := s.NamedPolicy(t.Policy)
+	return t.Overrides.Sizes(p.RecordLimit())
 }
 
 func (p *Policy) applyDeclared(d override.Declared) {

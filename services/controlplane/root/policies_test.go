@@ -28,6 +28,7 @@ func everySetting() Settings {
 		SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
 		GroupMaxIdle: age(time.Hour), ValidateKeys: ptr(true), ValidateValues: ptr(true),
 		KeyIndex: new(true), Compaction: new(false), TombstoneRetention: age(time.Hour),
+		RecordMaxBytes: new(uint64(2 << 20)),
 	}
 }
 

@@ -1,6 +1,7 @@
 package root
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -40,7 +42,8 @@ const (
 // inherit from it.
 const DefaultPolicy = "default"
 
-// Policy holds the effective storage settings of a topic. Only MinReplicas may be unset.
+// Policy holds the effective storage settings of a topic. Only MinReplicas and RecordMaxBytes may
+// be unset.
 type Policy struct {
 	Version           uint64 // PolicyVersion at its last change; 0 before bootstrap
 	ReplicationFactor int
@@ -82,6 +85,8 @@ type Policy struct {
 	// ValidateKeys and ValidateValues require records that fit the topic's schemas.
 	ValidateKeys   bool
 	ValidateValues bool
+	// RecordMaxBytes is 0 for batch.DefaultLimit. A topic's own limit is in State.SizesOf.
+	RecordMaxBytes uint64
 
 	unresolved bool
 }
@@ -127,6 +132,11 @@ func (p Policy) EffectiveMinReplicas() int {
 		return p.Quorum()
 	}
 	return p.MinReplicas
+}
+
+// RecordLimit returns RecordMaxBytes, or the default if it is unset.
+func (p Policy) RecordLimit() batch.Limit {
+	return cmp.Or(batch.Limit(p.RecordMaxBytes), batch.DefaultLimit)
 }
 
 // validatePolicy returns all problems with the policy.

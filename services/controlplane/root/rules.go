@@ -25,6 +25,8 @@ type rules struct {
 	minSegmentMaxAge     time.Duration
 	maxSegmentMaxAge     time.Duration
 	maxRanges            int // 0 disables automatic splits
+	minRecordMaxBytes    uint64
+	maxRecordMaxBytes    uint64
 
 	foundingFactor int    // highest default replication factor of a new cluster
 	builtIn        Policy // what "default" inherits
@@ -34,7 +36,9 @@ type rules struct {
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
-var byLevel = metadata.RulesByLevel(map[storage.Level]rules{1: levelOne(), 3: levelThree(), 16: levelSixteen()})
+var byLevel = metadata.RulesByLevel(map[storage.Level]rules{
+	1: levelOne(), 3: levelThree(), 16: levelSixteen(), 21: levelTwentyOne(),
+})
 
 func levelOne() rules {
 	return rules{
@@ -75,6 +79,12 @@ func levelThree() rules {
 func levelSixteen() rules {
 	r := levelThree()
 	r.maxHeldChanges = 32
+	return r
+}
+
+func levelTwentyOne() rules {
+	r := levelSixteen()
+	r.minRecordMaxBytes, r.maxRecordMaxBytes = storage.MaxRecordBytes, storage.MaxLargeRecordBytes
 	return r
 }
 

@@ -43,6 +43,7 @@ type Settings struct {
 	TombstoneRetention     *tiering.Limit[time.Duration] `name:"tombstone_retention" level:"12"`
 	ValidateKeys           *bool                         `name:"validate_keys" level:"20"`
 	ValidateValues         *bool                         `name:"validate_values" level:"20"`
+	RecordMaxBytes         *uint64                       `name:"record_max_bytes" level:"21"`
 }
 
 // setting describes one field of Settings.
@@ -144,7 +145,7 @@ func (s Settings) applyTo(p Policy) Policy {
 
 // Values returns the effective value of every setting.
 func (p Policy) Values() (s Settings) {
-	p.MinReplicas = p.EffectiveMinReplicas()
+	p.MinReplicas, p.RecordMaxBytes = p.EffectiveMinReplicas(), uint64(p.RecordLimit())
 	for _, f := range settings {
 		f.in(&s).Set(f.inPolicy(&p).Addr())
 	}

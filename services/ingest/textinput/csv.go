@@ -44,7 +44,7 @@ type CSV struct {
 // NewCSV returns a reader of rows. A separator of 0 is detected from the header. keyColumn may be
 // empty.
 func NewCSV(r io.Reader, separator byte, keyColumn string) *CSV {
-	lines := NewLines(r, storage.MaxRecordBytes, false)
+	lines := NewLines(r, storage.MaxLargeRecordBytes, false)
 	lines.anyCR = true // some spreadsheets end rows with CR, and lines within a cell with LF
 	return &CSV{lines: lines, separator: separator, keyColumn: keyColumn}
 }
@@ -255,9 +255,9 @@ func (c *CSV) readQuoted(rest []byte, rowBytes *int) (cell, _ []byte, err error)
 			return nil, nil, fatalError{invalid("cell %d has no closing quote", len(c.cells)+1)}
 		case err != nil:
 			return nil, nil, fatalError{err}
-		case *rowBytes > storage.MaxRecordBytes:
-			return nil, nil, fatalError{invalid("cell %d has no closing quote within %d MiB, the limit of a record",
-				len(c.cells)+1, storage.MaxRecordBytes>>20)}
+		case *rowBytes > storage.MaxLargeRecordBytes:
+			return nil, nil, fatalError{invalid("cell %d has no closing quote within %d KiB, the limit of a record",
+				len(c.cells)+1, storage.MaxLargeRecordBytes>>10)}
 		}
 		cell = append(cell, '\n')
 	}

@@ -54,7 +54,7 @@ func TestCSVRows(t *testing.T) {
 		"a,b\r1,\"x\ny\"\r3,4\r": {`2 {"a":"1","b":"x\ny"}`, `4 {"a":"3","b":"4"}`},
 		"a, b\n1, 2\n":           {"2 " + plain},
 		"a,b\n1, 2\n":            {`2 {"a":"1","b":" 2"}`},
-		"a\n\"" + strings.Repeat("x\n", storage.MaxRecordBytes): {"2 !! cell 1 has no closing quote within"},
+		"a\n\"" + strings.Repeat("x\n", storage.MaxLargeRecordBytes): {"2 !! cell 1 has no closing quote within"},
 	} {
 		got := readCSV(NewCSV(strings.NewReader(text), 0, ""))
 		for i := range max(len(got), len(want)) {

@@ -112,8 +112,8 @@ func (l *Lines) read() ([]byte, error) {
 			l.buf = l.buf[:0]
 		case len(l.buf)+len(part) > l.maxBytes:
 			l.discarding = more
-			return nil, fmt.Errorf("it is longer than %d bytes: split or shorten it; a record is at most %d MiB: %w",
-				l.maxBytes-lineSlack, storage.MaxRecordBytes>>20, storage.ErrTooLarge)
+			return nil, fmt.Errorf("it is longer than %d bytes: split or shorten it; a record is at most %d KiB: %w",
+				l.maxBytes-lineSlack, storage.MaxLargeRecordBytes>>10, storage.ErrTooLarge)
 		case more:
 			l.buf = append(l.buf, part...)
 		default:

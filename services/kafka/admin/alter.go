@@ -87,6 +87,11 @@ func (s service) plan(
 			call.Warn(ctx, "accepted a topic setting that does not apply as declared", "topic", t.Name, "cause", text)
 		}
 	}
+	set = set.AfterDeclaring(c, state.Level)
+	if override.DeclaresSize(c) && set.HasDormantSize() {
+		call.Warn(ctx, "max.message.bytes has no effect: raise the feature level, and declare it again",
+			"topic", t.Name, "needs_level", storage.LevelLargeRecords)
+	}
 	policy, _ := state.PolicyOf(t)
 	for _, short := range set.Declared.ListShortfalls(policy.Guarantees()) {
 		switch {

@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -158,7 +157,7 @@ func listDefaults(state *root.State, t *metadata.Topic) map[string]string {
 	policy, _ := state.PolicyOf(t)
 	named, _ := state.NamedPolicy(t.Policy)
 	defaults := override.Set{}.Complete(named.Tiers(), t.Partitions.Count).Texts()
-	defaults["max.message.bytes"] = strconv.Itoa(storage.LimitRecord.Max)
+	defaults[override.NameMessageBytes] = strconv.Itoa(int(policy.RecordLimit()))
 	defaults["segment.bytes"] = strconv.FormatUint(min(policy.SegmentMaxBytes, math.MaxInt32), 10)
 	defaults["segment.ms"] = strconv.FormatInt(policy.SegmentMaxAge.Milliseconds(), 10)
 	defaults[override.NameInSync] = strconv.Itoa(min(policy.Quorum(), kafka.CountReplicas(state, t)))

@@ -103,7 +103,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	}
 	src := source{
 		payload: payload, count: int(be.Uint32(b[offCount:])), firstTime: int64(be.Uint64(b[offFirstTime:])),
-		now: im.Now, timestamps: to.Timestamps, record: &im.record,
+		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve,
 	}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
@@ -196,6 +196,9 @@ func checkHeader(b []byte) error {
 	return nil
 }
 
+// headerMemory is the size of a batch.RecordHeader.
+const headerMemory = 56
+
 var errMalformed = invalid("the records of the batch are malformed")
 
 // source is the uncompressed records of a Kafka batch. They are not decoded with kmsg, which
@@ -207,6 +210,7 @@ type source struct {
 	now        storage.Time
 	timestamps TimestampRules
 	record     *batch.Record // receives each record in turn
+	reserve    func(bytes int) error
 }
 
 // forEach visits the records. Each is valid only during its visit.
@@ -236,8 +240,14 @@ func (s source) decodeRecord(b []byte, r *batch.Record) error {
 	r.Value = in.VarintBytes()
 	r.Tombstone, r.Headers = r.Value == nil, r.Headers[:0]
 	headers := in.Varint()
-	if headers > storage.MaxHeaders {
-		return storage.LimitHeaders.Exceeded(int(headers))
+	if headers > storage.MaxLargeHeaders {
+		return storage.LimitLargeHeaders.Exceeded(int(headers))
+	}
+	if int(headers) > max(storage.MaxHeaders, cap(r.Headers)) { // at most once for each importer
+		if err := s.reserve(storage.MaxLargeHeaders * headerMemory); err != nil {
+			return err
+		}
+		r.Headers = make([]batch.RecordHeader, 0, storage.MaxLargeHeaders)
 	}
 	for range headers {
 		key, value := in.VarintBytes(), in.VarintBytes()

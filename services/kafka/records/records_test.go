@@ -126,7 +126,8 @@ func TestBadBatchesAreRefused(t *testing.T) {
 			seal(set(good, offSequence, 0x80)), seal(slices.Concat(good, []byte{0})),
 		},
 		storage.ErrTooLarge: {
-			encode(7, kmsg.Record{Value: make([]byte, 1<<20+1)}), encode(7, kmsg.Record{Headers: make([]kmsg.Header, 65)}),
+			encode(7, kmsg.Record{Value: make([]byte, storage.MaxLargeRecordBytes+1)}),
+			encode(7, kmsg.Record{Headers: make([]kmsg.Header, storage.MaxLargeHeaders+1)}),
 		},
 	} {
 		for i, b := range batches {

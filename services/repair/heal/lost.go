@@ -20,10 +20,12 @@ type boundary struct {
 }
 
 const (
+	// longestRecord applies to every topic, because nothing says which limit it had in the past.
+	longestRecord = storage.MaxLargeRecordBytes
 	// searchStep is how many bytes are searched for a valid batch at a time. searchAhead is the
 	// lookahead needed to confirm a match.
 	searchStep  = 1 << 20
-	searchAhead = storage.MaxRecordBytes + storage.MaxBatchBytes + 2*batch.HeaderSize
+	searchAhead = longestRecord + storage.MaxBatchBytes + 2*batch.HeaderSize
 )
 
 // makePlaceholder builds the batch that replaces lost data.
@@ -172,7 +174,7 @@ func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool)
 		for ok && next.pos < last.pos {
 			was := next.pos
 			next, ok = nextBoundary(data[min(next.pos-from, int64(len(data))):], next, last)
-			if ok && was-first.pos > storage.MaxRecordBytes {
+			if ok && was-first.pos > longestRecord {
 				return first, true
 			}
 		}

@@ -183,3 +183,16 @@ func TestLargeLossUsesMultiplePlaceholders(t *testing.T) {
 		t.Errorf("they end at %d", tally.Pos)
 	}
 }
+
+func TestBatchesInsideALargeRecordAreNotABoundary(t *testing.T) {
+	const inner = 1 << 20
+	data := make([]byte, 200) // the damaged header, and the start of its record
+	for base := range storage.Offset(7) {
+		data = append(data, batch.Lost(10+base, 1, 1, inner)...)
+	}
+	data = append(data, make([]byte, 10)...)
+	data = append(data, batch.Lost(1, 99, 1, 200)...)
+	if found, ok := searchBoundary(data, 0, boundary{}, boundary{int64(len(data)), 100}); ok && found.end != 1 {
+		t.Errorf("the search resumes at %+v, within the record", found)
+	}
+}

@@ -28,7 +28,7 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 	if err != nil { // it can quote the record
 		return dst, schema.Mismatchf("want one JSON value, in UTF-8 and without repeated names")
 	}
-	e := encoder{out: dst, end: len(dst) + storage.LimitRecord.Max, budget: b}
+	e := encoder{out: dst, end: len(dst) + storage.LimitLargeRecord.Max, budget: b}
 	if err := e.write(n, value); err != nil {
 		return dst, err
 	}
@@ -75,7 +75,7 @@ func (e *encoder) write(n *node, value any) error {
 		err = e.writeValue(n, value)
 	}
 	if err == nil && len(e.out) > e.end {
-		err = storage.LimitRecord.Exceeded(0)
+		err = storage.LimitLargeRecord.Exceeded(0)
 	}
 	return err
 }

@@ -33,7 +33,7 @@ func (f *file) AppendPayload(dst, text []byte, name string, b *schema.Budget) ([
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
 	_ = d.Decode(&value) // it is valid
-	e := encoder{messages: f.messages, budget: b, out: out, end: len(dst) + storage.LimitRecord.Max}
+	e := encoder{messages: f.messages, budget: b, out: out, end: len(dst) + storage.LimitLargeRecord.Max}
 	if err := e.writeMessage(m, value); err != nil {
 		return dst, err
 	}
@@ -96,7 +96,7 @@ func (e *encoder) writeMessage(m *message, value any) error {
 
 func (e *encoder) checkSize() error {
 	if len(e.out) > e.end {
-		return storage.LimitRecord.Exceeded(0)
+		return storage.LimitLargeRecord.Exceeded(0)
 	}
 	return nil
 }

@@ -152,11 +152,11 @@ func TestRecordsAreBounded(t *testing.T) {
 	for name, c := range map[string]struct{ text, limit string }{
 		"nested JSON": {strings.Repeat(`{"child":`, 101), "decode_depth"},
 		"exponents":   {`{"list":[` + strings.Repeat("1e9,", 100_000) + `1]}`, "decode_steps"},
-		"many values": {`{"value":[` + strings.Repeat(`0,`, 500_000) + `0]}`, "record_bytes"},
+		"many values": {`{"value":[` + strings.Repeat(`0,`, 500_000) + `0]}`, "decode_steps"},
 		"many paths":  {`{"mask":"` + strings.Repeat("a,", 1_000_000) + `"}`, "decode_steps"},
-		"large text":  {`{"first_name":"` + strings.Repeat("a", storage.MaxRecordBytes) + `"}`, "record_bytes"},
+		"large text":  {`{"first_name":"` + strings.Repeat("a", storage.MaxLargeRecordBytes) + `"}`, "record_bytes"},
 	} {
-		checkCost(t, name, c.limit, 120, func() error {
+		checkCost(t, name, c.limit, 128, func() error {
 			_, err := all.AppendPayload(nil, []byte(c.text), "", new(schema.Budget))
 			return err
 		})

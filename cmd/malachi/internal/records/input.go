@@ -59,10 +59,10 @@ func (in *input) open(r io.Reader) lineReader {
 // maxLineBytes returns the longest line that can encode a valid record.
 func (in *input) maxLineBytes() int {
 	if in.format == "json" {
-		const fields = 64 << 10 // names, braces, spaces
-		return len(`\u0000`)*storage.MaxRecordBytes + fields
+		const fields = 64 * storage.MaxLargeHeaders // names, braces, spaces
+		return len(`\u0000`)*storage.MaxLargeRecordBytes + fields
 	}
-	return storage.MaxRecordBytes + len(in.keySep)
+	return storage.MaxLargeRecordBytes + len(in.keySep)
 }
 
 // parseLine converts a line to a record that shares its memory. It returns errBlank for a line to

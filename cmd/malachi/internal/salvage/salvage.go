@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"sync/atomic"
 	"time"
 
@@ -265,6 +266,22 @@ func (j *job) disableValidation(ctx context.Context, req *v1.CreateTopicRequest)
 	return nil
 }
 
+// produceAnySize raises the limit of a new topic if a record needs that. The original can have had
+// a higher limit, or have got the record in a compressed Kafka batch.
+func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record, then func(client.Result)) error {
+	err := j.session.ProduceAsync(ctx, topic, r, then)
+	if !errors.Is(err, client.ErrTooLarge) {
+		return err
+	}
+	highest := map[string]string{override.NameMessageBytes: strconv.Itoa(client.MaxLargeRecordBytes)}
+	_, err = session.Ask(ctx, j.session, "raise the size limit", api.UpdateTopic,
+		&v1.UpdateTopicRequest{Name: topic, Overrides: highest})
+	if err != nil {
+		return err
+	}
+	return j.session.ProduceAsync(ctx, topic, r, then)
+}
+
 // restoreRecords writes the saved records of a topic to a new one that keeps them as long.
 func (j *job) restoreRecords(ctx context.Context, name string) error {
 	original, err := j.findTopic(ctx, name)
@@ -282,6 +299,8 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 	}
 	req := requestLike(original)
 	req.Name, req.DeletionProtection = name+j.suffix, false
+	req.Overrides = maps.Clone(req.GetOverrides())
+	delete(req.Overrides, override.NameMessageBytes) // it may have been lowered since the records were written
 	if taken, err := j.findTopic(ctx, req.Name); err != nil {
 		return err
 	} else if taken != nil {
@@ -309,7 +328,7 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 		if number, _ := from.findPartition(req.KafkaPartitions); keepsPartitions {
 			r.ToPartition = &number
 		}
-		return j.session.ProduceAsync(ctx, req.Name, r, func(res client.Result) {
+		return j.produceAnySize(ctx, req.Name, r, func(res client.Result) {
 			if res.Err != nil {
 				failed.CompareAndSwap(nil, &res.Err)
 			}

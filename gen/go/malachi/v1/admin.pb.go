@@ -4265,6 +4265,10 @@ type PolicySettings struct {
 	// Refuse a record whose value does not fit a schema of the subject TOPIC-value. Tombstones are
 	// accepted. Off by default; needs feature level 20.
 	ValidateValues *bool `protobuf:"varint,25,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
+	// Size limit of a record: 1 MiB, which is the default, to 7936 KiB. Above 1 MiB, longer keys and
+	// more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature level
+	// 21.
+	RecordMaxBytes *uint64 `protobuf:"varint,26,opt,name=record_max_bytes,json=recordMaxBytes,proto3,oneof" json:"record_max_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -4472,6 +4476,13 @@ func (x *PolicySettings) GetValidateValues() bool {
 		return *x.ValidateValues
 	}
 	return false
+}
+
+func (x *PolicySettings) GetRecordMaxBytes() uint64 {
+	if x != nil && x.RecordMaxBytes != nil {
+		return *x.RecordMaxBytes
+	}
+	return 0
 }
 
 // An age limit.
@@ -6808,7 +6819,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x19ListBlockedRangesResponse\x120\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n" +
 	"\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xa4\f\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xe8\f\n" +
 	"\x0ePolicySettings\x122\n" +
 	"\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n" +
 	"\fmin_replicas\x18\x02 \x01(\x05H\x01R\vminReplicas\x88\x01\x01\x12\x17\n" +
@@ -6840,7 +6851,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"compaction\x88\x01\x01\x12C\n" +
 	"\x13tombstone_retention\x18\x17 \x01(\v2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n" +
 	"\rvalidate_keys\x18\x18 \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
-	"\x0fvalidate_values\x18\x19 \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01B\x15\n" +
+	"\x0fvalidate_values\x18\x19 \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01\x12-\n" +
+	"\x10record_max_bytes\x18\x1a \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\a\n" +
 	"\x05_acksB\f\n" +
@@ -6859,7 +6871,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"_key_indexB\r\n" +
 	"\v_compactionB\x10\n" +
 	"\x0e_validate_keysB\x12\n" +
-	"\x10_validate_values\"T\n" +
+	"\x10_validate_valuesB\x13\n" +
+	"\x11_record_max_bytes\"T\n" +
 	"\x06MaxAge\x12\x12\n" +
 	"\x03off\x18\x01 \x01(\bH\x00R\x03off\x12-\n" +
 	"\x03max\x18\x02 \x01(\v2\x19.google.protobuf.DurationH\x00R\x03maxB\a\n" +

@@ -590,7 +590,10 @@ func (x *ProduceError) GetDetail() *ErrorDetail {
 type GetRoutesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
-	Topic         string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Read `record_max_bytes` from the metadata leaders instead of the broker's cache. Set it before
+	// you refuse a record because of that limit.
+	ConfirmLimit  bool `protobuf:"varint,2,opt,name=confirm_limit,json=confirmLimit,proto3" json:"confirm_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -632,6 +635,13 @@ func (x *GetRoutesRequest) GetTopic() string {
 	return ""
 }
 
+func (x *GetRoutesRequest) GetConfirmLimit() bool {
+	if x != nil {
+		return x.ConfirmLimit
+	}
+	return false
+}
+
 type GetRoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unique ID of the topic. It changes if the topic is deleted and created again.
@@ -649,8 +659,11 @@ type GetRoutesResponse struct {
 	Level uint32 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
 	// Number of Kafka partitions; 0 if the topic is elastic.
 	KafkaPartitions int32 `protobuf:"varint,6,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Size limit of a record in this topic. Above 1 MiB, a key can have 1 MiB, and a record 16,384
+	// headers with keys of any length. Brokers before 0.6.0 send 0, which means 1 MiB.
+	RecordMaxBytes int32 `protobuf:"varint,7,opt,name=record_max_bytes,json=recordMaxBytes,proto3" json:"record_max_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetRoutesResponse) Reset() {
@@ -721,6 +734,13 @@ func (x *GetRoutesResponse) GetLevel() uint32 {
 func (x *GetRoutesResponse) GetKafkaPartitions() int32 {
 	if x != nil {
 		return x.KafkaPartitions
+	}
+	return 0
+}
+
+func (x *GetRoutesResponse) GetRecordMaxBytes() int32 {
+	if x != nil {
+		return x.RecordMaxBytes
 	}
 	return 0
 }
@@ -892,16 +912,18 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\fProduceError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12/\n" +
-	"\x06detail\x18\x03 \x01(\v2\x17.malachi.v1.ErrorDetailR\x06detail\"(\n" +
+	"\x06detail\x18\x03 \x01(\v2\x17.malachi.v1.ErrorDetailR\x06detail\"M\n" +
 	"\x10GetRoutesRequest\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\"\xd9\x01\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12#\n" +
+	"\rconfirm_limit\x18\x02 \x01(\bR\fconfirmLimit\"\x83\x02\n" +
 	"\x11GetRoutesResponse\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\tR\btopicUid\x12)\n" +
 	"\x06routes\x18\x02 \x03(\v2\x11.malachi.v1.RouteR\x06routes\x12!\n" +
 	"\fmeta_version\x18\x03 \x01(\x04R\vmetaVersion\x12\x18\n" +
 	"\aservers\x18\x04 \x03(\tR\aservers\x12\x14\n" +
 	"\x05level\x18\x05 \x01(\rR\x05level\x12)\n" +
-	"\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions\"i\n" +
+	"\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions\x12(\n" +
+	"\x10record_max_bytes\x18\a \x01(\x05R\x0erecordMaxBytes\"i\n" +
 	"\x05Route\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n" +
 	"\tpreferred\x18\x02 \x01(\bR\tpreferred\x12\x16\n" +

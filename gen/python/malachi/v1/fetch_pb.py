@@ -229,7 +229,9 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```
         batch_version:
             With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
-            are converted. In version 1, a tombstone is a record with an empty value.
+            are converted. In version 1, a tombstone is a record with an empty value. Version 3 has large
+            records, and cannot be converted: the page ends before such a batch, and the next fails with
+            CONFLICT.
 
             ```proto
             uint32 batch_version = 12;

@@ -458,7 +458,7 @@ class ProduceError(Message[_ProduceErrorFields]):
         message: str
         detail: ErrorDetail | None
 
-_GetRoutesRequestFields: TypeAlias = Literal["topic"]
+_GetRoutesRequestFields: TypeAlias = Literal["topic", "confirm_limit"]
 
 class GetRoutesRequest(Message[_GetRoutesRequestFields]):
     """
@@ -473,9 +473,16 @@ class GetRoutesRequest(Message[_GetRoutesRequestFields]):
             ```proto
             string topic = 1;
             ```
+        confirm_limit:
+            Read `record_max_bytes` from the metadata leaders instead of the broker's cache. Set it before
+            you refuse a record because of that limit.
+
+            ```proto
+            bool confirm_limit = 2;
+            ```
     """
 
-    __slots__ = ("topic",)
+    __slots__ = ("topic", "confirm_limit")
 
     if TYPE_CHECKING:
 
@@ -483,12 +490,14 @@ class GetRoutesRequest(Message[_GetRoutesRequestFields]):
             self,
             *,
             topic: str = "",
+            confirm_limit: bool = False,
         ) -> None:
             pass
 
         topic: str
+        confirm_limit: bool
 
-_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions"]
+_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions", "record_max_bytes"]
 
 class GetRoutesResponse(Message[_GetRoutesResponseFields]):
     """
@@ -536,9 +545,16 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             ```proto
             int32 kafka_partitions = 6;
             ```
+        record_max_bytes:
+            Size limit of a record in this topic. Above 1 MiB, a key can have 1 MiB, and a record 16,384
+            headers with keys of any length. Brokers before 0.6.0 send 0, which means 1 MiB.
+
+            ```proto
+            int32 record_max_bytes = 7;
+            ```
     """
 
-    __slots__ = ("topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions")
+    __slots__ = ("topic_uid", "routes", "meta_version", "servers", "level", "kafka_partitions", "record_max_bytes")
 
     if TYPE_CHECKING:
 
@@ -551,6 +567,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             servers: list[str] | None = None,
             level: int = 0,
             kafka_partitions: int = 0,
+            record_max_bytes: int = 0,
         ) -> None:
             pass
 
@@ -560,6 +577,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
         servers: list[str]
         level: int
         kafka_partitions: int
+        record_max_bytes: int
 
 _RouteFields: TypeAlias = Literal["slice", "preferred", "server"]
 
@@ -650,7 +668,7 @@ class KeySlice(Message[_KeySliceFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xba\x02\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence\x12*\n\x0eafter_sequence\x18\x07 \x01(\x04H\x00R\rafterSequence\x88\x01\x01\x12\x16\n\x06broker\x18\x08 \x01(\x04R\x06broker\x12\x16\n\x06direct\x18\t \x01(\x08R\x06directB\x11\n\x0f_after_sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"F\n\x12ProduceManyRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n\x07batches\x18\x02 \x03(\x0cR\x07batches"J\n\x13ProduceManyResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xcc\x03\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence\x12\x18\n\x07warning\x18\x0b \x01(\tR\x07warning\x12\x16\n\x06broker\x18\x0c \x01(\x04R\x06broker\x12\x1a\n\x08overlaps\x18\r \x01(\x08R\x08overlaps"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xd9\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level\x12)\n\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x012a\n\rBundleService\x12P\n\x0bProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xba\x02\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence\x12*\n\x0eafter_sequence\x18\x07 \x01(\x04H\x00R\rafterSequence\x88\x01\x01\x12\x16\n\x06broker\x18\x08 \x01(\x04R\x06broker\x12\x16\n\x06direct\x18\t \x01(\x08R\x06directB\x11\n\x0f_after_sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"F\n\x12ProduceManyRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n\x07batches\x18\x02 \x03(\x0cR\x07batches"J\n\x13ProduceManyResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xcc\x03\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence\x12\x18\n\x07warning\x18\x0b \x01(\tR\x07warning\x12\x16\n\x06broker\x18\x0c \x01(\x04R\x06broker\x12\x1a\n\x08overlaps\x18\r \x01(\x08R\x08overlaps"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"M\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12#\n\rconfirm_limit\x18\x02 \x01(\x08R\x0cconfirmLimit"\x83\x02\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level\x12)\n\x10kafka_partitions\x18\x06 \x01(\x05R\x0fkafkaPartitions\x12(\n\x10record_max_bytes\x18\x07 \x01(\x05R\x0erecordMaxBytes"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x012a\n\rBundleService\x12P\n\x0bProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

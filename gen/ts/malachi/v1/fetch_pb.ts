@@ -223,7 +223,9 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
 
   /**
    * With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
-   * are converted. In version 1, a tombstone is a record with an empty value.
+   * are converted. In version 1, a tombstone is a record with an empty value. Version 3 has large
+   * records, and cannot be converted: the page ends before such a batch, and the next fails with
+   * CONFLICT.
    *
    * @generated from field: uint32 batch_version = 12;
    */

@@ -32,7 +32,7 @@ from ._errors import (
 )
 from ._lane import Evidence, Expire, Lane, Outcome, Send, Wait
 from ._process import call_at_exit, check_fork, reset_after_fork
-from ._records import NO_VALUE, Data, Headers, encode_record, logger
+from ._records import NO_VALUE, Data, Headers, encode_record, find_refusal, logger
 from ._runtime import THREADS, run
 from ._tracer import EndSpan, trace_record
 from ._wait import Cancel, Throttle, When, backoff, raise_if_canceled
@@ -56,6 +56,8 @@ class _Pending:
     size: int
     on_result: OnResult | None
     end_span: EndSpan | None = None
+    # It is large, and the topic's limit is not known to allow it.
+    is_unchecked: bool = False
 
 
 class _Attempt:
@@ -136,6 +138,7 @@ class BaseProducer:
         self._max_buffered_bytes = max_buffered_bytes
         self._compressor = Compressor(self._runtime) if compress else None
         self._level = -1  # until it is known
+        self._record_limit = 0  # of the topic, as last reported
         self._routes_expire_at = 0.0
         self._closed = False
         self._aborted = False
@@ -199,10 +202,19 @@ class BaseProducer:
             raise_if_canceled(cancel)
         if on_result is not None and (not callable(on_result) or inspect.iscoroutinefunction(on_result)):
             raise invalid("on_result must be a function that is not asynchronous")
-        if not self._tracer:
-            return _Pending(record, size, on_result)
-        size, end_span = trace_record(self._tracer, self._topic, record, size)
-        return _Pending(record, size, on_result, end_span)
+        end_span = None
+        if self._tracer:
+            size, end_span = trace_record(self._tracer, self._topic, record, size)
+        return _Pending(record, size, on_result, end_span, find_refusal(record, size, self._record_limit) is not None)
+
+    async def _confirm_limit(self, pending: _Pending, cancel: Cancel | None) -> None:
+        """Raise if the topic refuses a large record. Its limit may just have been raised."""
+        request = GetRoutesRequest(topic=self._topic, confirm_limit=True)
+        routes = await self._connection.call(GET_ROUTES, request, cancel=cancel)
+        self._record_limit = routes.record_max_bytes
+        if refusal := find_refusal(pending.record, pending.size, routes.record_max_bytes):
+            raise refusal
+        pending.is_unchecked = False
 
     def _has_room(self, pending: _Pending) -> bool:
         # A record larger than the whole buffer is admitted alone.
@@ -215,7 +227,7 @@ class BaseProducer:
             place = zlib.crc32(key.encode() if isinstance(key, str) else key or b"")
         track = self._tracks[place % self._lane_count]
         with self._changed.lock:
-            if self._closed or not self._has_room(pending):
+            if self._closed or pending.is_unchecked or not self._has_room(pending):
                 return False
             newest = track.lane.newest
             # KeyboardInterrupt can come at any point, so nothing counts the record before this.
@@ -227,6 +239,8 @@ class BaseProducer:
 
     async def _add(self, pending: _Pending, key: Data | None, cancel: Cancel | None) -> None:
         try:
+            if pending.is_unchecked and not self._closed:
+                await self._confirm_limit(pending, cancel)
             while not self._try_add(pending, key):
                 if self._closed:
                     raise MalachiError(Code.FAILED_PRECONDITION, "the producer is closed: create another")
@@ -469,6 +483,7 @@ class BaseProducer:
             return self._level
         with self._changed.lock:
             self._level = max(self._level, routes.level)
+            self._record_limit = routes.record_max_bytes
             return self._level
 
     def _settle(self, track: _Track, outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
@@ -563,7 +578,7 @@ class Producer(BaseProducer):
         cancel: Cancel | None = None,
         on_result: OnResult | None = None,
     ) -> None:
-        """Copy a record into the buffer, and wait only while that is full.
+        """Copy a record into the buffer. Wait only for room, or to confirm the size limit.
 
         If it raises, the record is not sent. A later failure goes to `on_result`, or without it to
         every `flush` and `close` until `clear_failure`. `on_result` gets None if the record is

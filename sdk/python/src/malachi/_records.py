@@ -19,7 +19,10 @@ Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
 
 # An upper bound on the protobuf framing of a record, and of each of its headers.
 _FRAMING_BYTES = 40
-_MAX_BYTES, _MAX_HEADERS = 1 << 20, 64
+# A record above one of these limits is large, and needs a topic whose limit is above the first.
+_DEFAULT_BYTES, _DEFAULT_KEY_BYTES, _DEFAULT_HEADERS, _DEFAULT_HEADER_KEY_BYTES = 1 << 20, 64 << 10, 64, 256
+# The most that a topic can allow.
+_MAX_BYTES, _MAX_KEY_BYTES, _MAX_HEADERS = 7936 << 10, 1 << 20, 1 << 14
 _DEAD_LETTER_PREFIX = "malachi-dead-letter-"
 _MAX_ERROR_BYTES = 1024
 NO_DECODED_LETTERS = "a dead letter needs the stored bytes: remove decode, or the dead letters"
@@ -120,7 +123,8 @@ def encode_record(
 ) -> tuple[common_pb.Record, int]:
     """Copy a record into its wire form, and estimate its encoded size.
 
-    It checks the broker's limits, because one invalid record would fail its whole batch.
+    It checks the limits that no topic can raise, because one invalid record would fail its whole
+    batch.
     """
     require_value(value, tombstone)
     value = to_bytes("value", value)
@@ -136,7 +140,7 @@ def encode_record(
     if key is not None:
         key = to_bytes("key", key)
         record.key = to_payload(key)
-        size += _check_limit("key size", len(key), 64 << 10)
+        size += _check_limit("key size", len(key), _MAX_KEY_BYTES)
     count = 0
     if headers:
         check_type("headers", headers, Iterable, "a dict or a list of pairs")
@@ -145,7 +149,7 @@ def encode_record(
                 raise invalid("headers has an element that is not a pair: use a dict or a list of pairs")
             name, data = header
             encoded = to_bytes("header value", data)
-            size += _check_limit("header key size", len(to_bytes("header key", name)), 256) + len(encoded)
+            size += len(to_bytes("header key", name)) + len(encoded)
             if not isinstance(name, str):
                 raise invalid(f"the record's header key is {name!r}: use str")
             record.headers.append(Header(key=name, value=to_payload(encoded), null=isinstance(data, _Null)))
@@ -155,11 +159,44 @@ def encode_record(
     return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + count)
 
 
+def describe_excess(record: common_pb.Record, size: int) -> str:
+    """Return the first default limit that a result of `encode_record` exceeds, if any."""
+    if size <= _DEFAULT_KEY_BYTES and not record.headers:
+        return ""
+    longest_name = max((len(header.key.encode()) for header in record.headers), default=0)
+    return (
+        _describe_limit("key size", len(_bytes_of(record.key) or b""), _DEFAULT_KEY_BYTES)
+        or _describe_limit("header count", len(record.headers), _DEFAULT_HEADERS)
+        or _describe_limit("header key size", longest_name, _DEFAULT_HEADER_KEY_BYTES)
+        or _describe_limit("size", _count_content(record, size), _DEFAULT_BYTES)
+    )
+
+
+def find_refusal(record: common_pb.Record, size: int, topic_limit: int) -> MalachiError | None:
+    """Return why a topic refuses a large record. Brokers before 0.6.0 report a limit of 0."""
+    excess = describe_excess(record, size)
+    if not excess:
+        return None
+    too_long = _describe_limit("size", _count_content(record, size), topic_limit or _DEFAULT_BYTES)
+    if not too_long and topic_limit > _DEFAULT_BYTES:
+        return None
+    return _too_large(f"{too_long or excess}: raise the topic's max.message.bytes, or record_max_bytes in its policy")
+
+
+def _count_content(record: common_pb.Record, size: int) -> int:
+    return size - _FRAMING_BYTES * (1 + len(record.headers))
+
+
 def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes]) -> int | None:
-    """Add to a result of `encode_record`, and return its new size, or None if there is no room."""
+    """Add to a result of `encode_record`, and return its new size, or None if there is no room.
+
+    The headers never make a record large.
+    """
+    is_large = bool(describe_excess(record, size))
+    max_headers, max_bytes = (_MAX_HEADERS, _MAX_BYTES) if is_large else (_DEFAULT_HEADERS, _DEFAULT_BYTES)
     count = len(record.headers) + len(headers)
     size += sum(len(name) + len(value) + _FRAMING_BYTES for name, value in headers.items())
-    if count > _MAX_HEADERS or size - _FRAMING_BYTES * (1 + count) > _MAX_BYTES:
+    if count > max_headers or size - _FRAMING_BYTES * (1 + count) > max_bytes:
         return None
     record.headers.extend(Header(key=name, value=to_payload(value)) for name, value in headers.items())
     return size
@@ -210,8 +247,16 @@ def to_bytes(name: str, data: object, owner: str = "record") -> bytes:
 def _check_limit(name: str, actual: int, limit: int) -> int:
     if actual <= limit:
         return actual
-    message = f"the record's {name} is {actual}: the limit is {limit}"
-    raise MalachiError(Code.RESOURCE_EXHAUSTED, message, reason=Reason.LIMIT_EXCEEDED)
+    raise _too_large(_describe_limit(name, actual, limit))
+
+
+def _describe_limit(name: str, actual: int, limit: int) -> str:
+    """Return "" if the limit is not exceeded."""
+    return f"the record's {name} is {actual}: the limit is {limit}" if actual > limit else ""
+
+
+def _too_large(message: str) -> MalachiError:
+    return MalachiError(Code.RESOURCE_EXHAUSTED, message, reason=Reason.LIMIT_EXCEEDED)
 
 
 def to_payload(data: bytes) -> Payload:

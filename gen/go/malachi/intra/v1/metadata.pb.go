@@ -7165,7 +7165,9 @@ type TopicOverrides struct {
 	Bytes            *int64                 `protobuf:"zigzag64,3,opt,name=bytes,proto3,oneof" json:"bytes,omitempty"`
 	FormerPartitions uint32                 `protobuf:"varint,4,opt,name=former_partitions,json=formerPartitions,proto3" json:"former_partitions,omitempty"`
 	// Other settings of Kafka, as sorted lines of NAME=VALUE; from level 18.
-	Declared      string `protobuf:"bytes,5,opt,name=declared,proto3" json:"declared,omitempty"`
+	Declared string `protobuf:"bytes,5,opt,name=declared,proto3" json:"declared,omitempty"`
+	// From level 21.
+	KafkaSizes    bool `protobuf:"varint,6,opt,name=kafka_sizes,json=kafkaSizes,proto3" json:"kafka_sizes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7233,6 +7235,13 @@ func (x *TopicOverrides) GetDeclared() string {
 		return x.Declared
 	}
 	return ""
+}
+
+func (x *TopicOverrides) GetKafkaSizes() bool {
+	if x != nil {
+		return x.KafkaSizes
+	}
+	return false
 }
 
 // What a protected topic keeps in addition to its settings. See keep.Hold.
@@ -7956,13 +7965,15 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
-	"\x04base\x18\x03 \x01(\x03R\x04base\"\xc0\x01\n" +
+	"\x04base\x18\x03 \x01(\x03R\x04base\"\xe1\x01\n" +
 	"\x0eTopicOverrides\x12\x18\n" +
 	"\acleanup\x18\x01 \x01(\rR\acleanup\x12\x1b\n" +
 	"\x06millis\x18\x02 \x01(\x12H\x00R\x06millis\x88\x01\x01\x12\x19\n" +
 	"\x05bytes\x18\x03 \x01(\x12H\x01R\x05bytes\x88\x01\x01\x12+\n" +
 	"\x11former_partitions\x18\x04 \x01(\rR\x10formerPartitions\x12\x1a\n" +
-	"\bdeclared\x18\x05 \x01(\tR\bdeclaredB\t\n" +
+	"\bdeclared\x18\x05 \x01(\tR\bdeclared\x12\x1f\n" +
+	"\vkafka_sizes\x18\x06 \x01(\bR\n" +
+	"kafkaSizesB\t\n" +
 	"\a_millisB\b\n" +
 	"\x06_bytes\"\x95\x02\n" +
 	"\tTopicHold\x12\x19\n" +

@@ -2038,6 +2038,8 @@ type UpdatePolicy struct {
 	// From level 20.
 	ValidateKeys   *bool `protobuf:"varint,31,opt,name=validate_keys,json=validateKeys,proto3,oneof" json:"validate_keys,omitempty"`
 	ValidateValues *bool `protobuf:"varint,32,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
+	// From level 21.
+	RecordMaxBytes *uint64 `protobuf:"varint,33,opt,name=record_max_bytes,json=recordMaxBytes,proto3,oneof" json:"record_max_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2294,6 +2296,13 @@ func (x *UpdatePolicy) GetValidateValues() bool {
 		return *x.ValidateValues
 	}
 	return false
+}
+
+func (x *UpdatePolicy) GetRecordMaxBytes() uint64 {
+	if x != nil && x.RecordMaxBytes != nil {
+		return *x.RecordMaxBytes
+	}
+	return 0
 }
 
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
@@ -3171,7 +3180,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
 	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\rR\x02to\"\xdb\x0e\n" +
+	"\x02to\x18\x03 \x01(\rR\x02to\"\x9f\x0f\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3210,7 +3219,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x04time\x18\x1d \x01(\x10R\x04time\x12\x1c\n" +
 	"\tconfirmed\x18\x1e \x01(\bR\tconfirmed\x12(\n" +
 	"\rvalidate_keys\x18\x1f \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
-	"\x0fvalidate_values\x18  \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01B\x15\n" +
+	"\x0fvalidate_values\x18  \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01\x12-\n" +
+	"\x10record_max_bytes\x18! \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3228,7 +3238,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"_key_indexB\r\n" +
 	"\v_compactionB\x10\n" +
 	"\x0e_validate_keysB\x12\n" +
-	"\x10_validate_values\"5\n" +
+	"\x10_validate_valuesB\x13\n" +
+	"\x11_record_max_bytes\"5\n" +
 	"\vPolicyBound\x12\x10\n" +
 	"\x03off\x18\x01 \x01(\bR\x03off\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\"_\n" +
