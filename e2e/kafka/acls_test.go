@@ -167,7 +167,7 @@ func TestACLsReadBackAsDeclared(t *testing.T) {
 	// Users come and go, and are replaced whole, without a change of the ACLs.
 	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Read: []string{"shop.carts"}}})
 	a.wantACLs(anyACL(), declared...)
-	testcluster.Call(t, c.native.Access().DeleteUser, &v1.DeleteUserRequest{Name: "app"})
+	testcluster.Call(t, c.native.Access().DeleteUser, &v1.DeleteUserRequest{Name: "app", KeepAcls: true})
 	a.wantACLs(anyACL(), declared...)
 	c.Brokers[0].Stop()
 	c.Brokers[0].Start()
@@ -184,6 +184,10 @@ func TestACLsReadBackAsDeclared(t *testing.T) {
 	_, err = a.deleteACLs(carts)
 	wantError(t, err, kerr.InvalidRequest)
 	c.awaitLog("procedure=/malachi.v1.AccessService/ChangeAcls")
+
+	// A program that knows no ACLs leaves none to the next user of the name.
+	testcluster.Call(t, c.native.Access().DeleteUser, &v1.DeleteUserRequest{Name: "app"})
+	a.wantACLs(aclsOf("app"))
 }
 
 func TestACLsThatCannotBeHonoredAreRefused(t *testing.T) {

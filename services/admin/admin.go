@@ -158,7 +158,11 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CreateTopicResponse{Topic: s.describeTopic(ctx, t), Existed: existed}, nil
+	described := s.describeTopic(ctx, t)
+	if !existed { // the overrides are the caller's own, even if its ACLs do not show settings
+		described.Overrides = t.Overrides.Texts()
+	}
+	return &v1.CreateTopicResponse{Topic: described, Existed: existed}, nil
 }
 
 // nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.

@@ -27,11 +27,16 @@ func setsOnly(request proto.Message, names ...protoreflect.Name) bool {
 	return true
 }
 
-// hasNativeOverride reports whether any override is unknown to Kafka.
+// hasNativeOverride reports whether any override is one that no Kafka call can change.
 func hasNativeOverride(overrides map[string]string) bool {
-	_, setsIndex := overrides[override.NameKeyIndex]
-	_, setsChangelog := overrides[override.NameChangelog]
-	return setsIndex || setsChangelog
+	for name := range overrides {
+		setting, _ := override.FindSetting(name)
+		isTranslated := name == override.NameReplicas || name == override.NameCleanupText
+		if setting.Scope == override.Native && !isTranslated {
+			return true
+		}
+	}
+	return false
 }
 
 func needPolicy(name string) []access.Need {

@@ -278,7 +278,7 @@ func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v
 		}
 		proposed = true
 		change := &access.Change{Delete: old.Name}
-		if req.GetWithAcls() {
+		if !req.GetKeepAcls() {
 			change.DeleteACLs = st.ACLsOf(old)
 		}
 		return change, nil

@@ -117,7 +117,7 @@ export function DeleteUser({ user: { name } }: { user: User }): ReactNode {
     <ActionForm
       submit="Delete user"
       confirm={name}
-      action={async () => warnUnconfirmed(await access.deleteUser({ name, withAcls: true }, slow))}
+      action={async () => warnUnconfirmed(await access.deleteUser({ name }, slow))}
     >
       <p>This revokes all of the user's credentials, deletes its Kafka ACLs, and ends its open streams.</p>
     </ActionForm>

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protopath"
 	"google.golang.org/protobuf/reflect/protorange"
@@ -38,8 +39,13 @@ guessing it.`,
 		if err := checkKnownFields(backup); err != nil {
 			return err
 		}
+		// Empty fields are left out, because an older CLI refuses a file with a field that it lacks.
+		encoded, err := protojson.Marshal(backup)
+		if err != nil {
+			return err
+		}
 		var text strings.Builder
-		if err := terminal.Show(&text, "json", backup, nil); err != nil {
+		if err := terminal.ShowJSON(&text, "json", encoded); err != nil {
 			return err
 		}
 		if err := files.ReplaceSecret(args[0], text.String()); err != nil {

@@ -37,8 +37,9 @@ output of "malachi user list"; - reads stdin. Their keys, passwords and
 certificates work again, including any that were revoked since the export.
 
 A user that exists and differs is skipped unless --replace is given, and the
-exit code is 7. The file's Kafka ACLs are created too, except for those of
-skipped users. Users and ACLs that are not in the file stay as they are.`,
+exit code is 7. The file's Kafka ACLs are created too, but an existing user gets
+new ones only with --replace. Users and ACLs that are not in the file stay as
+they are.`,
 		Example: "  malachi user import users.json",
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
@@ -47,13 +48,21 @@ skipped users. Users and ACLs that are not in the file stay as they are.`,
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
 		}
-		if err := createACLs(ctx, s, backup.GetOtherAcls()); err != nil {
+		var existing existingUsers // with --replace, none needs protection
+		if !*replace && hasACLs(backup) {
+			existing, err = readExistingUsers(ctx, s)
+			if err != nil {
+				return err
+			}
+		}
+		others := slices.DeleteFunc(slices.Clone(backup.GetOtherAcls()), existing.wouldGain)
+		if err := createACLs(ctx, s, others); err != nil {
 			return err
 		}
 		var unconfirmed []string
 		users, imported := backup.GetUsers(), 0
 		for _, u := range users {
-			resp, err := importUser(ctx, s, u, *replace)
+			resp, err := importUser(ctx, s, u, existing, *replace)
 			switch {
 			case errors.Is(err, client.ErrUserExists):
 				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
@@ -71,6 +80,10 @@ skipped users. Users and ACLs that are not in the file stay as they are.`,
 			return fmt.Errorf("imported %d of %d users; --replace overwrites the others: %w",
 				imported, len(users), exit.ErrPartly)
 		}
+		if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 {
+			return fmt.Errorf("skipped %s for users that were created after the export; --replace creates them: %w",
+				terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
+		}
 		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
 		me, err := session.AskAccess(ctx, s, "read the access mode", api.WhoAmI, &v1.WhoAmIRequest{})
 		if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
@@ -81,9 +94,44 @@ skipped users. Users and ACLs that are not in the file stay as they are.`,
 	return cmd
 }
 
-// importUser stores a user and then its ACLs. A repetition completes an interrupted import, because
-// storing an identical user succeeds.
-func importUser(ctx context.Context, s *session.Session, u *v1.User, replace bool) (*v1.PutUserResponse, error) {
+// existingUsers is what the cluster had before an import. The zero value has no users.
+type existingUsers struct {
+	principals map[string]bool
+	acls       map[access.ACL]bool
+}
+
+func readExistingUsers(ctx context.Context, s *session.Session) (existingUsers, error) {
+	current, err := readBackup(ctx, s)
+	e := existingUsers{principals: map[string]bool{}, acls: map[access.ACL]bool{}}
+	for _, u := range current.GetUsers() {
+		e.principals[access.PrincipalOf(u.GetName())] = true
+		for _, subject := range u.GetCertificates().GetSubjects() {
+			e.principals[access.PrincipalPrefix+subject] = true
+		}
+		for _, a := range u.GetAcls() {
+			e.acls[gate.ACLOf(a)] = true
+		}
+	}
+	return e, err
+}
+
+// wouldGain reports whether an ACL is new to an existing user. It may have been revoked on purpose.
+func (e existingUsers) wouldGain(a *v1.Acl) bool {
+	return e.principals[a.GetPrincipal()] && !e.acls[gate.ACLOf(a)]
+}
+
+func hasACLs(backup *v1.ListUsersResponse) bool {
+	return len(backup.GetOtherAcls()) > 0 ||
+		slices.ContainsFunc(backup.GetUsers(), func(u *v1.User) bool { return len(u.GetAcls()) > 0 })
+}
+
+// importUser stores a user and then its ACLs. Errors: client.ErrUserExists, and those of the calls.
+func importUser(
+	ctx context.Context, s *session.Session, u *v1.User, existing existingUsers, replace bool,
+) (*v1.PutUserResponse, error) {
+	if slices.ContainsFunc(u.GetAcls(), existing.wouldGain) {
+		return nil, client.ErrUserExists
+	}
 	// Unset, these would keep what the stored user has.
 	u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
 	u.Certificates = cmp.Or(u.GetCertificates(), &v1.Certificates{})
@@ -98,7 +146,7 @@ func importUser(ctx context.Context, s *session.Session, u *v1.User, replace boo
 		return nil, err
 	}
 	if err := createACLs(ctx, s, acls); err != nil {
-		return nil, fmt.Errorf("it was stored without some of its ACLs: %w: %w", err, exit.ErrPartly)
+		return nil, fmt.Errorf("it was stored without some of its ACLs, which --replace adds: %w: %w", err, exit.ErrPartly)
 	}
 	return resp, nil
 }

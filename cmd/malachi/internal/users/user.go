@@ -315,7 +315,7 @@ certificates. Exit code 7 means that some brokers did not confirm the change.`,
 			return err
 		}
 		resp, err := session.AskAccess(ctx, s, "delete user", api.DeleteUser,
-			&v1.DeleteUserRequest{Name: u.GetName(), WithAcls: true})
+			&v1.DeleteUserRequest{Name: u.GetName()})
 		if err != nil {
 			return err
 		}

@@ -1675,9 +1675,9 @@ type DeleteUserRequest struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// For compare-and-set: the stored user's version.
 	ExpectVersion *uint64 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3,oneof" json:"expect_version,omitempty"`
-	// Also delete the user's Kafka ACLs. Otherwise they stay, as in Kafka, and apply to the next user
-	// with its name or certificate.
-	WithAcls      bool `protobuf:"varint,3,opt,name=with_acls,json=withAcls,proto3" json:"with_acls,omitempty"`
+	// Keep the user's Kafka ACLs, which are otherwise deleted with it. They then apply to the next
+	// user with its name or certificate.
+	KeepAcls      bool `protobuf:"varint,3,opt,name=keep_acls,json=keepAcls,proto3" json:"keep_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1726,9 +1726,9 @@ func (x *DeleteUserRequest) GetExpectVersion() uint64 {
 	return 0
 }
 
-func (x *DeleteUserRequest) GetWithAcls() bool {
+func (x *DeleteUserRequest) GetKeepAcls() bool {
 	if x != nil {
-		return x.WithAcls
+		return x.KeepAcls
 	}
 	return false
 }
@@ -2622,7 +2622,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x11DeleteUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n" +
-	"\twith_acls\x18\x03 \x01(\bR\bwithAclsB\x11\n" +
+	"\tkeep_acls\x18\x03 \x01(\bR\bkeepAclsB\x11\n" +
 	"\x0f_expect_version\"E\n" +
 	"\x12DeleteUserResponse\x12/\n" +
 	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"S\n" +
