@@ -32,7 +32,7 @@ var (
 	ErrStaleEpoch  = errors.New("the member has not owned these partitions since the epoch of its commit")
 	ErrUnreleased  = errors.New("a running member has this group.instance.id: stop it, or wait for its session to end")
 	ErrAssignor    = errors.New("group.remote.assignor must be uniform or range")
-	// ErrIncompatible means that the coordinator cannot take over the assignments of a classic group.
+	// ErrIncompatible means that the coordinator cannot take over a classic group's assignments.
 	ErrIncompatible = errors.New("the group has classic members that are not consumers, or whose assignor sends " +
 		"its own data or shares partitions: stop them first, or set group.protocol=classic")
 	// ErrBusy means that the member must repeat its request.
