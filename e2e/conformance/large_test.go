@@ -38,8 +38,11 @@ func largeRecordsTravelFromKafkaAndBack(t *trial) {
 	for i := range 100 {
 		sent.Headers = append(sent.Headers, kgo.RecordHeader{Key: fmt.Sprintf("%300d", i), Value: []byte("v")})
 	}
-	check(t.T, k.ProduceSync(t.Context(), sent).FirstErr())
-	testcluster.Call(t.T, admin.FlushTopic, &v1.FlushTopicRequest{Topic: t.topic})
+	// The newest sealed segment is not evicted, so a record without a key follows in another one.
+	for _, r := range []*kgo.Record{sent, {Topic: t.topic, Value: []byte("small")}} {
+		check(t.T, k.ProduceSync(t.Context(), r).FirstErr())
+		testcluster.Call(t.T, admin.FlushTopic, &v1.FlushTopicRequest{Topic: t.topic})
+	}
 	testwait.Until(t.T, "only the bucket has the record", func() bool {
 		listed := testcluster.Call(t.T, admin.ListSegments, &v1.ListSegmentsRequest{Topic: t.topic})
 		return len(listed.GetSegments()[0].GetReplicas()) == 0
@@ -47,7 +50,9 @@ func largeRecordsTravelFromKafkaAndBack(t *trial) {
 
 	var read []protocol.Record
 	collect := func(r protocol.Record) protocol.Action {
-		read = append(read, r)
+		if r.Key != nil {
+			read = append(read, r)
+		}
 		return ""
 	}
 	t.start("consume", job{Job: protocol.Job{ExitAtEnd: true}, handle: collect}).mustSucceed()
@@ -67,6 +72,9 @@ func largeRecordsTravelFromKafkaAndBack(t *trial) {
 		fetches := k.PollFetches(t.Context())
 		check(t.T, fetches.Err())
 		for r := range fetches.RecordsAll() {
+			if r.Key == nil {
+				continue
+			}
 			hasSameBytes := bytes.Equal(r.Key, sent.Key) && bytes.Equal(r.Value, sent.Value)
 			if !hasSameBytes || !reflect.DeepEqual(r.Headers, sent.Headers) {
 				t.Errorf("the record at offset %d has changed", r.Offset)

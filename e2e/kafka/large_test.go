@@ -63,7 +63,8 @@ func TestNewPartitionedTopicStoresWhatKafkaStoresByDefault(t *testing.T) {
 	c.wantCount("existing", 0)
 	for i, got := range c.poll(c.connect(kgo.ConsumeTopics("new")), len(records)) {
 		want := records[i]
-		if !bytes.Equal(got.Key, want.Key) || !bytes.Equal(got.Value, want.Value) || len(got.Headers) != len(want.Headers) {
+		hasSameBytes := bytes.Equal(got.Key, want.Key) && bytes.Equal(got.Value, want.Value)
+		if !hasSameBytes || len(got.Headers) != len(want.Headers) {
 			t.Errorf("record %d has changed", i)
 		}
 	}
@@ -185,7 +186,7 @@ func TestSmallRecordsFlowBesideFiftyClientsOfLargeOnes(t *testing.T) {
 			Topics: []kmsg.FetchRequestTopic{{Topic: "small", Partitions: []kmsg.FetchRequestTopicPartition{asked}}},
 		}).(*kmsg.FetchResponse).Topics[0].Partitions[0]
 		if fetched.ErrorCode != 0 || len(fetched.RecordBatches) < 10<<10 {
-			t.Fatalf("round %d fetches %d bytes, with the error %d", rounds, len(fetched.RecordBatches), fetched.ErrorCode)
+			t.Fatalf("round %d: %d bytes, error %d", rounds, len(fetched.RecordBatches), fetched.ErrorCode)
 		}
 		slowest = max(slowest, time.Since(began))
 		select {

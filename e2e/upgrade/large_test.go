@@ -22,7 +22,7 @@ func TestLargeRecordsWaitForANewDeclarationAndStopReleasedClients(t *testing.T) 
 	older, newer := buildRelease(t, "cfaa4112"), testhost.Binary(t)
 	b := newSingle(t, older)
 	b.Start()
-	declare := []string{"topic", "override", "t", "max.message.bytes=4194304"}
+	declare := []string{"topic", "override", "t", "max.message.bytes=4194304", "--yes"}
 	b.malachi(older, "topic", "create", "t", "--kafka-partitions", "1")
 	b.malachi(older, declare...)
 	write := func(value string) error {

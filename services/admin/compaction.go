@@ -95,8 +95,8 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	return out, err
 }
 
-// checkMarkerLevel refuses a key whose erase marker the cluster cannot store. The topic's limit does
-// not apply, because the topic can hold keys from a time when the limit was higher.
+// checkMarkerLevel refuses a key whose erase marker the cluster cannot store. The topic's limit
+// does not apply, because the topic can hold keys from a time when the limit was higher.
 func (s *Service) checkMarkerLevel(ctx context.Context, key []byte) error {
 	if len(key) <= storage.MaxKeyBytes {
 		return nil

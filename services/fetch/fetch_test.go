@@ -605,7 +605,7 @@ func TestPageEndsInTime(t *testing.T) {
 			takes bool
 		}{{6 * time.Second, true}, {0, false}} {
 			<-time.After(c.after)
-			if ok, err := b.reserveRecord(&batch.Record{}); ok != c.takes || err != nil {
+			if ok, err := b.reserveValues(0); ok != c.takes || err != nil {
 				t.Errorf("with %d records, %v: %v", b.records, ok, err)
 			}
 			b.records++

@@ -51,8 +51,8 @@ const maxPagesPerBatch = 32
 // valuesPerHeader is the memory of a header in a response, in units of rpc.ValueBytes.
 const valuesPerHeader = 3
 
-// errOldClient stops a client before a batch that it cannot decode. Given the batch, it would report
-// damage, and let the application skip the records (INV-C17). No client retries this reason.
+// errOldClient stops a client before a batch that it cannot decode. Given the batch, it would
+// report damage, and let the application skip the records (INV-C17). No client retries this reason.
 var errOldClient = rpc.Fail(v1.Reason_CONFLICT, map[string]string{"batch_version": fmt.Sprint(batch.Version)},
 	"the next batch has a large record, which this client cannot decode: upgrade the Go SDK or the CLI to 0.6.0")
 

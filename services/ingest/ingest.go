@@ -153,7 +153,7 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 	ticket, total, reserved, decoded := admission.From(ctx), 0, 0, 0
 	err := records(func(r batch.Record) error {
 		decoded += r.Bytes()
-		needed := maxChunkMemory // for the later chunks, so that none is refused after the first is stored
+		needed := maxChunkMemory            // for the later chunks, so that none is refused after the first is stored
 		isFirstChunk := total == next.Len() // no earlier record was left for a later chunk
 		if isFirstChunk && next.hasRoomFor(&r) {
 			next.add(&r)

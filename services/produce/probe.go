@@ -73,8 +73,8 @@ func (s *Service) confirmRefusal(
 // mayFollowSuccess reports whether an earlier attempt can have passed the check that has failed.
 func (s *Service) mayFollowSuccess(refusal error) bool {
 	if isOversized(refusal) {
-		// Below this level the limits are fixed, and a primary may not be able to read the probe. The
-		// cached level is current, because the refusal has just read it.
+		// Below this level the limits are fixed, and a primary may not be able to read the probe.
+		// The cached level is current, because the refusal has just read it.
 		return s.deps.Cluster.CachedState().Level >= storage.LevelLargeRecords
 	}
 	return isInvalidRecord(refusal)

@@ -45,8 +45,8 @@ func (s *Service) readSizes(ctx context.Context, t *metadata.Topic) (override.Si
 	return state.SizesOf(t), nil
 }
 
-// enforceSizes calls check with the cached limits of a topic. It confirms a refusal with the current
-// ones, because they may just have been raised.
+// enforceSizes calls check with the cached limits of a topic. It confirms a refusal with the
+// current ones, because they may just have been raised.
 func (s *Service) enforceSizes(ctx context.Context, t *metadata.Topic, check func(override.Sizes) error) error {
 	if check(s.deps.Cluster.CachedState().SizesOf(t)) == nil {
 		return nil

@@ -154,12 +154,13 @@ func (w *write) checkRecords(d *batch.Decoder, check recordCheck) error {
 		return err
 	}
 	var r batch.Record
+	isFromSDK := !w.header.Producer.IsZero() && !w.header.Kafka
 	for i := 0; d.Next(&r); i++ {
 		switch err := check(&r); {
 		case err == nil:
 		case w.indexes != nil:
 			return rpc.InRecord(int(w.indexes[i]), err)
-		case (isInvalidRecord(err) || isOversized(err)) && !w.header.Producer.IsZero() && !w.header.Kafka: // as from an SDK
+		case isFromSDK && (isInvalidRecord(err) || isOversized(err)):
 			return rpc.InRecord(i, rpc.Annotate(err, "", invalidRecordsKey, listInvalid(d, i, check).String()))
 		default:
 			return rpc.InRecord(i, err)

@@ -54,8 +54,8 @@ func (d Declared) hasSize() bool {
 type Sizes struct {
 	// Record applies to each record, unless KafkaBatch admits its batch.
 	Record batch.Limit
-	// KafkaBatch is the size, as sent, up to which a Kafka batch can have any records that the format
-	// can hold. Kafka limits nothing else. It is 0 if no batch is exempt from Record.
+	// KafkaBatch is the size, as sent, up to which a Kafka batch can have any records that the
+	// format can hold. Kafka limits nothing else. It is 0 if no batch is exempt from Record.
 	KafkaBatch int
 	// IsStrict means that a Kafka batch above KafkaBatch is refused, whatever its records are.
 	IsStrict bool

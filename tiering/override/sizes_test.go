@@ -19,6 +19,9 @@ func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
 	const level, policy = storage.LevelLargeRecords, batch.DefaultLimit
 	dormant := declare(Set{}, NameMessageBytes, "4000000", level-1)
 	active := declare(dormant, NameMessageBytes, "4000000", level)
+	removed := declare(active, NameMessageBytes, Inherit, level)
+	tooHigh := declare(Set{}, NameMessageBytes, Unlimited, level)
+	invalid := declare(Set{}, NameMessageBytes, "-5", level)
 	for name, c := range map[string]struct {
 		set    Set
 		policy batch.Limit
@@ -29,12 +32,10 @@ func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
 		"an earlier level":     {dormant, policy, Sizes{Record: policy}},
 		"another change since": {declare(dormant, NameMillis, "1", level), policy, Sizes{Record: policy}},
 		"declared again":       {active, 7 << 20, Sizes{4_000_000, 4_000_000, true}},
-		"removed":              {declare(active, NameMessageBytes, Inherit, level), policy, Sizes{policy, 1_048_588, false}},
-		"invalid":              {declare(Set{}, NameMessageBytes, "-5", level), policy, Sizes{policy, 1_048_588, false}},
+		"removed":              {removed, policy, Sizes{policy, 1_048_588, false}},
+		"invalid":              {invalid, policy, Sizes{policy, 1_048_588, false}},
 		"zero":                 {declare(Set{}, NameMessageBytes, "0", level), policy, Sizes{1, 0, true}},
-		"too high": {
-			declare(Set{}, NameMessageBytes, Unlimited, level), policy, Sizes{batch.MaxLimit, storage.MaxBatchBytes, true},
-		},
+		"too high":             {tooHigh, policy, Sizes{batch.MaxLimit, storage.MaxBatchBytes, true}},
 	} {
 		if got := FromProto(c.set.ToProto()).Sizes(c.policy); got != c.want {
 			t.Errorf("%s: got %+v, want %+v", name, got, c.want)

@@ -57,7 +57,8 @@ func TestSizeLimitCoversEveryRoute(t *testing.T) {
 			for route, write := range writers {
 				err := write(bytes.Repeat([]byte("x"), size))
 				text := fmt.Sprint(err)
-				isExplained := strings.Contains(text, fmt.Sprint("limit ", limit)) && strings.Contains(text, "max.message.bytes")
+				isExplained := strings.Contains(text, fmt.Sprint("limit ", limit)) &&
+					strings.Contains(text, "max.message.bytes")
 				if !isExplained && !errors.Is(err, kerr.MessageTooLarge) {
 					f.t.Errorf("%s: a record of %d bytes gives %v", route, size, err)
 				}

@@ -296,7 +296,7 @@ function encodeTime(time: Date | number): Uint8Array {
   throw invalid(`the record's time is ${String(time)}: use a Date from 1678 to 2261`);
 }
 
-/** Returns why a topic refuses a large record, if it does. Brokers before 0.6.0 report a limit of 0. */
+/** Returns why a topic refuses a large record. Brokers before 0.6.0 report a limit of 0. */
 export function findRefusal({ content, excess }: Large, topicLimit: number): MalachiError | undefined {
   const tooLong = describeExcess("content", content, topicLimit || defaults.content, "bytes");
   const cause = tooLong ?? (topicLimit > defaults.content ? undefined : excess);

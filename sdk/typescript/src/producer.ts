@@ -91,7 +91,7 @@ export class Producer {
   readonly #senders: Sender[];
   readonly #encoder = new RecordEncoder();
   readonly #abort = new AbortController();
-  /** Records that wait for buffer space or the topic's limit, in order, and how to wake their callers. */
+  /** Records that wait for room or for the topic's limit, in order, and how to wake each caller. */
   readonly #waiting = new Map<Pending, () => void>();
   #bufferedBytes = 0;
   #epoch: Epoch = { pending: 0 };
@@ -238,7 +238,7 @@ export class Producer {
     return { encoded, bytes, level, unchecked, sender, onResult, epoch: this.#epoch, endSpan };
   }
 
-  /** Lets a waiting large record continue, or throws. The limit may have been raised since it was read. */
+  /** Lets a waiting large record continue, or throws. The limit may just have been raised. */
   async #confirmLimit(pending: Pending, large: Large): Promise<void> {
     const request = { topic: this.#topic, confirmLimit: true };
     const options = { signal: this.#abort.signal };
