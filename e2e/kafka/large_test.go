@@ -109,6 +109,17 @@ func TestDeclaredSizeLimitsTheBatchAsItIsSent(t *testing.T) {
 	}
 }
 
+func TestErasurePutsNoLargeRecordIntoATopicThatAllowsNone(t *testing.T) {
+	inv.Covers(t, "INV-P14")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1), "elastic")
+	key := &v1.Payload{Form: &v1.Payload_Data{Data: make([]byte, 100_000)}}
+	_, err := c.native.Compaction().EraseKey(t.Context(), &v1.EraseKeyRequest{Topic: "elastic", Key: key})
+	if err == nil || !strings.Contains(err.Error(), "raise record_max_bytes for the erasure") {
+		t.Errorf("the erasure returns %v", err)
+	}
+}
+
 // startSmallBroker starts a process that is sized for 512 MiB. It also returns a function for the
 // peak of its resident memory.
 func startSmallBroker(t *testing.T) (_ *cluster, readPeakMiB func() int) {

@@ -69,10 +69,10 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "key_schema_header has more than %d bytes",
 			maxKeySchemaHeaderBytes)
 	}
-	if err := s.checkMarkerLevel(ctx, key); err != nil {
-		return nil, err
-	}
 	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
+	if err == nil {
+		err = s.checkMarkerSize(ctx, t, key)
+	}
 	if err == nil {
 		t, err = s.deps.Compactor.CheckErasable(ctx, t.Name, t.UID)
 	}
@@ -95,17 +95,20 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	return out, err
 }
 
-// checkMarkerLevel refuses a key whose erase marker the cluster cannot store. The topic's limit
-// does not apply, because the topic can hold keys from a time when the limit was higher.
-func (s *Service) checkMarkerLevel(ctx context.Context, key []byte) error {
+// checkMarkerSize refuses a key whose erase marker would be a large record in a topic that allows
+// none, because that record would stop the topic's older consumers (INV-P14).
+func (s *Service) checkMarkerSize(ctx context.Context, t *metadata.Topic, key []byte) error {
 	if len(key) <= storage.MaxKeyBytes {
 		return nil
 	}
-	state, err := s.deps.Cluster.ReadState(ctx)
-	if err == nil && state.Level < storage.LevelLargeRecords {
-		return storage.LimitKey.Exceeded(len(key))
+	state, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil || state.SizesOf(t).AllowsLargeRecords() {
+		return err
 	}
-	return err
+	return &storage.LimitError{
+		Limit: storage.LimitKey, Actual: len(key),
+		Advice: "if the topic has such a key from a time with a higher limit, raise record_max_bytes for the erasure",
+	}
 }
 
 // GetCompaction reports on a topic's compaction and erasures.

@@ -145,7 +145,8 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	}
 	if t.Overrides.HasDormantSize() {
 		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
-			"at that level, declare it again", override.NameMessageBytes, t.Name, storage.LevelLargeRecords))
+			"at that level, declare it again with `malachi topic override`",
+			override.NameMessageBytes, t.Name, storage.LevelLargeRecords))
 	}
 	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, s.Text))

@@ -158,8 +158,13 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 		return p.addWhole(h, e.Data, skip, min(h.Stored(), h.Records-skip))
 	}
 	p.maxBytes = min(max(p.maxBytes, int(h.PlainBytes)/maxPagesPerBatch), p.req.MaxBytes)
-	if plain := int(h.PlainBytes); h.Codec != batch.CodecNone {
-		if ok, err := p.reserve(plain + p.ticket.CostOf(min(plain, p.maxBytes-p.bytes))); !ok {
+	if h.Codec != batch.CodecNone {
+		plain := int(h.PlainBytes)
+		sent := min(plain, p.maxBytes-p.bytes)
+		if h.HasLargeRecord() { // a record is sent whole, however small the page is
+			sent = plain
+		}
+		if ok, err := p.reserve(plain + p.ticket.CostOf(sent)); !ok {
 			return taken, err
 		}
 	}
@@ -235,6 +240,12 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 	if ok, err = p.reserveValues(values); !ok {
 		return false, err
 	}
+	isJSONText := !p.binary && (encoding == v1.Encoding_TEXT || encoding == v1.Encoding_JSON)
+	if isJSONText && size > storage.MaxRecordBytes {
+		if ok, err = p.reserve(measureEscapes(r.Value)); !ok {
+			return false, err
+		}
+	}
 	if encoding == v1.Encoding_RAW {
 		if r.IsLarge() {
 			return false, errOldClient
@@ -294,6 +305,17 @@ func planEncoding(r *batch.Record, asked v1.Encoding) (_ v1.Encoding, values int
 		return v1.Encoding_TEXT, values
 	}
 	return asked, values + inPayloads
+}
+
+// measureEscapes returns how much the control characters of a text add to it in JSON. The cost of
+// a byte in a response does not cover them, which matters only for a large record.
+func measureEscapes(text []byte) (bytes int) {
+	for _, c := range text {
+		if c < ' ' {
+			bytes += len(`\u0000`) - 1
+		}
+	}
+	return bytes
 }
 
 // reserveValues reports whether there is time and memory for one more record, and reserves the

@@ -73,6 +73,9 @@ func (s Set) Sizes(policy batch.Limit) Sizes {
 	return Sizes{Record: policy}
 }
 
+// AllowsLargeRecords reports whether any writer can store a large record.
+func (z Sizes) AllowsLargeRecords() bool { return z.Record > batch.DefaultLimit || z.KafkaBatch > 0 }
+
 // Judge decides on a valid batch by its header. sent is its size as a Kafka batch, or 0 if it is
 // from another writer. If needsRecords is set, each record must still pass Record.Check. Errors:
 // *storage.LimitError.

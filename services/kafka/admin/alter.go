@@ -57,6 +57,12 @@ func (c changes) setReplicas(state *root.State, t *metadata.Topic, factor int) {
 func (s service) plan(
 	ctx context.Context, call *kafka.Call, state *root.State, t *metadata.Topic, c changes,
 ) (override.Set, error) {
+	// MirrorMaker and AlterConfigs repeat the settings that do not change. Repeating a size from an
+	// earlier feature level must not make it apply.
+	isRepeated := c[override.NameMessageBytes] == t.Overrides.Declared.Find(override.NameMessageBytes)
+	if isRepeated && t.Overrides.HasDormantSize() {
+		delete(c, override.NameMessageBytes)
+	}
 	set, err := c.applyTo(t.Overrides)
 	if err != nil {
 		return set, err
@@ -89,7 +95,8 @@ func (s service) plan(
 	}
 	set = set.AfterDeclaring(c, state.Level)
 	if override.DeclaresSize(c) && set.HasDormantSize() {
-		call.Warn(ctx, "max.message.bytes has no effect: raise the feature level, and declare it again",
+		call.Warn(ctx, "max.message.bytes has no effect: raise the feature level, "+
+			"and declare it again with `malachi topic override`",
 			"topic", t.Name, "needs_level", storage.LevelLargeRecords)
 	}
 	policy, _ := state.PolicyOf(t)
