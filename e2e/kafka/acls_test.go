@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 type creation = kmsg.CreateACLsRequestCreation
@@ -257,6 +258,42 @@ func TestClientWorksWithACLsThatPrecedeItsPassword(t *testing.T) {
 	_, err := a.deleteACLs(writes)
 	check(t, err)
 	wantError(t, producer.ProduceSync(t.Context(), numbered("t", 1)).FirstErr(), kerr.TopicAuthorizationFailed)
+}
+
+func TestACLsApplyToTheConsumerProtocol(t *testing.T) {
+	t.Parallel()
+	c := startEnforcing(t)
+	c.createPartitioned("t", 1)
+	c.createPartitioned("hidden", 1)
+	a := c.asAdmin()
+	check(t, a.createACLs("app READ TOPIC t", "app READ GROUP g", "auditor DESCRIBE GROUP g"))
+	app, auditor := c.adminWith(c.addUser(&v1.User{Name: "app"})), c.adminWith(c.addUser(&v1.User{Name: "auditor"}))
+	heartbeat := consumerJoin("m")
+	heartbeat.SubscribedTopicRegex = new(".*")
+	testwait.Until(t, "the member has partitions", func() bool {
+		res := app.call(heartbeat).(*kmsg.ConsumerGroupHeartbeatResponse)
+		if err := kerr.ErrorForCode(res.ErrorCode); kerr.IsRetriable(err) {
+			return false
+		}
+		check(t, errorOf(res.ErrorCode, res.ErrorMessage))
+		heartbeat.MemberEpoch = res.MemberEpoch
+		return res.Assignment != nil && len(res.Assignment.Topics) > 0
+	})
+
+	describe := func() kmsg.ConsumerGroupDescribeResponseGroup {
+		req := &kmsg.ConsumerGroupDescribeRequest{Groups: []string{"g"}, IncludeAuthorizedOperations: true}
+		return auditor.call(req).(*kmsg.ConsumerGroupDescribeResponse).Groups[0]
+	}
+	if d := describe(); d.ErrorCode != kerr.TopicAuthorizationFailed.Code || len(d.Members) > 0 {
+		t.Errorf("the ACL of the group alone shows %+v", d)
+	}
+	check(t, a.createACLs("auditor DESCRIBE TOPIC t"))
+	d := describe()
+	check(t, errorOf(d.ErrorCode, d.ErrorMessage))
+	topics := d.Members[0].TargetAssignment.TopicPartitions
+	if len(topics) != 1 || topics[0].Topic != "t" || d.AuthorizedOperations != 1<<kmsg.ACLOperationDescribe {
+		t.Errorf("the group is %+v", d)
+	}
 }
 
 func TestChangingACLsGainsNoOtherRight(t *testing.T) {

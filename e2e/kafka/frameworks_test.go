@@ -24,10 +24,10 @@ import (
 // awaitValue waits until a program has given a key this value.
 func (c *cluster) awaitValue(p *program, topic, key, want string) {
 	c.t.Helper()
-	p.await(c.t, "key "+key+" has "+want, func() error {
+	p.await(c.t, fmt.Sprintf("key %s has %.100s", key, want), func() error {
 		got, _, err := c.native.Get(c.t.Context(), topic, []byte(key))
 		if err == nil && string(got.Value) != want {
-			err = fmt.Errorf("it has %q", got.Value)
+			err = fmt.Errorf("it has %.100q", got.Value)
 		}
 		return err
 	})
@@ -161,6 +161,8 @@ func TestDebeziumOnConnectSurvivesKills(t *testing.T) {
 		"topic.creation.default.partitions": "2",
 		"topic.creation.default.replication.factor": "-1",
 		"topic.creation.default.cleanup.policy":     "compact",
+		"topic.creation.default.max.message.bytes":  "6000000",
+		"producer.override.max.request.size":        "6000000",
 	})
 	worker.await(t, "the connector is created", func() error {
 		return putJSON(t, rest+"/connectors/db/config", connector)
@@ -186,7 +188,11 @@ func TestDebeziumOnConnectSurvivesKills(t *testing.T) {
 		t.Errorf("the new worker has lost its offsets, and repeated the snapshot: %s", got)
 	}
 	a, _ := c.connectAdmin()
-	a.wantConfigs(topic, "cleanup.policy=compact")
+	a.wantConfigs(topic, "cleanup.policy=compact max.message.bytes=6000000")
+
+	execute("create table documents (id int primary key, body text); " +
+		"insert into documents values (1, repeat('0123456789', 500000))")
+	c.awaitValue(worker, "db.public.documents", `{"id":1}`, `{"id":1,"body":"`+strings.Repeat("0123456789", 500_000)+`"}`)
 }
 
 func putJSON(t *testing.T, url string, body []byte) error {

@@ -1,11 +1,15 @@
 package kafka
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 	"testing"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
@@ -73,7 +77,30 @@ func checkProgress(all []*witness, sent ledger) error {
 	return nil
 }
 
-func TestJavaAndLibrdkafkaShareAGroupThroughKills(t *testing.T) {
+// addFranzGo starts a witness in this process. It cannot be killed.
+func (c *cluster) addFranzGo() *witness {
+	w := &witness{program: &program{}}
+	report := func(event string) func(context.Context, *kgo.Client, map[string][]int32) {
+		return func(_ context.Context, _ *kgo.Client, partitions map[string][]int32) {
+			for _, p := range partitions["t"] {
+				fmt.Fprintln(&w.out, event, p, time.Now().UnixMicro())
+			}
+		}
+	}
+	k := c.connect(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.ServerSideBalancer(),
+		kgo.OnPartitionsAssigned(report("own")), kgo.OnPartitionsRevoked(report("release")),
+		kgo.OnPartitionsLost(report("release")))
+	var polling sync.WaitGroup
+	c.t.Cleanup(polling.Wait)
+	polling.Go(func() {
+		for ctx := c.t.Context(); ctx.Err() == nil; {
+			k.PollFetches(ctx).EachRecord(func(r *kgo.Record) { fmt.Fprintln(&w.out, "record", r.Partition, r.Offset) })
+		}
+	})
+	return w
+}
+
+func TestThreeLibrariesShareAGroupThroughKills(t *testing.T) {
 	inv.Covers(t, "INV-W11")
 	commands := [][]string{
 		append(findJava(t, "kafka-java"), "testdata/Witness.java"),
@@ -91,8 +118,9 @@ func TestJavaAndLibrdkafkaShareAGroupThroughKills(t *testing.T) {
 	}
 	sent := ledger{}
 	progress := func() {
+		newest := all[min(len(all)-1, 3)] // of the programs
 		sent.add(c.send(spread("t", len(sent), len(sent)+60, 6)...)...)
-		all[len(all)-1].await(t, "the group has consumed all records", func() error { return checkProgress(all, sent) })
+		newest.await(t, "the group has consumed all records", func() error { return checkProgress(all, sent) })
 	}
 	// A rolling change, in which the classic members are killed.
 	add("classic")
@@ -100,6 +128,7 @@ func TestJavaAndLibrdkafkaShareAGroupThroughKills(t *testing.T) {
 	progress()
 	add("consumer")
 	add("consumer")
+	all = append(all, c.addFranzGo())
 	victim := 0
 	c.killEach(func() {
 		progress()
