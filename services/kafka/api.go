@@ -178,8 +178,12 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
-	s.advertiseFeatures(res)
+	level := s.deps.ControlPlane.CachedState().Level
+	advertiseFeatures(res, level)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
+		if !isAdvertised(key, level, c.conn.library) {
+			continue
+		}
 		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
 			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,
 		})
@@ -187,9 +191,21 @@ func (s *Server) listVersions(
 	return nil
 }
 
+// isAdvertised hides the consumer protocol while a group's coordinator may be too old for it.
+// franz-go would choose it by one broker's response, and then stall at that coordinator.
+func isAdvertised(key kmsg.Key, level storage.Level, client library) bool {
+	if level >= consumer.Level {
+		return true
+	}
+	// Without this entry, a librdkafka that is set to the consumer protocol waits forever.
+	if key == kmsg.ConsumerGroupHeartbeat {
+		return client == librdkafka
+	}
+	return key != kmsg.ConsumerGroupDescribe
+}
+
 // advertiseFeatures lists the versions of Kafka's features that the cluster's level allows.
-func (s *Server) advertiseFeatures(res *kmsg.ApiVersionsResponse) {
-	level := s.deps.ControlPlane.CachedState().Level
+func advertiseFeatures(res *kmsg.ApiVersionsResponse, level storage.Level) {
 	for _, f := range []struct {
 		name    string
 		version int16
