@@ -2,6 +2,7 @@ package consumer
 
 import (
 	"cmp"
+	"encoding/binary"
 	"slices"
 )
 
@@ -40,21 +41,15 @@ func (t *Table) electAssignor() string {
 // which may be nil, and to the owners. The plan of a balanced table is therefore that table, and no
 // plan needs to be stored.
 func (t *Table) assign(previous plan, isHeld func(topic ref) bool) plan {
-	next, subscribers := make(plan, len(t.topics)), make([][]ref, len(t.topics))
-	for r := range t.members.all {
-		for _, topic := range t.subscriptionOf(r).topics {
-			if !isHeld(topic) {
-				subscribers[topic] = append(subscribers[topic], r)
-			}
-		}
-	}
+	isRange := t.electAssignor() == Range
+	next, subscribers := make(plan, len(t.topics)), t.listSubscribers(t.listMembers(isRange), isHeld)
 	for r, topic := range t.topics.all {
 		if len(subscribers[r]) > 0 {
 			next[r] = make([]ref, topic.Partitions)
 		}
 	}
-	if t.electAssignor() == Range {
-		t.divideIntoRanges(next, subscribers)
+	if isRange {
+		divideIntoRanges(next, subscribers)
 		return next
 	}
 	b := &balancer{table: t, plan: next, loads: make([]int, len(t.members))}
@@ -65,12 +60,55 @@ func (t *Table) assign(previous plan, isHeld func(topic ref) bool) plan {
 	return next
 }
 
-// divideIntoRanges orders static members by their instances, so that a restart moves nothing.
-func (t *Table) divideIntoRanges(p plan, subscribers [][]ref) {
-	nameOf := func(r ref) string { return cmp.Or(t.members[r].Instance, t.members[r].ID) }
+// listMembers orders the members by their refs, or by their names. The name of a static member is
+// its instance, so that a restart moves no range.
+func (t *Table) listMembers(byName bool) (members []ref) {
+	for r := range t.members.all {
+		members = append(members, r)
+	}
+	if byName {
+		nameOf := func(r ref) string { return cmp.Or(t.members[r].Instance, t.members[r].ID) }
+		slices.SortStableFunc(members, func(a, b ref) int { return cmp.Compare(nameOf(a), nameOf(b)) })
+	}
+	return members
+}
+
+// listSubscribers returns, by topic, its subscribers in the order of members. The topics that are
+// in the same subscriptions share one list, which must not be changed.
+func (t *Table) listSubscribers(members []ref, isHeld func(topic ref) bool) [][]ref {
+	keys := make([][]byte, len(t.topics)) // the refs of each topic's subscriptions
+	for r, s := range t.subscriptions.all {
+		for _, topic := range s.topics {
+			keys[topic] = binary.BigEndian.AppendUint16(keys[topic], uint16(r))
+		}
+	}
+	subscribers, shared := make([][]ref, len(t.topics)), map[string][]ref{}
+	isIncluded := make([]bool, len(t.subscriptions))
+	for topic, key := range keys {
+		if len(key) == 0 || isHeld(ref(topic)) {
+			continue
+		}
+		found, isKnown := shared[string(key)]
+		if !isKnown {
+			clear(isIncluded)
+			for encoded := range slices.Chunk(key, 2) {
+				isIncluded[binary.BigEndian.Uint16(encoded)] = true
+			}
+			for _, r := range members {
+				if isIncluded[t.members[r].subscription] {
+					found = append(found, r)
+				}
+			}
+			shared[string(key)] = found
+		}
+		subscribers[topic] = found
+	}
+	return subscribers
+}
+
+func divideIntoRanges(p plan, subscribers [][]ref) {
 	for topic, row := range p {
 		members := subscribers[topic]
-		slices.SortStableFunc(members, func(a, b ref) int { return cmp.Compare(nameOf(a), nameOf(b)) })
 		for i, member := range members {
 			left := len(members) - i
 			count := (len(row) + left - 1) / left

@@ -22,6 +22,8 @@ func joinWith(t interface{ Fatal(...any) }, g *Group, id, assignor string, topic
 	g.sessions[r] = &session{}
 }
 
+func discard(*Change, int32) error { return nil }
+
 func countLoads(g *Group) map[ref]int {
 	loads := map[ref]int{}
 	for _, row := range g.plan {
@@ -80,6 +82,7 @@ func TestUniformMovesOnlyThePartitionsOfWhoJoinsOrLeaves(t *testing.T) {
 			before, loads, r := g.plan, countLoads(g), ref(rapid.IntRange(1, 20).Draw(t, "member"))
 			if m := g.table.members.at(r); m != nil && g.table.CountMembers() > 1 {
 				_ = g.Leave(m.ID, "")
+				_ = g.Flush(discard, 0)
 			} else {
 				r, _ = g.seat(0)
 				joinWith(t, g, fmt.Sprint(i), "", topics...)
@@ -109,6 +112,33 @@ func TestRangeAlignsTopicsOfEqualSize(t *testing.T) {
 	joinWith(t, g, "y", "", topics...)
 	if want := (plan{nil, {2, 2, 3, 3, 1}, {2, 2, 3, 3, 1}, {2, 3}}); !reflect.DeepEqual(g.plan, want) {
 		t.Errorf("got %v, want %v", g.plan, want)
+	}
+}
+
+func TestTopicsOfTheSameSubscriptionsShareTheirSubscribers(t *testing.T) {
+	g := Load(&Table{}, 0, 0)
+	topics := []Topic{{Name: "a", Partitions: 1}, {Name: "b", Partitions: 1}, {Name: "c", Partitions: 1}}
+	joinWith(t, g, "y", "", topics...)
+	joinWith(t, g, "x", "", topics[:2]...)
+	got := g.table.listSubscribers(g.table.listMembers(true), func(ref) bool { return false })
+	if want := [][]ref{nil, {2, 1}, {2, 1}, {1}}; !reflect.DeepEqual(got, want) || &got[1][0] != &got[2][0] {
+		t.Errorf("got %v, want %v with one list for the first two topics", got, want)
+	}
+}
+
+func TestLeavesOfOneRequestShareAPlan(t *testing.T) {
+	g := Load(&Table{}, 0, 0)
+	for _, id := range []string{"x", "y", "z"} {
+		joinWith(t, g, id, "", Topic{Name: "a", Partitions: 3})
+	}
+	before := g.plan
+	_, _ = g.Leave("x", ""), g.Leave("y", "")
+	if countDifferences(before, g.plan) > 0 {
+		t.Error("a leave has its own plan")
+	}
+	err := g.Flush(discard, 0)
+	if err != nil || countLoads(g)[3] != 3 {
+		t.Errorf("got %v, %v", g.plan, err)
 	}
 }
 

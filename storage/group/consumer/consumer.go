@@ -69,6 +69,8 @@ type Group struct {
 	epoch, storedEpoch int32
 	isConverted        bool // from a classic group, and not stored yet
 
+	hasLeavers bool // since the last plan
+
 	plan     plan
 	sessions map[ref]*session
 	topics   map[string]ref
@@ -110,6 +112,9 @@ type Store func(c *Change, epoch int32) error
 // Flush stores what has changed. After classic.ErrFull, which must mean that nothing was stored,
 // the group continues without those changes. After any other error, it must not be used.
 func (g *Group) Flush(store Store, now storage.Time) error {
+	if g.hasLeavers {
+		g.reassign()
+	}
 	if !g.NeedsStore() {
 		return nil
 	}
@@ -186,6 +191,7 @@ func (g *Group) seat(replaced ref) (ref, error) {
 }
 
 // Leave removes a member of either protocol. The instance alone is enough to name a static one.
+// Several calls can share a Flush, which plans once for all of them.
 func (g *Group) Leave(id, instance string) error {
 	r, err := g.table.find(id, instance)
 	isNamedByInstance := r != 0 && id == ""
@@ -193,7 +199,7 @@ func (g *Group) Leave(id, instance string) error {
 		return err
 	}
 	g.remove(r)
-	g.reassign()
+	g.hasLeavers = true
 	return nil
 }
 

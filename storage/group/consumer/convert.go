@@ -147,8 +147,13 @@ func (g *Group) IsReadyForClassic() bool {
 // members then elect a leader, which watches the topics and uses their own assignor. Errors:
 // classic.ErrFull, because each member has its own copies of its subscription there.
 func (g *Group) ToClassic() (classic.Record, error) {
+	// A group that only just fits could not store its assignments.
+	size := g.table.measureClassic(func(m *Member) []string { return m.Protocols })
+	if size > classic.MaxBytes/roomToRejoin {
+		return classic.Record{}, classic.ErrFull
+	}
 	record := classic.Record{Generation: g.epoch, ProtocolType: classic.ConsumerType, Unassigned: true}
-	metadata, size := g.table.encodeSubscriptions(), 0
+	metadata := g.table.encodeSubscriptions()
 	for _, m := range g.table.members.all {
 		out := m.toClassic()
 		for _, name := range m.Protocols {
@@ -158,14 +163,6 @@ func (g *Group) ToClassic() (classic.Record, error) {
 			}
 		}
 		record.Members = append(record.Members, out)
-		size += out.Size()
-	}
-	// A group that only just fits could not store its assignments.
-	for _, shares := range g.table.listAssignments() {
-		size += len(encodeShares(shares))
-	}
-	if size > classic.MaxBytes/roomToRejoin {
-		return classic.Record{}, classic.ErrFull
 	}
 	return record, nil
 }
@@ -185,6 +182,44 @@ func (t *Table) ShowAsClassic() classic.Record {
 		record.Members = append(record.Members, out)
 	}
 	return record
+}
+
+// MeasureAsClassic returns the total size of the members that ShowAsClassic returns.
+func (t *Table) MeasureAsClassic() int {
+	protocols := []string{t.electAssignor()}
+	return t.measureClassic(func(*Member) []string { return protocols })
+}
+
+// measureClassic returns the total size of the members as classic ones, with their assignments. It
+// encodes nothing, because a name takes far more room than its ref.
+func (t *Table) measureClassic(protocolsOf func(*Member) []string) (size int) {
+	const emptyBytes, lengthBytes, numberBytes = 10, 2, 4 // in the encodings of package classic
+	metadataBytes := make([]int, len(t.subscriptions))
+	for r, s := range t.subscriptions.all {
+		metadataBytes[r] = emptyBytes
+		for _, name := range s.Names {
+			metadataBytes[r] += lengthBytes + len(name)
+		}
+		for _, topic := range s.topics {
+			name := t.topics[topic].Name
+			_, isNamed := slices.BinarySearch(s.Names, name)
+			if !isNamed {
+				metadataBytes[r] += lengthBytes + len(name)
+			}
+		}
+	}
+	assignments := t.listAssignments()
+	for r, m := range t.members.all {
+		bare := m.toClassic()
+		for _, name := range protocolsOf(m) {
+			bare.Protocols = append(bare.Protocols, classic.Protocol{Name: name})
+		}
+		size += bare.Size() + len(bare.Protocols)*metadataBytes[m.subscription] + emptyBytes
+		for _, share := range assignments[r] {
+			size += lengthBytes + len(share.Topic.Name) + numberBytes*(1+len(share.Partitions))
+		}
+	}
+	return size
 }
 
 // encodeSubscriptions lists the topics of a pattern as if they were named.

@@ -41,6 +41,9 @@ type Heartbeat struct {
 	Owned map[storage.TopicUID][]int32
 	// Resolved is the member's subscription after this request. A member that leaves needs none.
 	Resolved Subscription
+	// IsFree means that the request was not charged, so it must not change the member's interest or
+	// settings. See Table.IsChangedBy.
+	IsFree bool
 }
 
 // Amend returns a member's interest after the request.
@@ -55,6 +58,30 @@ func (h *Heartbeat) Amend(i Interest) Interest {
 		i.Pattern = *h.Pattern
 	}
 	return i
+}
+
+func (h *Heartbeat) amendSettings(m Member) Member {
+	m.Rack, m.Assignor = cmp.Or(h.Rack, m.Rack), cmp.Or(h.Assignor, m.Assignor)
+	m.RebalanceMS = min(cmp.Or(h.RebalanceMS, m.RebalanceMS), classic.MaxRebalanceMS)
+	return m
+}
+
+// IsChangedBy reports whether a heartbeat gives a member another interest or other settings.
+func (t *Table) IsChangedBy(h *Heartbeat) bool {
+	r, err := t.find(h.ID, h.Instance)
+	if err != nil {
+		return false
+	}
+	amended, interest := h.amendSettings(*t.members[r]), t.subscriptionOf(r).Interest
+	return !amended.equal(t.members[r]) || !h.Amend(interest).Equal(interest)
+}
+
+// Renew continues the session of a running member of either protocol whose request must wait.
+func (g *Group) Renew(c classic.Caller, now storage.Time) {
+	r, err := g.table.find(c.ID, c.Instance)
+	if err == nil && !g.table.members[r].IsAway {
+		g.sessions[r].heard = now
+	}
 }
 
 // Reply answers a Heartbeat.
@@ -91,12 +118,11 @@ func (g *Group) Heartbeat(h *Heartbeat, now storage.Time) (Reply, error) {
 		return Reply{}, ErrFencedEpoch
 	}
 	g.sessions[r].heard = now
-	if !h.Amend(g.table.subscriptionOf(r).Interest).Equal(h.Resolved.Interest) {
-		return Reply{}, ErrBusy // it was resolved from an older table
+	isResolved := h.Amend(g.table.subscriptionOf(r).Interest).Equal(h.Resolved.Interest)
+	if !isResolved || (h.IsFree && g.table.IsChangedBy(h)) {
+		return Reply{}, ErrBusy // it was resolved and charged by an older table
 	}
-	m.Rack, m.Assignor = cmp.Or(h.Rack, m.Rack), cmp.Or(h.Assignor, m.Assignor)
-	m.RebalanceMS = min(cmp.Or(h.RebalanceMS, m.RebalanceMS), classic.MaxRebalanceMS)
-	err = g.update(r, m, h.Resolved, now)
+	err = g.update(r, h.amendSettings(m), h.Resolved, now)
 	if err != nil {
 		return Reply{}, err
 	}
@@ -183,6 +209,9 @@ func (g *Group) join(h *Heartbeat, now storage.Time) (Reply, error) {
 
 // leave keeps the place of a static member for one more session, if it expects a successor.
 func (g *Group) leave(r ref, epoch int32, now storage.Time) {
+	if epoch == AwayEpoch && g.table.members[r].IsAway {
+		return // leaving is free of charge, so a repetition must not write
+	}
 	if epoch == AwayEpoch && g.table.members[r].Instance != "" {
 		g.editMember(r).IsAway = true
 		g.sessions[r] = &session{heard: now}

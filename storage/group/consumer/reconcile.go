@@ -4,6 +4,7 @@ import "github.com/malachilog/malachi/storage"
 
 // reassign plans again after the members, their subscriptions or the topics have changed.
 func (g *Group) reassign() {
+	g.hasLeavers = false
 	g.plan = g.table.assign(g.plan, func(topic ref) bool {
 		_, isHeld := g.held[topic]
 		return isHeld

@@ -199,6 +199,22 @@ func (s Subscription) Size() int {
 	return n
 }
 
+// MeasureTopics is about what a new subscription to some topics writes to t, which may be nil,
+// without its interest.
+func (t *Table) MeasureTopics(topics []Topic) (n int) {
+	var stored map[string]Topic
+	if t != nil {
+		stored = t.MapTopics()
+	}
+	for _, topic := range topics {
+		n += entryBytes
+		if stored[topic.Name] != topic {
+			n += topicBytes + len(topic.Name) + partitionBytes*int(topic.Partitions)
+		}
+	}
+	return n
+}
+
 func measureNames(names []string) (n int) {
 	for _, name := range names {
 		n += entryBytes + len(name)
@@ -232,6 +248,11 @@ func (t *Table) find(id, instance string) (ref, error) {
 func (t *Table) HasMember(id, instance string) bool {
 	r, _ := t.find(id, instance)
 	return r != 0
+}
+
+// HasInterest reports whether a member has the interest.
+func (t *Table) HasInterest(i Interest) bool {
+	return slices.ContainsFunc(t.subscriptions, func(s *subscription) bool { return s != nil && s.Equal(i) })
 }
 
 // FindSubscription returns the subscription of a member, or of the holder of its instance.

@@ -238,6 +238,13 @@ func (g *Group) Heartbeat(c classic.Caller, resolved *consumer.Subscription, now
 	return g.consumer.HeartbeatClassic(c, resolved, now)
 }
 
+// Renew is consumer.Group.Renew. It does nothing in a classic group.
+func (g *Group) Renew(c classic.Caller, now storage.Time) {
+	if g.consumer != nil {
+		g.consumer.Renew(c, now)
+	}
+}
+
 // Leave removes a member. The instance alone is enough to name a static one.
 func (g *Group) Leave(id, instance string, now storage.Time) error {
 	if g.consumer == nil {

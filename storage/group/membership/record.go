@@ -25,6 +25,17 @@ func (r Record) CountMembers() int {
 	return len(r.Members)
 }
 
+// MeasureAsClassic returns the total size of the members, as those of a classic group.
+func (r Record) MeasureAsClassic() (bytes int) {
+	if r.Table != nil {
+		return r.Table.MeasureAsClassic()
+	}
+	for _, m := range r.Members {
+		bytes += m.Size()
+	}
+	return bytes
+}
+
 // ListConsumers returns the members that may read a topic.
 func (r Record) ListConsumers(topic string) []classic.Consumer { return r.MapConsumers(topic)[topic] }
 
