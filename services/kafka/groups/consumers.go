@@ -76,10 +76,13 @@ func (s *Service) serveMember(
 	}
 	r := s.newResolver(c, req.Group, h.Caller)
 	interest := h.Amend(r.current.Interest)
-	if h.Generation == consumer.JoinEpoch || r.isMember { // the group refuses any other request
-		err = s.admitInterest(ctx, r, h, interest)
-	} else {
-		interest = consumer.Interest{}
+	switch {
+	case h.Generation == consumer.JoinEpoch, r.isMember && r.table.IsChangedBy(h):
+		err = s.admitChange(ctx, r, h, interest)
+	case r.isMember:
+		h.IsFree = true
+	default: // the group refuses it
+		h.IsFree, interest = true, consumer.Interest{}
 	}
 	if err != nil {
 		return reply, err
@@ -96,32 +99,26 @@ func needsCatalog(record membership.Record, h *consumer.Heartbeat) bool {
 	return h.Generation == consumer.JoinEpoch && len(record.Members) > 0 && !record.Unassigned
 }
 
-// admitInterest checks, authorizes and charges what a heartbeat adds to its member's interest.
-func (s *Service) admitInterest(
+// admitChange checks, authorizes and charges a heartbeat that joins or changes its member. The
+// charge is what it writes, not what it adds, or a member could alternate between two interests.
+func (s *Service) admitChange(
 	ctx context.Context, r *resolver, h *consumer.Heartbeat, interest consumer.Interest,
 ) error {
-	if interest.Pattern != r.current.Pattern {
-		_, err := compilePattern(interest.Pattern)
-		if err != nil {
-			return err
-		}
+	err := r.checkPattern(ctx, interest.Pattern)
+	if err == nil {
+		err = r.authorizeNames(ctx, interest.Names)
 	}
-	err := r.authorizeNames(ctx, interest.Names)
 	if err != nil {
 		return err
 	}
-	growth := interest.Size() - r.current.Interest.Size()
-	if h.Generation != consumer.JoinEpoch {
-		return s.chargeMember(ctx, r.call, r.group, h.Caller, growth)
-	}
-	growth = max(growth, 0) + joinBytes
+	bytes := joinBytes + interest.Size() + r.measureTopics(r.resolve(ctx, interest))
 	if s.deps.ControlPlane.CachedKafkaGroup(r.group).Stamp == 0 {
-		growth += metadata.KafkaEntryBytes
+		bytes += metadata.KafkaEntryBytes
 	}
-	// A client that has given up on this join sends another, which this one must not follow.
+	// A client that has given up on this request sends another, which this one must not follow.
 	connected, stop := r.call.WhileConnected(ctx)
 	defer stop()
-	return s.chargeMember(connected, r.call, r.group, h.Caller, growth)
+	return s.chargeMember(connected, r.call, r.group, h.Caller, bytes)
 }
 
 // checkLevel fails with the code on which franz-go and admin clients use the classic protocol.

@@ -4,8 +4,8 @@
 //     run.go applies their timeouts.
 //   - members.go serves the members of the classic protocol, and consumers.go those of the consumer
 //     protocol (KIP-848).
-//   - subscriptions.go finds the topics that the coordinator may assign to a member, and
-//     patterns.go matches their names.
+//   - subscriptions.go finds the topics that the coordinator may assign to a member,
+//     patterns.go matches their names, and room.go leaves out those that do not fit.
 //   - offsets.go serves commits, and manage.go the calls of tools.
 //   - transactions.go serves the commits in transactions.
 //

@@ -171,6 +171,11 @@ func (s *Service) describeGroups(
 		} else if err == nil && c.ResponseBytes > maxResponseBytes {
 			state, r, err = "", membership.Record{}, kerr.CoordinatorLoadInProgress
 		}
+		// A table is much smaller than its description, so the reservation comes first.
+		noMemory := c.ReserveEntries(r.CountMembers(), r.MeasureAsClassic())
+		if noMemory != nil {
+			return noMemory
+		}
 		// Kafka reports such a group as dead, which hides it from monitoring tools of before 4.0.
 		if r.Table != nil && state != classic.Empty {
 			state, r.Record = classic.Stable, r.Table.ShowAsClassic()
@@ -184,9 +189,6 @@ func (s *Service) describeGroups(
 			out.Protocol = r.Protocol
 		}
 		for _, m := range r.Members {
-			if err := c.ReserveEntries(1, m.Size()); err != nil {
-				return err
-			}
 			subscription, _ := m.FindMetadata(out.Protocol)
 			out.Members = append(out.Members, kmsg.DescribeGroupsResponseGroupMember{
 				MemberID: m.ID, InstanceID: orNull(m.Instance), ClientID: m.ClientID, ClientHost: m.Host,

@@ -23,6 +23,9 @@ import (
 	"github.com/malachilog/malachi/storage/group/membership"
 )
 
+// memberPatience is how long a member waits for its user's write rate. Any session is longer.
+const memberPatience = 250 * time.Millisecond
+
 func (s *Service) findCoordinator(
 	ctx context.Context, c *kafka.Call, req *kmsg.FindCoordinatorRequest, res *kmsg.FindCoordinatorResponse,
 ) error {
@@ -105,17 +108,30 @@ func (s *Service) await(
 }
 
 // chargeMember counts what a request stores against its user's write rate. A member of a group with
-// a table never waits for that, because its session would end meanwhile. What it can add is bounded
-// by the limits of its group, and by its user's quota.
+// a table waits only briefly for that, because its session would end meanwhile.
 func (s *Service) chargeMember(ctx context.Context, c *kafka.Call, name string, who classic.Caller, bytes int) error {
 	table := s.deps.ControlPlane.CachedKafkaGroup(name).Table
 	if table == nil || !table.HasMember(who.ID, who.Instance) {
 		return c.ChargeStored(ctx, bytes)
 	}
-	if bytes > 0 {
-		_ = c.Ticket.ChargeStored(bytes) // it fails only if the user is above its rate already
+	brief, cancel := context.WithTimeout(ctx, memberPatience)
+	defer cancel()
+	err := c.ChargeStored(brief, bytes)
+	if err != nil {
+		c.Warn(ctx, "a member of a Kafka group must wait for its user's write rate before it joins or changes",
+			"group", access.Redact(name), "error", err)
+		return s.postpone(ctx, name, who)
 	}
 	return nil
+}
+
+// postpone renews a member's session, and returns the error on which it repeats its whole request.
+func (s *Service) postpone(ctx context.Context, name string, who classic.Caller) error {
+	// A client that disconnects must not make the step fail, which would affect all members.
+	return s.apply(context.WithoutCancel(ctx), name, classic.Caller{}, func(g *membership.Group) error {
+		g.Renew(who, s.now())
+		return consumer.ErrBusy
+	})
 }
 
 // describeClient returns the client's ID and host as a member has them.
@@ -150,22 +166,7 @@ func (s *Service) join(
 ) error {
 	j := parseJoin(c, req)
 	*req = kmsg.JoinGroupRequest{Group: req.Group, MemberID: req.MemberID} // frees the rest for the wait
-	who := classic.Caller{ID: j.ID, Instance: j.Instance}
-	var resolved *consumer.Subscription
-	err := s.authorize(ctx, c, req.Group)
-	if err == nil {
-		resolved, err = s.resolveJoin(ctx, c, req.Group, j)
-	}
-	if err != nil {
-		res.MemberID, res.ErrorCode = req.MemberID, report(ctx, c, req.Group, err)
-		return nil
-	}
-	size := j.Size()
-	if s.deps.ControlPlane.CachedKafkaGroup(req.Group).Stamp == 0 {
-		size += metadata.KafkaEntryBytes
-	}
-	r := s.await(ctx, c, req.Group, who, size,
-		func(g *membership.Group, w classic.Waiter) { g.Join(j, resolved, w, s.now()) })
+	r := s.awaitJoin(ctx, c, req.Group, j)
 	res.MemberID = cmp.Or(r.MemberID, req.MemberID)
 	if res.ErrorCode = report(ctx, c, req.Group, r.Err); r.Err != nil {
 		return nil //nolint:nilerr // the response has the error
@@ -241,23 +242,40 @@ func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, 
 	})
 }
 
-// resolveJoin returns nil unless the coordinator assigns the group's partitions. The group refuses
-// a malformed subscription.
-func (s *Service) resolveJoin(
-	ctx context.Context, c *kafka.Call, name string, j classic.Join,
-) (resolved *consumer.Subscription, _ error) {
+// awaitJoin resolves the member's subscription if the coordinator assigns the group's partitions.
+// The group refuses a malformed one.
+func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j classic.Join) (reply classic.Reply) {
+	err := s.authorize(ctx, c, name)
+	if err != nil {
+		return classic.Reply{Err: err}
+	}
+	size := j.Size()
+	if s.deps.ControlPlane.CachedKafkaGroup(name).Stamp == 0 {
+		size += metadata.KafkaEntryBytes
+	}
 	r := s.newResolver(c, name, classic.Caller{ID: j.ID, Instance: j.Instance})
+	try := func(resolved *consumer.Subscription) classic.Reply {
+		return s.await(ctx, c, name, r.who, size,
+			func(g *membership.Group, w classic.Waiter) { g.Join(j, resolved, w, s.now()) })
+	}
 	if r.table == nil {
-		return resolved, nil
+		return try(nil)
 	}
 	var asked classic.Subscription
 	if len(j.Protocols) > 0 {
 		asked, _ = classic.ParseSubscription(j.Protocols[0].Metadata)
 	}
 	if len(asked.Topics) > consumer.MaxTopics {
-		return nil, classic.ErrFull
+		return classic.Reply{Err: classic.ErrFull}
 	}
-	return new(r.resolve(ctx, consumer.InterestIn(asked.Topics))), nil
+	resolved := r.resolve(ctx, consumer.InterestIn(asked.Topics))
+	size += r.measureTopics(resolved)
+	reply.Err = r.fit(ctx, resolved, func(attempt consumer.Subscription) error {
+		reply = try(&attempt)
+		size = 0 // only one attempt is stored
+		return reply.Err
+	})
+	return reply
 }
 
 func (s *Service) leave(

@@ -6,8 +6,10 @@ import (
 	"regexp"
 	"regexp/syntax"
 	"slices"
+	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
@@ -17,33 +19,59 @@ import (
 const (
 	// maxPatternBytes and maxPatternSteps bound what a pattern costs for each byte of a name.
 	maxPatternBytes, maxPatternSteps = 4 << 10, 8 << 10
+	// turnSteps is the work after which a pattern lets the others have their turns.
+	turnSteps = 1 << 20
 	// maxPatterns limits the patterns whose matches are remembered.
 	maxPatterns = 1024
 	// listInterval is how long a list of the topics serves all patterns.
 	listInterval = time.Second
 )
 
-// compilePattern returns an expression that matches whole names, as in Kafka. Errors:
-// INVALID_REGULAR_EXPRESSION.
-func compilePattern(pattern string) (*regexp.Regexp, error) {
+// matcher is a compiled pattern.
+type matcher struct {
+	re    *regexp.Regexp
+	steps int // for each byte of a name, at most
+}
+
+// matchesWhole reports whether the pattern matches a whole name, as in Kafka. Such a match is the
+// leftmost and longest one. Anchors around the pattern would not do: it can end in a quotation.
+func (m matcher) matchesWhole(name string) bool {
+	at := m.re.FindStringIndex(name)
+	return at != nil && at[0] == 0 && at[1] == len(name)
+}
+
+// compilePattern fails with INVALID_REGULAR_EXPRESSION.
+func compilePattern(pattern string) (matcher, error) {
 	tooLarge := kafka.Fail(kerr.InvalidRegularExpression,
 		"a pattern is limited to 4 KiB, and to about twice that with its repetitions written out: simplify it")
 	if len(pattern) > maxPatternBytes {
-		return nil, tooLarge
+		return matcher{}, tooLarge
+	}
+	if usesUnicode(pattern) {
+		return matcher{}, kafka.Fail(kerr.InvalidRegularExpression,
+			`topic names are ASCII: write the pattern without other characters, and without \p, \P and \x{...}`)
 	}
 	parsed, err := syntax.Parse(pattern, syntax.Perl)
 	if err != nil {
-		return nil, kafka.Fail(kerr.InvalidRegularExpression, "the pattern is not in RE2 syntax: %v", err)
+		return matcher{}, kafka.Fail(kerr.InvalidRegularExpression, "the pattern is not in RE2 syntax: %v", err)
 	}
-	if countSteps(parsed) > maxPatternSteps {
-		return nil, tooLarge
+	steps := countSteps(parsed)
+	if steps > maxPatternSteps {
+		return matcher{}, tooLarge
 	}
-	// The parsed form has no open quotation or flag that could reach the anchor.
-	whole, err := regexp.Compile("^(?:" + parsed.String() + ")$")
+	re, err := regexp.Compile(pattern)
 	if err != nil {
-		return nil, tooLarge
+		return matcher{}, tooLarge
 	}
-	return whole, nil
+	re.Longest()
+	return matcher{re, steps}, nil
+}
+
+// usesUnicode reports whether a pattern can name large sets of characters. The parser visits their
+// members one by one, which can take seconds.
+func usesUnicode(pattern string) bool {
+	hasEscape := strings.Contains(pattern, `\p`) || strings.Contains(pattern, `\P`) || strings.Contains(pattern, `\x{`)
+	return hasEscape || strings.ContainsFunc(pattern, func(r rune) bool { return r > unicode.MaxASCII })
 }
 
 // countSteps estimates the size of a compiled expression without compiling it.
@@ -64,17 +92,58 @@ type topicList struct {
 	serial int // it counts the lists
 }
 
-// matches has a bit for each name of a list that a pattern matches. It is immutable.
+// matches is what is known about a pattern. It is immutable once it is remembered.
 type matches struct {
 	list *topicList
-	bits big.Int
+	// tested and matched have a bit for each name of the list.
+	tested, matched big.Int
+	isComplete      bool // all names are tested
+}
+
+func (m *matches) covers(list *topicList) bool { return m.list == list && m.isComplete }
+
+// copyTo returns a copy with the results for the names that a list has too.
+func (m *matches) copyTo(list *topicList) *matches {
+	next := &matches{list: list}
+	if m.list == list {
+		next.tested.Set(&m.tested)
+		next.matched.Set(&m.matched)
+		return next
+	}
+	for i, name := range list.names {
+		before, isListed := slices.BinarySearch(m.list.names, name)
+		if isListed {
+			next.tested.SetBit(&next.tested, i, m.tested.Bit(before))
+			next.matched.SetBit(&next.matched, i, m.matched.Bit(before))
+		}
+	}
+	return next
+}
+
+// advance tests further names, for one turn.
+func (m *matches) advance(pattern matcher) {
+	steps := 0
+	for i, name := range m.list.names {
+		if m.tested.Bit(i) == 1 {
+			continue
+		}
+		if steps >= turnSteps {
+			return
+		}
+		steps += pattern.steps * len(name)
+		m.tested.SetBit(&m.tested, i, 1)
+		if pattern.matchesWhole(name) {
+			m.matched.SetBit(&m.matched, i, 1)
+		}
+	}
+	m.isComplete = true
 }
 
 // patterns finds the topics that patterns match. Every heartbeat asks, so it tests each name only
 // once for each pattern. It is safe for concurrent use.
 type patterns struct {
 	listTopics func() []string // sorted
-	// matching is full while a pattern is tested, so that patterns never take more than one CPU.
+	// matching is full while a pattern is compiled or tested, which limits patterns to one CPU.
 	matching chan struct{}
 
 	mu     sync.Mutex
@@ -89,23 +158,29 @@ func newPatterns(listTopics func() []string) *patterns {
 	}
 }
 
-// match returns the names that a pattern matches, by a list that can be a little old. Errors: those
-// of ctx and compilePattern.
-func (p *patterns) match(ctx context.Context, pattern string) (names []string, _ error) {
+// check returns nil for a valid pattern. Errors: those of ctx and compilePattern.
+func (p *patterns) check(ctx context.Context, pattern string) error {
+	_, found := p.lookUp(pattern)
+	if found.isComplete {
+		return nil
+	}
+	return p.takeTurn(ctx, pattern)
+}
+
+// match returns the names that a pattern matches, by a list that can be a little old. With an
+// error, it returns those that it knows, and the next call continues. Errors: those of check.
+func (p *patterns) match(ctx context.Context, pattern string) (names []string, err error) {
 	list, found := p.lookUp(pattern)
-	if found.list != list {
-		var err error
-		found, err = p.update(ctx, pattern)
-		if err != nil {
-			return nil, err
-		}
+	for err == nil && !found.covers(list) {
+		err = p.takeTurn(ctx, pattern)
+		list, found = p.lookUp(pattern)
 	}
 	for i, name := range found.list.names {
-		if found.bits.Bit(i) == 1 {
+		if found.matched.Bit(i) == 1 {
 			names = append(names, name)
 		}
 	}
-	return names, nil
+	return names, err
 }
 
 // lookUp returns the current list, and what is known about a pattern.
@@ -137,39 +212,35 @@ func (p *patterns) replaceList(next *topicList) {
 	p.list = next
 }
 
-// update tests the names that are new to a pattern.
-func (p *patterns) update(ctx context.Context, pattern string) (*matches, error) {
+// takeTurn tests some of the names that are new to a pattern.
+func (p *patterns) takeTurn(ctx context.Context, pattern string) error {
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
 	select {
 	case p.matching <- struct{}{}:
 		defer func() { <-p.matching }()
 	case <-ctx.Done():
-		return nil, ctx.Err()
+		return ctx.Err()
 	}
 	list, old := p.lookUp(pattern) // another member may have done the work meanwhile
-	if old.list == list {
-		return old, nil
+	if old.covers(list) {
+		return nil
 	}
-	re, err := compilePattern(pattern)
+	compiled, err := compilePattern(pattern) // it is too large to be remembered
 	if err != nil {
-		return nil, err
+		return err
 	}
-	next := &matches{list: list}
-	for i, name := range list.names {
-		if ctx.Err() != nil {
-			return nil, ctx.Err()
-		}
-		before, isTested := slices.BinarySearch(old.list.names, name)
-		if (isTested && old.bits.Bit(before) == 1) || (!isTested && re.MatchString(name)) {
-			next.bits.SetBit(&next.bits, i, 1)
-		}
-	}
+	next := old.copyTo(list)
+	next.advance(compiled)
 	p.remember(pattern, next)
-	return next, nil
+	return nil
 }
 
 func (p *patterns) remember(pattern string, found *matches) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	delete(p.known, pattern)
 	for other := range p.known {
 		if len(p.known) < maxPatterns {
 			break

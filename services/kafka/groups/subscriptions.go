@@ -49,34 +49,28 @@ func (s *Service) newResolver(c *kafka.Call, name string, who classic.Caller) *r
 	return r
 }
 
-// apply runs a member's step with its resolved subscription. If the group has no room for new
-// topics or partitions, the member continues with those that it has.
+// apply runs a member's step with as much of its resolved subscription as fits.
 func (r *resolver) apply(
 	ctx context.Context, interest consumer.Interest, step func(*membership.Group, consumer.Subscription) error,
 ) error {
-	try := func(resolved consumer.Subscription) error {
+	return r.fit(ctx, r.resolve(ctx, interest), func(attempt consumer.Subscription) error {
 		return r.service.applyAs(ctx, r.group, r.who, metadata.OwnerOf(r.call.Ticket.User()),
-			func(g *membership.Group) error { return step(g, resolved) })
-	}
-	resolved := r.resolve(ctx, interest)
-	err := try(resolved)
-	if !errors.Is(err, classic.ErrFull) || !r.isMember || !interest.Equal(r.current.Interest) {
-		return err
-	}
-	r.call.Warn(ctx, "a Kafka group has no room for new topics or partitions, and does not read them: "+
-		"divide its topics among several groups, or delete unused groups", "group", access.Redact(r.group), "error", err)
-	return try(r.withoutGrowth(resolved))
+			func(g *membership.Group) error { return step(g, attempt) })
+	})
 }
 
-func (r *resolver) withoutGrowth(s consumer.Subscription) consumer.Subscription {
-	had, out := r.mapCurrent(), consumer.Subscription{Interest: s.Interest}
-	for _, t := range s.Topics {
-		if old, isHeld := had[t.Name]; isHeld {
-			t.Partitions = min(t.Partitions, old.Partitions)
-			out.Topics = append(out.Topics, t)
-		}
+// checkPattern refuses a pattern that is new to the member, and invalid.
+func (r *resolver) checkPattern(ctx context.Context, pattern string) error {
+	if pattern == "" || pattern == r.current.Pattern {
+		return nil
 	}
-	return out
+	brief, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	err := r.service.patterns.check(brief, pattern)
+	if errors.Is(err, context.DeadlineExceeded) {
+		return r.service.postpone(ctx, r.group, r.who)
+	}
+	return err
 }
 
 func (r *resolver) mapCurrent() map[string]consumer.Topic {
@@ -121,7 +115,7 @@ func (r *resolver) listCandidates(ctx context.Context, interest consumer.Interes
 	}
 	matched, err := r.service.patterns.match(ctx, interest.Pattern)
 	if err != nil {
-		r.call.Warn(ctx, "failed to match a Kafka consumer's pattern in time, so it gets no new topics yet",
+		r.call.Warn(ctx, "failed to match a Kafka consumer's pattern in time, so it gets some topics later",
 			"group", access.Redact(r.group), "error", err)
 	}
 	names = append(names, matched...)
