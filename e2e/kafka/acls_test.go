@@ -287,6 +287,10 @@ func TestACLsApplyToTheConsumerProtocol(t *testing.T) {
 	if d := describe(); d.ErrorCode != kerr.TopicAuthorizationFailed.Code || len(d.Members) > 0 {
 		t.Errorf("the ACL of the group alone shows %+v", d)
 	}
+	asClassic := auditor.call(&kmsg.DescribeGroupsRequest{Groups: []string{"g"}}).(*kmsg.DescribeGroupsResponse).Groups[0]
+	if asClassic.ErrorCode != kerr.TopicAuthorizationFailed.Code || len(asClassic.Members) > 0 {
+		t.Errorf("DescribeGroups shows %+v", asClassic)
+	}
 	check(t, a.createACLs("auditor DESCRIBE TOPIC t"))
 	d := describe()
 	check(t, errorOf(d.ErrorCode, d.ErrorMessage))

@@ -233,7 +233,7 @@ func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name str
 		return nil
 	})
 	if err == nil {
-		err = authorizeDescription(ctx, c, name, d)
+		err = authorizeDescription(ctx, c, name, listDescribedTopics(d))
 	}
 	if err != nil {
 		return consumer.Description{}, err
@@ -241,27 +241,35 @@ func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name str
 	return d, nil
 }
 
-// authorizeDescription follows Kafka, where a group's ACL alone does not reveal its topics. The
-// grants for a group do, as they do for a classic one.
-func authorizeDescription(ctx context.Context, c *kafka.Call, name string, d consumer.Description) error {
+func listDescribedTopics(d consumer.Description) map[string]consumer.Topic {
+	topics := map[string]consumer.Topic{}
+	for _, m := range d.Members {
+		for _, share := range slices.Concat(m.Assigned, m.Planned) {
+			topics[share.Topic.Name] = share.Topic
+		}
+	}
+	return topics
+}
+
+// authorizeDescription follows Kafka, where the ACL of a group of the consumer protocol does not
+// reveal its topics. The grants for a group do, as they do for a classic one.
+func authorizeDescription(ctx context.Context, c *kafka.Call, name string, topics map[string]consumer.Topic) error {
 	byGrant := access.Need{Actions: []access.Action{access.Group, access.View}, Name: access.EscapeGroup(name)}
 	if c.Ticket.Permits(byGrant) {
 		return nil
 	}
-	for _, m := range d.Members {
-		for _, share := range slices.Concat(m.Assigned, m.Planned) {
-			need := access.Need{Actions: access.ToSeeTopic, Name: share.Topic.Name}
-			if c.Ticket.Permits(need) {
-				continue
-			}
-			err := c.Ticket.Require(ctx, need)
-			if _, isDenied := errors.AsType[*access.Denial](err); isDenied { // its text would name the topic
-				return kafka.Fail(kerr.TopicAuthorizationFailed,
-					"the group reads topics that the caller may not describe: ask an admin for DESCRIBE on them")
-			}
-			if err != nil {
-				return err
-			}
+	for topic := range topics {
+		need := access.Need{Actions: access.ToSeeTopic, Name: topic}
+		if c.Ticket.Permits(need) {
+			continue
+		}
+		err := c.Ticket.Require(ctx, need)
+		if _, isDenied := errors.AsType[*access.Denial](err); isDenied { // its text would name the topic
+			return kafka.Fail(kerr.TopicAuthorizationFailed,
+				"the group reads topics that the caller may not describe: ask an admin for DESCRIBE on them")
+		}
+		if err != nil {
+			return err
 		}
 	}
 	return nil

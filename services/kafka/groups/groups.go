@@ -100,13 +100,15 @@ type Service struct {
 	started   time.Time
 	slots     sync.Map // group name -> *slot
 	patterns  *patterns
+
+	refusalTime storage.Time // tests raise it
 }
 
 // New adds the group APIs to the server. It starts nothing.
 func New(cfg Config, deps Deps) *Service {
 	s := &Service{
 		self: cfg.Self, sessionMS: int32(cmp.Or(cfg.SessionTimeout, DefaultSessionTimeout).Milliseconds()), deps: deps,
-		started: time.Now(),
+		started: time.Now(), refusalTime: refusalTime,
 	}
 	s.patterns = newPatterns(s.listPartitioned)
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)

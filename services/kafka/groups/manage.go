@@ -171,6 +171,12 @@ func (s *Service) describeGroups(
 		} else if err == nil && c.ResponseBytes > maxResponseBytes {
 			state, r, err = "", membership.Record{}, kerr.CoordinatorLoadInProgress
 		}
+		if err == nil && r.Table != nil {
+			err = authorizeDescription(ctx, c, name, r.Table.MapTopics())
+			if err != nil {
+				state, r = "", membership.Record{}
+			}
+		}
 		// A table is much smaller than its description, so the reservation comes first.
 		noMemory := c.ReserveEntries(r.CountMembers(), r.MeasureAsClassic())
 		if noMemory != nil {

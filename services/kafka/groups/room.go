@@ -31,7 +31,7 @@ func (r *resolver) fit(ctx context.Context, s consumer.Subscription, try func(co
 		}
 		// Only now is it certain that the topics were the cause, and not the number of members.
 		for _, refused := range attempts[:i] {
-			r.findMisfits().add(refused, r.service.now())
+			r.findMisfits().add(refused, r.service.now(), r.service.refusalTime)
 			r.call.Warn(ctx, "a Kafka group has no room for new topics or partitions, and does not read them: "+
 				"divide its topics among several groups, or delete unused groups", "group", access.Redact(r.group))
 		}
@@ -95,14 +95,14 @@ type misfits struct {
 	until map[uint64]storage.Time // by the hash of the topics
 }
 
-func (m *misfits) add(s consumer.Subscription, now storage.Time) {
+func (m *misfits) add(s consumer.Subscription, now, duration storage.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.until == nil {
 		m.seed, m.until = maphash.MakeSeed(), map[uint64]storage.Time{}
 	}
 	maps.DeleteFunc(m.until, func(_ uint64, until storage.Time) bool { return now >= until })
-	m.until[m.hash(s)] = now + refusalTime
+	m.until[m.hash(s)] = now + duration
 }
 
 func (m *misfits) has(s consumer.Subscription, now storage.Time) bool {

@@ -111,7 +111,7 @@ func startCramped(t *testing.T) *cramped {
 		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
 		Observe: func(string, string, time.Duration) {},
 	})
-	New(Config{Self: 1}, Deps{Server: server, ControlPlane: c, Logger: log})
+	New(Config{Self: 1}, Deps{Server: server, ControlPlane: c, Logger: log}).refusalTime *= 1000
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

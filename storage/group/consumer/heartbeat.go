@@ -76,11 +76,12 @@ func (t *Table) IsChangedBy(h *Heartbeat) bool {
 	return !amended.equal(t.members[r]) || !h.Amend(interest).Equal(interest)
 }
 
-// Renew continues the session of a running member of either protocol whose request must wait.
+// Renew continues the session of a running member of either protocol whose request must wait. Its
+// rebalance timeout restarts too, because that request may be the one that the group has asked for.
 func (g *Group) Renew(c classic.Caller, now storage.Time) {
 	r, err := g.table.find(c.ID, c.Instance)
 	if err == nil && !g.table.members[r].IsAway {
-		g.sessions[r].heard = now
+		g.sessions[r].heard, g.sessions[r].asked = now, now
 	}
 }
 

@@ -150,7 +150,7 @@ func (w *world) join(c *client, claims classic.Partitions) (reply classic.Reply)
 	return reply
 }
 
-func TestClassicMemberThatKeepsItsPartitionsIsRemovedForGood(t *testing.T) {
+func TestClassicMemberThatKeepsItsPartitionsIsRemovedPermanently(t *testing.T) {
 	inv.Covers(t, "INV-W11")
 	w := newWorld(t, 1, map[string]int32{"a": 4})
 	w.add(cooperative)

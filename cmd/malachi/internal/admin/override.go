@@ -28,7 +28,8 @@ confluent.key.schema.validation and confluent.value.schema.validation refuse the
 records that fit no schema of the subject TOPIC-key or TOPIC-value.
 key.index=true turns on the key index. transaction.changelog=true makes Kafka's
 end offsets wait for transactions. max.message.bytes sets the size limit of
-records and Kafka batches. Kafka's other topic settings are stored without
+records and Kafka batches. max.compaction.lag.ms, compression.type and the
+limits on timestamps apply too. Kafka's other topic settings are stored without
 effect. The value inherit removes an override.
 
 A change that can delete records needs confirmation or --yes.`,

@@ -81,7 +81,7 @@ they are.`,
 				imported, len(users), exit.ErrPartly)
 		}
 		if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 {
-			return fmt.Errorf("skipped %s for users that were created after the export; --replace creates them: %w",
+			return fmt.Errorf("skipped %s that would give existing users more access; --replace creates them: %w",
 				terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
 		}
 		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
@@ -111,6 +111,14 @@ func readExistingUsers(ctx context.Context, s *session.Session) (existingUsers, 
 		for _, a := range u.GetAcls() {
 			e.acls[gate.ACLOf(a)] = true
 		}
+	}
+	for _, a := range current.GetOtherAcls() {
+		e.acls[gate.ACLOf(a)] = true
+	}
+	// The ACLs of callers without a credential apply even if no such user is stored. Only in an
+	// empty cluster can none of them have been revoked.
+	if len(e.principals)+len(e.acls) > 0 {
+		e.principals[access.PrincipalOf(access.Anonymous)] = true
 	}
 	return e, err
 }
