@@ -192,7 +192,12 @@ func TestDebeziumOnConnectSurvivesKills(t *testing.T) {
 
 	execute("create table documents (id int primary key, body text); " +
 		"insert into documents values (1, repeat('0123456789', 500000))")
-	c.awaitValue(worker, "db.public.documents", `{"id":1}`, `{"id":1,"body":"`+strings.Repeat("0123456789", 500_000)+`"}`)
+	c.awaitValue(
+		worker,
+		"db.public.documents",
+		`{"id":1}`,
+		`{"id":1,"body":"`+strings.Repeat("0123456789", 500_000)+`"}`,
+	)
 }
 
 func putJSON(t *testing.T, url string, body []byte) error {

@@ -98,6 +98,8 @@ func (d Declared) listSizeWarnings() []string {
 	if asked <= storage.MaxLargeRecordBytes {
 		return nil
 	}
-	return []string{fmt.Sprintf("%s is %d, but a record can have at most %d bytes: lower it, and keep records below that",
-		NameMessageBytes, asked, storage.MaxLargeRecordBytes)}
+	return []string{
+		fmt.Sprintf("%s is %d, but a record can have at most %d bytes: lower it, and keep records below that",
+			NameMessageBytes, asked, storage.MaxLargeRecordBytes),
+	}
 }

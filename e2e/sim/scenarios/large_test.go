@@ -167,7 +167,11 @@ func TestLargeRecordsWorkInEveryFeature(t *testing.T) {
 		f.must(f.Client.Produce(f.ctx, topic, client.Record{Key: []byte("row")}))
 		f.must(f.Client.Produce(f.ctx, topic, client.Record{Key: []byte("small"), Value: make([]byte, 200<<10)}))
 		f.must(f.Client.Transact(f.ctx, client.Write{Topic: topic, Records: []client.Record{largest}}))
-		if status, body := f.request(http.MethodPost, "/v1/topics/t/records?key=row", numbers); status != http.StatusOK {
+		if status, body := f.request(
+			http.MethodPost,
+			"/v1/topics/t/records?key=row",
+			numbers,
+		); status != http.StatusOK {
 			f.t.Fatalf("ingestion gives %d %s", status, body)
 		}
 		f.compact()

@@ -105,7 +105,10 @@ func TestEachExportedBatchIsCompressedOnlyIfItShrinks(t *testing.T) {
 	if !bytes.Equal(compress(tiny), tiny) || len(compress(large)) >= len(large) {
 		t.Error("the tiny batch has changed, or the large one has not shrunk")
 	}
-	if !bytes.Equal(compress(slices.Concat(large, tiny, large)), slices.Concat(compress(large), tiny, compress(large))) {
+	if !bytes.Equal(
+		compress(slices.Concat(large, tiny, large)),
+		slices.Concat(compress(large), tiny, compress(large)),
+	) {
 		t.Error("consecutive batches differ from single ones")
 	}
 }

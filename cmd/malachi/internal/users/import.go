@@ -154,7 +154,11 @@ func importUser(
 		return nil, err
 	}
 	if err := createACLs(ctx, s, acls); err != nil {
-		return nil, fmt.Errorf("it was stored without some of its ACLs, which --replace adds: %w: %w", err, exit.ErrPartly)
+		return nil, fmt.Errorf(
+			"it was stored without some of its ACLs, which --replace adds: %w: %w",
+			err,
+			exit.ErrPartly,
+		)
 	}
 	return resp, nil
 }

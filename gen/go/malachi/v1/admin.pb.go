@@ -4266,8 +4266,8 @@ type PolicySettings struct {
 	// accepted. Off by default; needs feature level 20.
 	ValidateValues *bool `protobuf:"varint,25,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
 	// Size limit of a record: 1 MiB, which is the default, to 7936 KiB. Above 1 MiB, longer keys and
-	// more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature level
-	// 21.
+	// more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature
+	// level 21.
 	RecordMaxBytes *uint64 `protobuf:"varint,26,opt,name=record_max_bytes,json=recordMaxBytes,proto3,oneof" json:"record_max_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

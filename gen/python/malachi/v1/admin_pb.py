@@ -3338,8 +3338,8 @@ class PolicySettings(Message[_PolicySettingsFields]):
             ```
         record_max_bytes:
             Size limit of a record: 1 MiB, which is the default, to 7936 KiB. Above 1 MiB, longer keys and
-            more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature level
-            21.
+            more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature
+            level 21.
 
             ```proto
             optional uint64 record_max_bytes = 26;
