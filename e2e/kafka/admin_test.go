@@ -156,7 +156,7 @@ func TestAdminCallsManageTopics(t *testing.T) {
 	check(t, dry.alter("t", opSet, "retention.ms=1"))
 	wantError(t, a.alter("t", opSet, "retention.ms=1", "retention.bytes=x"), kerr.InvalidConfig)
 	check(t, a.alter("t", opAppend, "cleanup.policy=compact"))
-	a.wantConfigs("t", "cleanup.policy=compact,delete retention.ms=900000 message.timestamp.type=CreateTime "+
+	a.wantConfigs("t", "cleanup.policy=compact,delete message.timestamp.type=CreateTime retention.ms=900000 "+
 		"segment.bytes=1000")
 	check(t, a.alter("t", opSubtract, "cleanup.policy=delete"))
 	wantError(t, a.alter("t", opSubtract, "cleanup.policy=compact"), kerr.InvalidConfig)

@@ -199,7 +199,7 @@ func TestClassicMemberOfAMixedGroupFollowsItsGrants(t *testing.T) {
 	}
 }
 
-func TestMembersNeverWaitForTheirWriteRate(t *testing.T) {
+func TestMembersKeepTheirSessionsAboveTheirWriteRate(t *testing.T) {
 	t.Parallel()
 	c, user, key := startLimited(t)
 	w, _ := c.signIn(key)
@@ -210,9 +210,11 @@ func TestMembersNeverWaitForTheirWriteRate(t *testing.T) {
 		_, err := debtor.join(joinRequest("large", 250<<10))
 		return err
 	})
-	member.SubscribedTopicNames = []string{"t"} // a wait would end with an error after a minute
+	check(t, w.beat(member)) // a wait would end with an error after a minute
+	member.SubscribedTopicNames = []string{"t"}
+	wantError(t, w.beat(member), kerr.CoordinatorLoadInProgress)
+	c.wantDelayed(user, func() error { return w.beat(consumerJoin("new", "t")) }) // it removes the limit
 	w.awaitTopics(member, 1)
-	c.wantDelayed(user, func() error { return w.beat(consumerJoin("new", "t")) })
 }
 
 func TestHundredMembersShareAPatternOfManyTopics(t *testing.T) {

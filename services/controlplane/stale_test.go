@@ -82,7 +82,7 @@ func TestLookupsAreNamedByFreshness(t *testing.T) {
 	t.Parallel()
 	metadataType := regexp.MustCompile(
 		`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy|Reduction)\b|group\.Group\b|NamedGroup|` +
-			`classic\.Record\b|(transaction|registry)\.Table\b|\[\]\[\]storage\.BrokerID|TopicUID\) string`)
+			`membership\.Record\b|(transaction|registry)\.Table\b|\[\]\[\]storage\.BrokerID|TopicUID\) string`)
 	for method := range reflect.TypeFor[*ControlPlane]().Methods() {
 		signature := method.Type.String()
 		local := metadataType.MatchString(signature) && !strings.Contains(signature, "context.Context")

@@ -31,8 +31,8 @@ import (
 )
 
 const (
-	// A chunk is one produce request. It is full at chunkBytes, and only a single record can take it
-	// above maxChunkBytes. With their framing, its records thus fit in a batch.
+	// A chunk is one produce request. It is full at chunkBytes, and only a single record can take
+	// it above maxChunkBytes. With their framing, its records thus fit in a batch.
 	chunkBytes    = 4 << 20
 	maxChunkBytes = chunkBytes + storage.MaxRecordBytes
 	chunkRecords  = storage.MaxBatchRecords

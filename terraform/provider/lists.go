@@ -51,6 +51,7 @@ var lists = []list{
 			"partitioner":         "How Malachi's writers choose the Kafka partition of a key.",
 			"overrides":           "Settings that replace those of the policy, such as `retention.ms`.",
 			"repartitioned":       "Whether it has records from before its current number of partitions.",
+			"compacted":           "Whether its policy or its overrides turn compaction on.",
 			"keeps":               "Which records the topic's policy and overrides keep.",
 			"hold_end_time":       "When the hold on an unconfirmed change ends; null without a hold.",
 			"warnings":            "Settings that may not do what their author expects.",
