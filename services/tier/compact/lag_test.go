@@ -33,6 +33,8 @@ func TestCompactionLagKeepsYoungRecordsButDelaysNoErasure(t *testing.T) {
 
 func TestMaximumLagCompactsAFewNewRecordsOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, f *fixture) {
+		f.CountsControls = true
+		f.Fold.Segments, f.Fold.PageEntries = 64, 64 // a folded entry is as old as its first segment
 		f.StartAll()
 		f.write("a", "b", "c", "d", "e", "f")
 		f.compact()

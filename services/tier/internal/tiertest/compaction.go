@@ -21,10 +21,18 @@ func (w *World) SealBatches(t *metadata.Topic, at storage.Position, batches ...[
 	r := w.Topic(t.UID).RangeAt(at)
 	batches = append(w.unsealed[r.ID], batches...)
 	delete(w.unsealed, r.ID)
+	var controls uint8
+	for _, b := range batches {
+		h, err := batch.ParseHeader(b)
+		if w.CountsControls && err == nil && h.Kind == batch.KindControl {
+			controls++
+		}
+	}
 	return w.sealWith(
 		t,
 		r,
 		[]storage.BrokerID{BrokerA, BrokerB, BrokerC},
+		controls,
 		func(seg *metadata.Segment) segmenttest.Sealed {
 			return segmenttest.FromBatches(w.T, seg.ID, seg.Base, seg.CreateTime, r.Slice, batches)
 		},

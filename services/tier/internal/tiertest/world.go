@@ -76,6 +76,7 @@ type World struct {
 	Unreachable        storage.RangeID // its primary does not report its end
 	Clock              string          // what all brokers say of their clocks
 	Ahead              time.Duration   // offset of the clock for seal times
+	CountsControls     bool            // SealBatches records the number of control batches
 	asked              []storage.SegmentID
 	Root               root.State
 	changes            watch.Hub
@@ -328,13 +329,14 @@ func (w *World) Topic(uid storage.TopicUID) *metadata.Topic {
 // Seal records a sealed segment of n batches, whose copies lie on these brokers.
 func (w *World) Seal(t *metadata.Topic, k, n int, set ...storage.BrokerID) *metadata.Segment {
 	w.T.Helper()
-	return w.sealWith(t, w.Topic(t.UID).Owners()[k], set, func(seg *metadata.Segment) segmenttest.Sealed {
+	return w.sealWith(t, w.Topic(t.UID).Owners()[k], set, 0, func(seg *metadata.Segment) segmenttest.Sealed {
 		return segmenttest.BuildKeyed(w.T, seg.ID, seg.Base, n, w.RecordKey)
 	})
 }
 
 func (w *World) sealWith(
-	t *metadata.Topic, r *metadata.Range, set []storage.BrokerID, build func(*metadata.Segment) segmenttest.Sealed,
+	t *metadata.Topic, r *metadata.Range, set []storage.BrokerID, controls uint8,
+	build func(*metadata.Segment) segmenttest.Sealed,
 ) *metadata.Segment {
 	w.T.Helper()
 	at := storage.Time(time.Now().Add(w.Ahead).UnixNano())
@@ -352,6 +354,7 @@ func (w *World) sealWith(
 	return w.MustApply(&metadata.SealSegment{
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
 		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
+		Controls: controls,
 	}).Segment
 }
 
