@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/klauspost/compress/zstd"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
@@ -50,6 +51,7 @@ func (c *Cluster) NewClient(cfg client.Config) (*client.Client, error) {
 func (c *Cluster) NewKafkaClient(options ...kgo.Opt) (*kgo.Client, error) {
 	kafka, err := kgo.NewClient(append([]kgo.Opt{
 		kgo.SeedBrokers(c.listAddresses("", kafkaPort)...), kgo.Dialer(newDialer(c.world.clients, kafkaDialTimeout)),
+		kgo.WithDecompressor(decompressor{kgo.DefaultDecompressor()}),
 	}, options...)...)
 	if err != nil {
 		return nil, err
@@ -60,6 +62,22 @@ func (c *Cluster) NewKafkaClient(options ...kgo.Opt) (*kgo.Client, error) {
 		}
 	})
 	return kafka, nil
+}
+
+// decompressor avoids franz-go's zstd decoders. Their finalizer closes a channel from outside its
+// bubble, which ends the process.
+type decompressor struct{ kgo.Decompressor }
+
+func (d decompressor) Decompress(data []byte, codec kgo.CompressionCodecType) ([]byte, error) {
+	if codec != kgo.CodecZstd {
+		return d.Decompressor.Decompress(data, codec)
+	}
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true))
+	if err != nil {
+		return nil, err
+	}
+	defer decoder.Close()
+	return decoder.DecodeAll(data, nil)
 }
 
 // HTTPClient returns a new HTTP client on ClientHost.
