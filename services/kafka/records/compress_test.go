@@ -45,7 +45,7 @@ func consume(t *testing.T, batches []byte) (values []string, codec uint8) {
 		t.Fatalf("%d records: %v", len(got.Records), got.Err)
 	}
 	for _, r := range got.Records {
-		values = append(values, fmt.Sprint(r.Offset, r.Timestamp.UnixMilli(), r.Key, r.Value))
+		values = append(values, fmt.Sprintf("%d %d %q %q", r.Offset, r.Timestamp.UnixMilli(), r.Key, r.Value))
 	}
 	return values, got.Records[0].Attrs.CompressionType()
 }

@@ -186,7 +186,7 @@ func TestLargeLossUsesMultiplePlaceholders(t *testing.T) {
 
 func TestBatchesInsideALargeRecordAreNotABoundary(t *testing.T) {
 	const inner = 1 << 20
-	data := make([]byte, 200) // the damaged header, and the start of its record
+	data := bytes.Repeat([]byte{0}, 200) // the damaged header, and the start of its record
 	for base := range storage.Offset(7) {
 		data = append(data, batch.Lost(10+base, 1, 1, inner)...)
 	}
