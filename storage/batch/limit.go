@@ -13,7 +13,7 @@ const (
 	MaxLimit Limit = storage.MaxLargeRecordBytes
 )
 
-const raiseAdvice = "raise the topic's max.message.bytes, or record_max_bytes in its policy"
+const raiseAdvice = "raise the topic's max.message.bytes or, without one, its policy's record_max_bytes"
 
 // Check returns a *storage.LimitError if r exceeds l. The error names the settings that raise l,
 // unless no limit would allow r.

@@ -114,7 +114,7 @@ func (s Set) KeepsLike(other Set) bool {
 
 // With returns s with the named overrides set, or removed by Inherit. Errors: storage.ErrInvalid.
 func (s Set) With(changes map[string]string) (_ Set, err error) {
-	before := s.Bytes
+	before, hadSize := s.Bytes, s.HasOwnSize()
 	for _, name := range slices.Sorted(maps.Keys(changes)) {
 		switch text := changes[name]; {
 		case name == NameCleanup && text == Inherit:
@@ -134,6 +134,10 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 	}
 	if err := s.Declared.checkTogether(); err != nil {
 		return Set{}, err
+	}
+	// Ignoring this value would remove the limit that the topic's producers rely on.
+	if hadSize && DeclaresSize(changes) && !s.HasOwnSize() {
+		return Set{}, invalid("%s %.40q: want a whole number of bytes", NameMessageBytes, changes[NameMessageBytes])
 	}
 	if s.Bytes != before {
 		s.FormerPartitions = 0

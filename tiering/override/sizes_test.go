@@ -1,6 +1,7 @@
 package override
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/malachilog/malachi/storage"
@@ -40,5 +41,13 @@ func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
 		if got := FromProto(c.set.ToProto()).Sizes(c.policy); got != c.want {
 			t.Errorf("%s: got %+v, want %+v", name, got, c.want)
 		}
+	}
+}
+
+func TestInvalidSizeDoesNotReplaceOneThatApplies(t *testing.T) {
+	active := Set{Declared: NameMessageBytes + "=8000000\n", KafkaSizes: true}
+	_, err := active.With(map[string]string{NameMessageBytes: "8MB"})
+	if !errors.Is(err, storage.ErrInvalid) {
+		t.Errorf("got %v", err)
 	}
 }

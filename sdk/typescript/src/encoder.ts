@@ -301,7 +301,7 @@ export function findRefusal({ content, excess }: Large, topicLimit: number): Mal
   const tooLong = describeExcess("content", content, topicLimit || defaults.content, "bytes");
   const cause = tooLong ?? (topicLimit > defaults.content ? undefined : excess);
   if (cause === undefined) return undefined;
-  return tooLarge(`${cause}: raise the topic's max.message.bytes, or record_max_bytes in its policy`);
+  return tooLarge(`${cause}: raise the topic's max.message.bytes or, without one, its policy's record_max_bytes`);
 }
 
 function describeExcess(name: string, actual: number, limit: number, unit: string): string | undefined {

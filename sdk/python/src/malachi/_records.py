@@ -180,7 +180,8 @@ def find_refusal(record: common_pb.Record, size: int, topic_limit: int) -> Malac
     too_long = _describe_limit("size", _count_content(record, size), topic_limit or _DEFAULT_BYTES)
     if not too_long and topic_limit > _DEFAULT_BYTES:
         return None
-    return _too_large(f"{too_long or excess}: raise the topic's max.message.bytes, or record_max_bytes in its policy")
+    advice = "raise the topic's max.message.bytes or, without one, its policy's record_max_bytes"
+    return _too_large(f"{too_long or excess}: {advice}")
 
 
 def _count_content(record: common_pb.Record, size: int) -> int:
