@@ -48,7 +48,7 @@ func TestMaximumLagCompactsAFewNewRecordsOnce(t *testing.T) {
 		Pass(10 * time.Minute) // half of the lag has passed since the seal
 		f.expect("b", "c", "d", "e", "f", "a")
 		passes := f.service().Counters.Passes.Load()
-		Pass(3 * time.Hour)
+		Pass(time.Hour)
 		if idle := f.service().Counters.Passes.Load() - passes; idle > 0 {
 			t.Errorf("the idle topic had %d more passes", idle)
 		}

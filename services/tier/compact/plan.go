@@ -72,8 +72,9 @@ type rangePlan struct {
 	*metadata.Range
 	branch compaction.Branch
 	wanted storage.Offset // the records before it must not wait for minAge
-	// overdue is the end of the records that the maximum compaction lag wants compacted.
-	overdue storage.Offset
+	// The maximum compaction lag wants the records from firstOverdue to overdue compacted. Both are
+	// 0 if there are none.
+	firstOverdue, overdue storage.Offset
 	// horizon is the end of the segments that a pass may read and replace. It is 0 unless all
 	// ancestors are whole: sealed, and with the horizon at their end.
 	horizon storage.Offset
@@ -166,6 +167,9 @@ func (p *plan) findOverdue() {
 			// idle topic would be rewritten forever.
 			hasDirtyRecords := seg.End.Holds(r.FirstDirty()) && seg.CountWithData() > 0 && !seg.HasOnlyControls()
 			if hasDirtyRecords && p.hasElapsed(seg.SealTime, lag/2) {
+				if r.overdue == 0 {
+					r.firstOverdue = seg.Base
+				}
 				r.overdue = seg.End.Next()
 			}
 		}
@@ -313,7 +317,9 @@ func (p *plan) planCompaction() {
 			p.dirtyBytes += r.CountBytes(from, r.scanEnd)
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
 			requested = requested || from < r.Compaction.Wanted
-			isOverdue = isOverdue || from < r.overdue
+			// A pass that cannot read them yet would only delay the one that can by minInterval.
+			canScanOverdue := r.overdue > 0 && r.firstOverdue < r.scanEnd
+			isOverdue = isOverdue || canScanOverdue
 		}
 		aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention
 		if p.mayHaveMovedKeys(r) && (!keep.On || keep.Value < movedRetention) {
