@@ -213,7 +213,7 @@ func TestMembersKeepTheirSessionsAboveTheirWriteRate(t *testing.T) {
 	check(t, w.beat(member)) // a wait would end with an error after a minute
 	member.SubscribedTopicNames = []string{"t"}
 	wantError(t, w.beat(member), kerr.CoordinatorLoadInProgress)
-	c.wantDelayed(user, func() error { return w.beat(consumerJoin("new", "t")) }) // it removes the limit
+	c.wantDelayed(user, func() error { return w.beat(consumerJoin("new")) }) // it removes the limit
 	w.awaitTopics(member, 1)
 }
 
