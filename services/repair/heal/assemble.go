@@ -104,7 +104,8 @@ type sources struct {
 	copies      []source
 	lost        []metadata.LostPlace // known and newly found gaps, in order
 	unreachable []storage.BrokerID
-	next        intactBatch // the first valid batch after the last gap
+	next        intactBatch       // the first valid batch after the last gap
+	indexed     map[boundary]bool // the result of readIndex, or nil
 }
 
 type source struct {

@@ -26,6 +26,8 @@ const (
 	// lookahead needed to confirm a match.
 	searchStep  = 1 << 20
 	searchAhead = longestRecord + storage.MaxBatchBytes + 2*batch.HeaderSize
+	// maxFooterBytes exceeds the footer of the largest segment.
+	maxFooterBytes = 9 << 20
 )
 
 // makePlaceholder builds the batch that replaces lost data.
@@ -120,18 +122,65 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 			return next, nil
 		}
 	}
+	indexed, err := f.readIndex()
+	if err != nil {
+		return last, err
+	}
 	for from := at.pos + 1; from < last.pos; from += searchStep {
 		for _, c := range f.copies {
 			data, err := f.readFull(c, from, min(searchStep+searchAhead, last.pos-from))
 			if c.object && errors.Is(err, storage.ErrUnavailable) {
 				return last, err
 			}
-			if next, ok := searchBoundary(data, from, at, last); err == nil && ok {
+			if next, ok := searchBoundary(data, from, at, last, indexed); err == nil && ok {
 				return next, nil
 			}
 		}
 	}
 	return last, nil
+}
+
+// readIndex returns the boundaries that the segment's footer lists, or none if no source has an
+// intact footer.
+func (f *sources) readIndex() (map[boundary]bool, error) {
+	if f.indexed != nil {
+		return f.indexed, nil
+	}
+	indexed := map[boundary]bool{}
+	for _, c := range f.copies {
+		footer, err := f.readFooter(c)
+		if c.object && errors.Is(err, storage.ErrUnavailable) {
+			return nil, err
+		}
+		if err != nil {
+			continue
+		}
+		for _, e := range footer.Index {
+			indexed[boundary{e.Pos, storage.EndBefore(e.Offset)}] = true
+		}
+		break
+	}
+	f.indexed = indexed
+	return indexed, nil
+}
+
+// readFooter returns the footer of a source, if it has a digest that the metadata records.
+func (f *sources) readFooter(c source) (segment.Tally, error) {
+	// After an accepted loss, a source has either what remains or the original. Their batches have
+	// the same positions.
+	_, size, digest := f.seg.Remaining()
+	versions := []metadata.Held{{DataBytes: size, Digest: digest}, {DataBytes: f.seg.DataBytes, Digest: f.seg.Digest}}
+	for _, v := range slices.Compact(versions) {
+		data, err := f.readFull(c, int64(v.DataBytes), maxFooterBytes)
+		if err != nil {
+			return segment.Tally{}, err
+		}
+		footer, err := segment.ParseFooter(data, 0)
+		if err == nil && footer.Digest == v.Digest {
+			return footer, nil
+		}
+	}
+	return segment.Tally{}, storage.ErrCorrupt
 }
 
 // readFull reads up to n bytes from a source, page by page.
@@ -156,8 +205,8 @@ func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 
 // searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at
 // file position from. A record's value can itself contain batches, so a match counts only if its
-// chain of headers reaches the end of the data or is longer than any record.
-func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool) {
+// chain of headers reaches an indexed boundary or the end of the data, or is longer than any record.
+func searchBoundary(data []byte, from int64, at, last boundary, indexed map[boundary]bool) (boundary, bool) {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for i := 0; i < min(len(data), searchStep); i++ {
 		k := bytes.Index(data[i:], magic)
@@ -171,7 +220,7 @@ func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool)
 		}
 		first := boundary{from + int64(i), storage.EndBefore(h.Base)}
 		next, ok := first, true
-		for ok && next.pos < last.pos {
+		for ok && next.pos < last.pos && !indexed[next] {
 			was := next.pos
 			next, ok = nextBoundary(data[min(next.pos-from, int64(len(data))):], next, last)
 			if ok && was-first.pos > longestRecord {

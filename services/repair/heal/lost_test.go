@@ -139,6 +139,31 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 	}
 }
 
+func TestBatchesBetweenTwoCorruptHeadersAreKept(t *testing.T) {
+	inv.Covers(t, "INV-R5")
+	made, at := buildNestedSegment(t, 300)
+	first, second := 5, 290
+	if apart := at[second].pos - at[first+1].pos; apart < 64<<10 || apart > storage.MaxRecordBytes {
+		t.Fatalf("the headers are %d bytes apart, expected an index entry between them, and less than a record", apart)
+	}
+	made.File[at[first].pos+30] ^= 1
+	made.File[at[second].pos+30] ^= 1
+	b := brokers(t, 1)[0]
+	b.deps.Objects = inBucket{data: made.File}
+	got, err := b.Assemble(t.Context(), &metadata.Segment{
+		ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest,
+		Object: &metadata.Object{Attempt: 1},
+	})
+	if err != nil || got.End != made.End || len(got.Lost) != 2 {
+		t.Fatalf("%+v, %v", got, err)
+	}
+	for i, k := range []int{first, second} {
+		if p := got.Lost[i]; p.Pos != at[k].pos || p.Records != 3 {
+			t.Errorf("lost is %+v, expected only the batch at %+v", p, at[k])
+		}
+	}
+}
+
 func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := buildNestedSegment(t, 5)
@@ -192,7 +217,7 @@ func TestBatchesInsideALargeRecordAreNotABoundary(t *testing.T) {
 	}
 	data = append(data, make([]byte, 10)...)
 	data = append(data, batch.Lost(1, 99, 1, 200)...)
-	if found, ok := searchBoundary(data, 0, boundary{}, boundary{int64(len(data)), 100}); ok && found.end != 1 {
+	if found, ok := searchBoundary(data, 0, boundary{}, boundary{int64(len(data)), 100}, nil); ok && found.end != 1 {
 		t.Errorf("the search resumes at %+v, within the record", found)
 	}
 }
