@@ -29,6 +29,8 @@ import (
 // maxImportBytes leaves room for the JSON form of the largest access state.
 const maxImportBytes = 4 * access.MaxStateBytes
 
+var errWouldGain = errors.New("it would get Kafka ACLs that may have been revoked")
+
 func newUserImport(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "import FILE", Short: "Create users from a backup", Args: flags.OneArg("file"),
@@ -66,6 +68,8 @@ they are.`,
 			switch {
 			case errors.Is(err, client.ErrUserExists):
 				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
+			case errors.Is(err, errWouldGain):
+				terminal.Say(std.Err, "malachi: skipped %s: %v", u.GetName(), err)
 			case err != nil && imported > 0:
 				return fmt.Errorf("imported %d of %d users, then %s failed: %w: %w",
 					imported, len(users), u.GetName(), err, exit.ErrPartly)
@@ -133,12 +137,13 @@ func hasACLs(backup *v1.ListUsersResponse) bool {
 		slices.ContainsFunc(backup.GetUsers(), func(u *v1.User) bool { return len(u.GetAcls()) > 0 })
 }
 
-// importUser stores a user and then its ACLs. Errors: client.ErrUserExists, and those of the calls.
+// importUser stores a user and then its ACLs. Errors: client.ErrUserExists, errWouldGain, and those
+// of the calls.
 func importUser(
 	ctx context.Context, s *session.Session, u *v1.User, existing existingUsers, replace bool,
 ) (*v1.PutUserResponse, error) {
 	if slices.ContainsFunc(u.GetAcls(), existing.wouldGain) {
-		return nil, client.ErrUserExists
+		return nil, errWouldGain
 	}
 	// Unset, these would keep what the stored user has.
 	u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
