@@ -255,7 +255,8 @@ func (s *Service) planTopic(
 		m.Transactions |= topicconfig.Roles(want.history.newest.Find(m.UID).Transactions) &
 			(topicconfig.Input | topicconfig.Output)
 	}
-	if level, needs := s.topics.CachedState().Level, levelOfTopic(m); level < needs && !out.Deleted {
+	needs := max(levelOfTopic(m), want.history.findLevel())
+	if level := s.topics.CachedState().Level; level < needs && !out.Deleted {
 		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
 	}

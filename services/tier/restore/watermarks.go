@@ -83,6 +83,16 @@ func (s *Service) readHistory(
 	return h, err
 }
 
+// findLevel returns the feature level that the source's objects need. A cluster that writes
+// watermarks also writes segments and large records that older versions cannot read, and no
+// manifest says which topics have them. h may be nil.
+func (h *history) findLevel() storage.Level {
+	if h == nil || len(h.refs) == 0 {
+		return 0
+	}
+	return watermark.Level
+}
+
 func isUnusable(err error) bool {
 	return errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) ||
 		errors.Is(err, storage.ErrNewerFormat)
