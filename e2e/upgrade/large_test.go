@@ -3,14 +3,21 @@ package upgrade
 import (
 	"errors"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -63,4 +70,74 @@ func TestLargeRecordsWaitForANewDeclarationAndStopReleasedClients(t *testing.T) 
 			t.Errorf("%v prints %.40q, and ends with %v: %s", args, got, err, &stderr)
 		}
 	}
+}
+
+func TestRepeatedInvalidSizeAllowsNoLargeRecords(t *testing.T) {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
+	inv.Covers(t, "INV-P14")
+	older := buildRelease(t, "cfaa4112")
+	b := newSingle(t, older)
+	b.Kafka = testport.Reserve(t, 1)[0]
+	b.Start()
+	b.malachi(older, "topic", "create", "t", "--kafka-partitions", "1")
+	b.malachi(older, "topic", "override", "t", "max.message.bytes=8MB", "--yes")
+	b.Stop()
+	b.Binary = testhost.Binary(t)
+	b.Start()
+	raise := &v1.RaiseLevelRequest{Level: int32(storage.LevelLargeRecords)}
+	testcluster.Call(t, connect(t, "s2", b).Admin().RaiseLevel, raise)
+
+	k := openKafka(t, b, kgo.ProducerBatchMaxBytes(4<<20))
+	resource := kmsg.AlterConfigsRequestResource{
+		ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: "t",
+		Configs: []kmsg.AlterConfigsRequestResourceConfig{
+			{Name: "max.message.bytes", Value: new("8MB")}, {Name: "segment.ms", Value: new("600000")},
+		},
+	}
+	req := kmsg.AlterConfigsRequest{Resources: []kmsg.AlterConfigsRequestResource{resource}}
+	res, err := req.RequestWith(t.Context(), k)
+	if err != nil || res.Resources[0].ErrorCode != 0 {
+		t.Fatalf("AlterConfigs gives %+v, %v", res, err)
+	}
+	err = k.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Value: make([]byte, 2<<20)}).FirstErr()
+	if !errors.Is(err, kerr.MessageTooLarge) {
+		t.Errorf("a well-compressed large record gives %v", err)
+	}
+}
+
+// Brokers of the last release may still join the target, and could not read the records.
+func TestRestoreOfLargeRecordsNeedsTheirLevel(t *testing.T) {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
+	inv.Covers(t, "INV-O8")
+	newer := testhost.Binary(t)
+	source := newSingle(t, newer)
+	source.Start()
+	source.malachi(newer, "policy", "update", "default", "--record-max-bytes", "4MiB", "--yes")
+	source.malachi(newer, "topic", "create", "t")
+	c := connect(t, "s2", source)
+	if err := c.Produce(t.Context(), "t", client.Record{Value: make([]byte, 2<<20)}); err != nil {
+		t.Fatal(err)
+	}
+	source.malachi(newer, "tiering", "flush")
+	source.Stop()
+
+	target := newSingle(t, buildRelease(t, "cfaa4112"))
+	target.Start()
+	target.Stop()
+	target.Binary = newer
+	target.Start()
+	admin := connect(t, "s2", target).Admin()
+	plan := &v1.PlanRestoreRequest{From: "dir:" + filepath.Join(source.Dir, "bucket")}
+	findObstacle := func() string {
+		return testcluster.Call(t, admin.PlanRestore, plan).GetTopics()[0].GetNotRestorable()
+	}
+	if why := findObstacle(); !strings.Contains(why, "level 21") {
+		t.Errorf("at the released level, the plan says %q", why)
+	}
+	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelLargeRecords)})
+	testwait.Until(t, "the topic can be restored", func() bool { return findObstacle() == "" })
 }

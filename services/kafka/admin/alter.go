@@ -60,7 +60,7 @@ func (s service) plan(
 	// MirrorMaker and AlterConfigs repeat the settings that do not change. Repeating a size from an
 	// earlier feature level must not make it apply.
 	isRepeated := c[override.NameMessageBytes] == t.Overrides.Declared.Find(override.NameMessageBytes)
-	if isRepeated && t.Overrides.HasDormantSize() {
+	if isRepeated && !t.Overrides.KafkaSizes {
 		delete(c, override.NameMessageBytes)
 	}
 	set, err := c.applyTo(t.Overrides)
