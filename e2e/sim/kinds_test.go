@@ -178,8 +178,8 @@ var omittedCalls = map[string]string{
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
 	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
-		"ChangeAcls kafka/CreateACLs kafka/DeleteACLs " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
+	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the users of a run never change; see scenarios",
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",

@@ -3,6 +3,7 @@ package scenarios
 import (
 	"bytes"
 	"crypto/sha256"
+	"fmt"
 	"iter"
 	"maps"
 	"slices"
@@ -186,5 +187,27 @@ func TestRetryAfterCompactionDoesNotBringBackAnOldValue(t *testing.T) {
 		if records, _ := f.readAll(topic); len(records) != 1 || string(records[0].Value) != "new" {
 			f.t.Errorf("the topic has %v", records)
 		}
+	})
+}
+
+// Too little is written for an ordinary pass, and each broker restarts while the record ages.
+func TestMaximumCompactionLagHoldsThroughCrashes(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		const lag = 20 * time.Minute
+		f.setDefaults(&v1.PolicySettings{Compaction: new(true)})
+		f.createTopic(topic, 1, "")
+		f.writeValue(topic, "a", 100)
+		f.compact()
+		f.run("topic", "override", topic, fmt.Sprint("max.compaction.lag.ms=", lag.Milliseconds()), "--yes")
+		f.writeValue(topic, "b", 1)
+		deadline := time.Now().Add(lag)
+		for _, b := range f.Brokers() {
+			f.Sleep(time.Minute)
+			f.Kill(b)
+			f.start(b)
+		}
+		f.Sleep(time.Until(deadline))
+		f.requireValues(topic, strings.Repeat("a", 99)+"b")
 	})
 }

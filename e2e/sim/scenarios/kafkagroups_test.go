@@ -196,3 +196,22 @@ func TestOutageIsNotAMissingOffset(t *testing.T) {
 		}
 	})
 }
+
+func TestGroupOfTheConsumerProtocolResumesAfterARestore(t *testing.T) {
+	inv.Covers(t, "INV-W8")
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		protocol := []kgo.Opt{kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer())}
+		m := f.newTeam(4)
+		vanish := m.add(append(protocol, kgo.InstanceID("static"))...) // the bucket's group has a member
+		m.pass(numbered(0, 100, 4))
+		vanish()
+		f.run("tiering", "flush")
+		next, result := f.restoreElsewhere(func(*fixture) {})
+		next.requireExit(result, 0, "")
+
+		m = &team{fixture: next}
+		leave := m.add(protocol...)
+		defer leave()
+		m.pass(numbered(100, 200, 4))
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"strings"
@@ -18,6 +19,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -227,5 +229,45 @@ func TestIngestionEncodesLargeRecordsAmongSmallOnes(t *testing.T) {
 		if !slices.Equal(decoded, []int{3, 3<<20 + 2, largeBytes + 2}) {
 			f.t.Errorf("the values are decoded to %v bytes", decoded)
 		}
+	})
+}
+
+// In JSON, each of these bytes takes six.
+func TestLargeTextOfControlCharactersIsReadAsJSON(t *testing.T) {
+	skipIfShort(t)
+	smallBroker := func(c *broker.Config) { c.Memory = 512 << 20 }
+	simulate(t, setup{brokers: 1, configure: smallBroker}, func(f *fixture) {
+		f.setDefaults(&v1.PolicySettings{RecordMaxBytes: new(uint64(client.MaxLargeRecordBytes))})
+		f.createTopic(topic, 1, "")
+		f.must(f.Client.Produce(f.ctx, topic, client.Record{Value: bytes.Repeat([]byte{1}, largeBytes)}))
+		request := strings.NewReader(`{"topic":"t","encoding":"TEXT"}`)
+		res, err := f.http.Post(f.Running()[0].URL()+api.FetchServiceFetchProcedure, "application/json", request)
+		f.must(err)
+		defer res.Body.Close()
+		body, err := io.ReadAll(res.Body)
+		f.must(err)
+		if got := bytes.Count(body, []byte(`\u0001`)); got != largeBytes {
+			f.t.Errorf("the response has %d of the characters: %.300s", got, body)
+		}
+	})
+}
+
+// The stale survivor has never heard of the higher limit.
+func TestSalvageReturnsLargeRecords(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		const size = 2 << 20
+		stale, lost, joiners := f.leaveBehind(func() {
+			f.setDefaults(&v1.PolicySettings{RecordMaxBytes: new(uint64(size))})
+			f.await("the limit applies", func() error {
+				return f.Client.Produce(f.ctx, topic, client.Record{Value: make([]byte, size)})
+			})
+		})
+		f.runRecover(stale, lostFlag(lost)+" --yes --without-comparing", true)
+		f.start(append(joiners, stale)...)
+		f.writeValue(topic, "3", 1)
+		_, copies := f.awaitSalvage(joiners, "2 records of topic "+topic)
+		f.run(append([]string{"cluster", "salvage"}, copies...)...)
+		f.requireValueSizes(topic+"-salvaged", 1, size)
 	})
 }

@@ -1,0 +1,55 @@
+package scenarios
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	"github.com/malachilog/malachi/e2e/sim/world"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// Each change is made while one broker is down, and is followed by a power loss of the others. The
+// user has no grant for the topic, so only its ACL decides.
+func TestACLChangesOutlastPowerLosses(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		const name = "by-acl"
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: name, Nonce: name, KafkaPartitions: 3})
+		f.addAdmin()
+		user := f.addUser().GetName()
+		acls := []*v1.Acl{
+			{Principal: "User:" + user, ResourceType: v1.Acl_TOPIC, ResourceName: name, Operation: v1.Acl_WRITE},
+		}
+		setMode := func(mode v1.AccessMode) {
+			call(f, f.accessAt(f.Running()[0], adminKey).SetAccess, &v1.SetAccessRequest{Mode: mode})
+			for _, b := range f.Running() { // a linearizable read
+				call(f, f.accessAt(b, adminKey).ListAcls, &v1.ListAclsRequest{})
+			}
+		}
+		for round := range 4 {
+			change, want := &v1.ChangeAclsRequest{Create: acls}, error(nil)
+			if round%2 == 1 {
+				change, want = &v1.ChangeAclsRequest{Delete: acls}, kerr.TopicAuthorizationFailed
+			}
+			f.Kill(f.pickAny())
+			call(f, f.accessAt(f.pickAny(), adminKey).ChangeAcls, change)
+			f.PowerLoss(f.Running()...)
+			f.start(f.Brokers()...)
+
+			setMode(v1.AccessMode_ENFORCE)
+			k := f.newKafka(kgo.SASL(scram.Auth{User: user, Pass: userPassword}.AsSha256Mechanism()))
+			for partition := range int32(3) {
+				err := k.ProduceSync(f.within(world.Patience), &kgo.Record{Topic: name, Partition: partition}).FirstErr()
+				if !errors.Is(err, want) {
+					f.t.Errorf("after %v, a write to partition %d gives %v, want %v", change, partition, err, want)
+				}
+			}
+			k.Close()
+			setMode(v1.AccessMode_OPEN) // the fixture's own client has no key
+		}
+	})
+}
