@@ -126,6 +126,10 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 	if err != nil {
 		return last, err
 	}
+	// Beyond MaxLostPlaces the whole tail would be lost. Without the index, close gaps become one.
+	if len(f.lost) >= metadata.MaxLostPlaces/2 {
+		indexed = nil
+	}
 	for from := at.pos + 1; from < last.pos; from += searchStep {
 		for _, c := range f.copies {
 			data, err := f.readFull(c, from, min(searchStep+searchAhead, last.pos-from))

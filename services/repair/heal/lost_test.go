@@ -221,3 +221,19 @@ func TestBatchesInsideALargeRecordAreNotABoundary(t *testing.T) {
 		t.Errorf("the search resumes at %+v, within the record", found)
 	}
 }
+
+func TestCloseGapsBecomeOneBeforeTheTailIsLost(t *testing.T) {
+	made, at := buildNestedSegment(t, 300)
+	made.File[at[5].pos+30] ^= 1
+	made.File[at[290].pos+30] ^= 1
+	b := brokers(t, 1)[0]
+	b.deps.Objects = inBucket{data: made.File}
+	f := b.openSources(t.Context(), &metadata.Segment{
+		ID: id, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1},
+	})
+	f.lost = make([]metadata.LostPlace, metadata.MaxLostPlaces/2)
+	next, err := f.findResumePoint(at[5], at[300])
+	if err != nil || next != at[291] {
+		t.Errorf("the search resumes at %+v, %v, want %+v", next, err, at[291])
+	}
+}
