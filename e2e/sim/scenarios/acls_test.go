@@ -43,7 +43,8 @@ func TestACLChangesOutlastPowerLosses(t *testing.T) {
 			setMode(v1.AccessMode_ENFORCE)
 			k := f.newKafka(kgo.SASL(scram.Auth{User: user, Pass: userPassword}.AsSha256Mechanism()))
 			for partition := range int32(3) {
-				err := k.ProduceSync(f.within(world.Patience), &kgo.Record{Topic: name, Partition: partition}).FirstErr()
+				record := &kgo.Record{Topic: name, Partition: partition}
+				err := k.ProduceSync(f.within(world.Patience), record).FirstErr()
 				if !errors.Is(err, want) {
 					f.t.Errorf("after %v, a write to partition %d gives %v, want %v", change, partition, err, want)
 				}
