@@ -255,15 +255,10 @@ func (s *Service) planTopic(
 		m.Transactions |= topicconfig.Roles(want.history.newest.Find(m.UID).Transactions) &
 			(topicconfig.Input | topicconfig.Output)
 	}
-	if !out.Deleted {
-		err = s.checkLevel(ctx, m, want.history)
-	}
-	if errors.As(err, new(*controlplane.LevelError)) {
-		out.Why = err.Error()
+	needs := max(levelOfTopic(m), want.history.findLevel())
+	if level := s.topics.CachedState().Level; level < needs && !out.Deleted {
+		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
-	}
-	if err != nil {
-		return out, err
 	}
 	in, err := Gather(ctx, Source{
 		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
@@ -325,17 +320,6 @@ func (s *Service) planGathered(
 	hasOriginal := want.history.isCopy && !errors.Is(err, storage.ErrTopicNotFound)
 	err = want.history.compareTopic(ctx, in, &out, want, hasOriginal)
 	return out, err
-}
-
-// checkLevel returns a *controlplane.LevelError if this cluster's feature level is too low for a
-// topic. h may be nil.
-func (s *Service) checkLevel(ctx context.Context, m *manifest.Topic, h *history) error {
-	err := s.checkSourceLevel(ctx, h, m.Cluster)
-	level, needs := s.topics.CachedState().Level, levelOfTopic(m)
-	if err == nil && level < needs {
-		return &controlplane.LevelError{Needs: needs, Cluster: level}
-	}
-	return err
 }
 
 // levelOfTopic returns the feature level that a topic's segment entries and settings need.

@@ -7,7 +7,6 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/internal/lru"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -84,26 +83,14 @@ func (s *Service) readHistory(
 	return h, err
 }
 
-// checkSourceLevel returns a *controlplane.LevelError if the source writes watermarks, and this
-// cluster does not. Such a source also writes segments and large records that older versions cannot
-// read, and no manifest says which topics have them.
-func (s *Service) checkSourceLevel(ctx context.Context, h *history, source storage.ClusterID) error {
-	level := s.topics.CachedState().Level
-	if h == nil || level >= watermark.Level {
-		return nil
+// findLevel returns the feature level that the source's objects need. A cluster that writes
+// watermarks also writes segments and large records that older versions cannot read, and no
+// manifest says which topics have them. h may be nil.
+func (h *history) findLevel() storage.Level {
+	if h == nil || len(h.refs) == 0 {
+		return 0
 	}
-	tooLow := &controlplane.LevelError{Needs: watermark.Level, Cluster: level}
-	if len(h.refs) > 0 {
-		return tooLow
-	}
-	src, err := s.readPolicies(ctx, h.url, source) // the first watermark may not have arrived
-	switch {
-	case isUnusable(err):
-		return nil
-	case err == nil && src.state.Level >= watermark.Level:
-		return tooLow
-	}
-	return err
+	return watermark.Level
 }
 
 func isUnusable(err error) bool {
