@@ -209,7 +209,7 @@ func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 
 // searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at
 // file position from. A record's value can itself contain batches, so a match counts only if its
-// chain of headers reaches an indexed boundary or the end of the data, or is longer than any record.
+// chain of headers reaches an indexed boundary or the data's end, or is longer than any record.
 func searchBoundary(data []byte, from int64, at, last boundary, indexed map[boundary]bool) (boundary, bool) {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for i := 0; i < min(len(data), searchStep); i++ {
