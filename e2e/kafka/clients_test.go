@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 )
@@ -93,8 +95,12 @@ func TestConsumersReadInTheirZone(t *testing.T) {
 		end := c.findOffset("t", p, latest)
 		a.wantTrim("t", p, end, end, nil)
 	}
+	// Without compression, a fetch has at least the bytes of its values.
+	k := c.connect(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()))
+	records := spread("t", count, 2*count, partitions)
+	check(t, k.ProduceSync(t.Context(), records...).FirstErr())
 	var want []string
-	for _, r := range c.send(spread("t", count, 2*count, partitions)...) {
+	for _, r := range records {
 		want = append(want, string(r.Value))
 	}
 	outOfRange := []string{"0", strconv.Itoa(1 << 50)}
