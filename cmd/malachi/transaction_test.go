@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -34,7 +35,8 @@ func cmdTransact(ts *testscript.TestScript, _ bool, args []string) {
 
 // cmdBegin is `begin ADDRESS ID TOPIC`: leave a Kafka transaction with one record open.
 func cmdBegin(ts *testscript.TestScript, _ bool, args []string) {
-	c, err := kgo.NewClient(kgo.SeedBrokers(args[0]), kgo.TransactionalID(args[1]))
+	// The transaction must stay open however slowly the script runs.
+	c, err := kgo.NewClient(kgo.SeedBrokers(args[0]), kgo.TransactionalID(args[1]), kgo.TransactionTimeout(time.Hour))
 	ts.Check(err)
 	defer c.Close()
 	ts.Check(c.BeginTransaction())

@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -24,7 +25,8 @@ func TestRequestOfSeveralPortionsIsStored(t *testing.T) {
 		"both":          {kgo.TransactionalID("b")},
 	} {
 		c.createPartitioned(topic, partitions)
-		k := c.connect(append(options, kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ManualFlushing())...)
+		k := c.connect(append(options, kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ManualFlushing(),
+			kgo.TransactionTimeout(time.Hour))...)
 		isTransactional := k.BeginTransaction() == nil
 		var sent kgo.FirstErrPromise
 		for _, size := range []int{1, 990_000} { // the client sends them together once it knows the topic
