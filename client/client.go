@@ -279,6 +279,7 @@ type Client struct {
 	access  malachiv1connect.AccessServiceClient
 	compact malachiv1connect.CompactionServiceClient
 	schemas malachiv1connect.SchemaServiceClient
+	mirrors malachiv1connect.MirrorServiceClient
 
 	transactions malachiv1connect.TransactionServiceClient
 	// start runs a background task. Close cancels its context after flushing.
@@ -341,6 +342,7 @@ func New(cfg Config) (*Client, error) {
 	c.groups = malachiv1connect.NewGroupServiceClient(answering)
 	c.access = malachiv1connect.NewAccessServiceClient(answering)
 	c.compact = malachiv1connect.NewCompactionServiceClient(answering)
+	c.mirrors = malachiv1connect.NewMirrorServiceClient(answering)
 	c.schemas = malachiv1connect.NewSchemaServiceClient(answering)
 	c.transactions = malachiv1connect.NewTransactionServiceClient(answering)
 	return c, nil
@@ -444,6 +446,9 @@ func (c *Client) Access() malachiv1connect.AccessServiceClient { return c.access
 
 // Compaction returns the generated client for compaction and erasure, which behaves like Admin.
 func (c *Client) Compaction() malachiv1connect.CompactionServiceClient { return c.compact }
+
+// Mirrors returns the generated client for mirrors, which behaves like Admin.
+func (c *Client) Mirrors() malachiv1connect.MirrorServiceClient { return c.mirrors }
 
 // Transactions returns the generated client for transactions, which behaves like Admin. To commit
 // one, use Transact.

@@ -207,6 +207,7 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		PartitionerProvisional: t.Partitions.Count > 0 && t.Partitions.Choice == partition.Open,
 		Repartitioned:          t.IsRepartitioned(),
 		Overrides:              t.Overrides.Texts(),
+		Mirror:                 rpc.MirrorTo(t.Partitions.Mirror),
 	}
 }
 
@@ -356,6 +357,9 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 			req.GetName())
 	}
 	if err := validateResize(req); err != nil {
+		return nil, err
+	}
+	if err := s.checkNotResizingMirror(ctx, req); err != nil {
 		return nil, err
 	}
 	var t *metadata.Topic

@@ -219,6 +219,9 @@ func listOutOfReach(st *root.State, t *metadata.Topic) (out []string) {
 	if slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return r.Restored }) {
 		out = append(out, "files and objects with records that a restore or a cluster recovery left out")
 	}
+	if t.Partitions.Mirror.Cluster != "" {
+		out = append(out, "the source that this topic was copied from")
+	}
 	if t.RestoreTime != 0 {
 		out = append(out, "the bucket that this topic was restored from")
 	}
@@ -231,6 +234,6 @@ func listOutOfReach(st *root.State, t *metadata.Topic) (out []string) {
 	return append(out,
 		"old object versions, if the bucket has versioning or soft delete",
 		"interrupted uploads to Google Cloud Storage or Azure, for up to a week",
-		"dead-letter topics, and topics that were copied or restored from this one",
+		"dead-letter topics, mirrors, and topics that were copied or restored from this one",
 		"exports, backups, bucket replicas, disk snapshots and freed disk blocks")
 }

@@ -95,6 +95,18 @@ func validateResize(req *v1.UpdateTopicRequest) error {
 	return metadata.ValidPartitions(int64(req.GetKafkaPartitions()))
 }
 
+// checkNotResizingMirror leaves the partitions of a mirror to its copier.
+func (s *Service) checkNotResizingMirror(ctx context.Context, req *v1.UpdateTopicRequest) error {
+	if req.Ranges == nil && req.KafkaPartitions == nil {
+		return nil
+	}
+	t, err := s.readTopic(ctx, req.GetName())
+	if err != nil || (req.Ranges == nil && int(req.GetKafkaPartitions()) == t.Partitions.Count) {
+		return err
+	}
+	return t.CheckNotMirror()
+}
+
 // checkNoOpenTransaction refuses to partition an elastic topic while Kafka producers have staged
 // records for it. Those are routed by key, so they could end up apart from their key's later ones.
 func (s *Service) checkNoOpenTransaction(ctx context.Context, t *metadata.Topic) error {

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/admin/mirrors"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
@@ -123,6 +124,7 @@ type Broker struct {
 	users        *users.Service
 	stats        *stats.Service
 	examiner     *admin.Examiner
+	mirrors      *mirrors.Service
 	telemetry    *telemetry.Telemetry
 	net          network
 	frontend     frontend

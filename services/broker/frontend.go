@@ -47,7 +47,7 @@ var publicServices = []string{
 	"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName,
 	malachiv1connect.GroupServiceName, malachiv1connect.AccessServiceName, malachiv1connect.BundleServiceName,
 	malachiv1connect.ConditionalServiceName, malachiv1connect.CompactionServiceName,
-	malachiv1connect.TransactionServiceName, malachiv1connect.SchemaServiceName,
+	malachiv1connect.TransactionServiceName, malachiv1connect.SchemaServiceName, malachiv1connect.MirrorServiceName,
 }
 
 // startFrontend starts serving both ports.

@@ -209,6 +209,13 @@ func (b *Broker) groupLags() []telemetry.GroupLag {
 	return out
 }
 
+func (b *Broker) listMirrorLags() (all []telemetry.MirrorLag) {
+	for _, l := range b.mirrors.ListLags() {
+		all = append(all, telemetry.MirrorLag(l))
+	}
+	return all
+}
+
 func (b *Broker) readDiskSpace() (free, total uint64) {
 	free, total, err := b.fs.Space(".")
 	if err != nil {

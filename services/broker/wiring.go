@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/admin/mirrors"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
@@ -78,6 +79,7 @@ func (b *Broker) wireDataPath() {
 		Store:    b.store,
 		Objects:  b.tier.Buckets,
 		Impaired: b.isImpaired,
+		IsCopied: b.isCopied,
 		Logger:   b.log,
 		Limiter:  b.repairRate,
 		Pieces:   b.memory.RepairPieces,
@@ -149,6 +151,12 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 	}
 	p, _ := b.cp.CachedPolicyOf(t)
 	return int64(p.SegmentMaxBytes)
+}
+
+// isCopied reports whether a range holds the records of a mirror.
+func (b *Broker) isCopied(id storage.RangeID) bool {
+	t, ok := b.cp.CachedTopicByUID(id.Topic)
+	return ok && t.Range(id) != nil && t.Range(id).Partition.Copied
 }
 
 // wireAPI creates the services behind the public API.
@@ -248,6 +256,10 @@ func (b *Broker) wireAPI() {
 		GuardLayout:  b.transactions.GuardLayout, GuardConversion: b.transactions.GuardConversion,
 		Fetch: pages.Fetch,
 	})
+	b.mirrors = mirrors.New(mirrors.Deps{
+		ControlPlane: b.cp, Coordinator: view, GuardLayout: b.transactions.GuardLayout,
+		Append: appender.AppendCopies, ReadEnds: pages.ReadEnds,
+	})
 	b.services = rpc.Services{
 		Produce:     appender,
 		Bundle:      appender,
@@ -256,6 +268,7 @@ func (b *Broker) wireAPI() {
 		Group:       b.groups,
 		Access:      b.users,
 		Compaction:  adminAPI,
+		Mirror:      b.mirrors,
 		Transaction: b.transactions,
 		Schema:      b.schemas,
 		Admin:       adminAPI,
@@ -315,6 +328,7 @@ func (b *Broker) registerGauges() error {
 		HeldTopics:      func() int { return len(b.cp.CachedHolds()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,
+		Mirrors:         b.listMirrorLags,
 		TopicName:       b.topicName,
 		CertificateEnds: b.net.certificateExpiry(),
 

@@ -30,6 +30,10 @@ type NewTopic struct {
 	NamesPartitioner bool
 	// Floor is the lowest Kafka offset.
 	Floor int64
+	// Mirror, Bases and ReuseOffsets are as in metadata.CreateTopic.
+	Mirror       partition.Mirror
+	Bases        []int64
+	ReuseOffsets bool
 	// The Hold of the settings is ignored.
 	topicconfig.Settings
 	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller
@@ -112,7 +116,8 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Settings: n.Settings,
-		Partitions: n.Partitions, Partitioner: n.Partitioner, Floor: n.Floor, Time: c.core.now()}
+		Partitions: n.Partitions, Partitioner: n.Partitioner, Floor: n.Floor, Time: c.core.now(),
+		Mirror: n.Mirror, Bases: n.Bases, ReuseOffsets: n.ReuseOffsets}
 	switch {
 	case !c.hasChoices():
 	case n.NamesPartitioner || n.Partitioner != partition.XXHash:

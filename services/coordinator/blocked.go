@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Blocked returns why a range coordinated here accepts no writes, or "". It re-evaluates placement
@@ -23,7 +24,11 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	}
 	r := t.Range(id)
 	if r != nil && r.State == metadata.RangeSealing { // blocked until it is sealed, with or without an attempt
-		by = "its last segment must be sealed after the cluster recovery: " + cmp.Or(by, "the seal is pending")
+		event := "the cluster recovery"
+		if t.Partitions.Mirror.State == partition.Promoted && r.Partition.Copied {
+			event = "the promotion"
+		}
+		by = "its last segment must be sealed after " + event + ": " + cmp.Or(by, "the seal is pending")
 	}
 	if by == "" || r == nil || r.State == metadata.RangeSealed || !c.isCoordinatorOf(id.Topic) ||
 		c.isCacheStale(id.Topic) {

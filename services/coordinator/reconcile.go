@@ -204,6 +204,9 @@ func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.Brok
 func (c *Coordinator) findSealReason(
 	r *metadata.Range, brokers map[storage.BrokerID]placement.Broker,
 ) (why replication.Reason, placed bool) {
+	if r.IsBeingPromoted() && c.bootOf(r.Open.Primary()) == r.Open.PrimaryBoot() {
+		return replication.ReasonFlush, false
+	}
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
 		return replication.ReasonRestart, false
 	}

@@ -543,7 +543,11 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		Reason:    sealReasons[p.why],
 		Gone:      p.gone,
 	}
-	if v := p.votes[out.Holder]; v.End == out.End && c.deps.ControlPlane.CachedState().Level >= metadata.LevelControls {
+	switch v := p.votes[out.Holder]; {
+	case v.End != out.End: // its count is not that of the sealed segment
+	case r.Partition.Copied:
+		cmd.Unused = v.Controls
+	case c.deps.ControlPlane.CachedState().Level >= metadata.LevelControls:
 		cmd.Controls = uint8(min(v.Controls, metadata.MaxControls))
 	}
 	if p.hook != nil && len(p.gone) == 0 {

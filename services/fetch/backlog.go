@@ -41,9 +41,10 @@ func CountBacklog(r *metadata.Range, from storage.Offset, ends wire.Ends) Backlo
 	for i := len(r.Closed) - 1; i >= 0; i-- {
 		seg := r.Closed[i]
 		b.Records -= countLost(seg, from)
-		if c := seg.Compacted(); c != nil && seg.Base < from && seg.Loss() == nil {
+		if seg.IsSparse() && seg.Base < from && seg.Loss() == nil {
 			rest := countOffsets(from, seg.End.Next())
-			b.Records -= rest - min(rest, c.Records)
+			records := countOffsets(seg.Base, seg.End.Next()) - seg.CountControls()
+			b.Records -= rest - min(rest, records)
 		}
 		if seg.Base < from {
 			break // its first control batch is before from, and the offsets of any others are unknown
@@ -57,14 +58,16 @@ func CountBacklog(r *metadata.Range, from storage.Offset, ends wire.Ends) Backlo
 	}
 	end, found := ends[r.Open.ID]
 	if b.Incomplete = !found || end.Err != nil; !b.Incomplete {
-		b.Records += countOpen(end, max(from, r.Open.Base))
+		b.Records += countOpen(end, r.Open.Base, max(from, r.Open.Base))
 	}
 	return b
 }
 
 // countOpen counts the committed records of an open segment from one of its offsets on.
-func countOpen(end wire.End, from storage.Offset) uint64 {
-	n := countOffsets(from, end.Committed.Next())
+// For a mirror, the result is an upper bound unless from is the base.
+func countOpen(end wire.End, base, from storage.Offset) uint64 {
+	offsets := countOffsets(base, end.Committed.Next())
+	n := min(countOffsets(from, end.Committed.Next()), offsets-min(offsets, end.Unused))
 	for _, o := range end.Controls {
 		if o >= from && end.Committed.Holds(o) {
 			n--

@@ -40,8 +40,9 @@ type backwardReader struct {
 	s          *Service
 	topic      *metadata.Topic
 	replicas   Replicas
-	mayMatchIn func(storage.Slice) bool // other ranges count as exhausted
-	key        []byte                   // of the filter, or nil
+	mayMatchIn func(storage.Slice) bool   // other ranges count as exhausted
+	key        []byte                     // of the filter, or nil
+	skips      func(*metadata.Range) bool // if not nil, these ranges count as exhausted too
 	tails      []*rangeTail
 	settled    int // how many tails were exhausted when enterParents last found nothing to do
 
@@ -104,7 +105,7 @@ func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, pag
 }
 
 func (b *backwardReader) newTail(r *metadata.Range, offset storage.Offset) *rangeTail {
-	if !b.mayMatchIn(r.KeySlice()) {
+	if !b.mayMatchIn(r.KeySlice()) || (b.skips != nil && b.skips(r)) {
 		offset = r.FirstVisible()
 	}
 	return &rangeTail{r: r, offset: offset}

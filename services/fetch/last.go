@@ -51,6 +51,10 @@ func (p *lastPage) full() bool {
 	return p.ended || len(p.records) == p.count || p.scanned >= maxScanBytes || p.held >= maxHeldBytes
 }
 
+func (p *lastPage) isByKey() bool {
+	return p.filter.HasKey() || (p.filter != nil && p.filter.DecodedKey != nil)
+}
+
 // wanted returns how many more records to read.
 func (p *lastPage) wanted() int {
 	if p.filter != nil {
@@ -256,6 +260,9 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		if isHidden {
 			t.found.DropLast()
 			continue
+		}
+		if err := p.checkCopied(ctx, walk, t.r, m); err != nil { // its batch is sparse, so m is detached
+			return err
 		}
 		if err := p.addRecord(m, placeOf(walk.topic, t.r)); err != nil {
 			return err

@@ -18,8 +18,7 @@ import (
 func (p *lastPage) checkMoved(
 	ctx context.Context, walk *backwardReader, in *metadata.Range, m *filter.Match,
 ) (isHidden bool, _ error) {
-	isByKey := walk.key != nil || (p.filter != nil && p.filter.DecodedKey != nil)
-	if !isByKey || len(p.records) > 0 || m.Record.Tombstone {
+	if !p.isByKey() || len(p.records) > 0 || m.Record.Tombstone {
 		return false, nil
 	}
 	t := walk.topic

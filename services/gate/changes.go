@@ -60,6 +60,10 @@ func onNewTopic(actions []access.Action, request any, _ admission.Call) []access
 	return append(needs, needPolicy(r.GetPolicy())...)
 }
 
+func onNewMirror(actions []access.Action, request any, call admission.Call) []access.Need {
+	return append(onTopic(actions, request, call), needPolicy(request.(*v1.CreateMirrorRequest).GetPolicy())...)
+}
+
 // onTopicUpdate leaves it to the handler to require a grant for converting an elastic topic.
 func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []access.Need) {
 	r := request.(*v1.UpdateTopicRequest)

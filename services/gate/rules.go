@@ -258,6 +258,16 @@ var rules = map[string]*rule{
 	api.CompactionServiceEraseKeyProcedure:      manage,
 	api.CompactionServiceGetCompactionProcedure: {actions: inspect.actions, needs: onTopic, details: view.actions},
 
+	api.MirrorServiceCreateMirrorProcedure: {actions: manage.actions, needs: onNewMirror, audited: true},
+	api.MirrorServiceListMirrorsProcedure: {
+		actions: access.ToSeeTopic, needs: ifNamed(onTopic), listsTopics: true,
+	},
+	api.MirrorServiceCopyBatchesProcedure:         {actions: manage.actions, needs: onEachWritableTopic, flow: writes},
+	api.MirrorServiceCopyGroupsProcedure:          {actions: manage.actions, needs: onTopic, flow: writes},
+	api.MirrorServiceReportMirrorProcedure:        {actions: manage.actions, needs: onTopic, flow: writes},
+	api.MirrorServiceAddMirrorPartitionsProcedure: manage,
+	api.MirrorServicePromoteMirrorProcedure:       manage,
+
 	api.AdminServiceListPoliciesProcedure:   seePolicies,
 	api.AdminServiceDescribePolicyProcedure: seePolicies,
 	api.AdminServicePreviewPolicyProcedure:  {actions: inspect.actions, needs: onTopicOrCluster, details: read.actions},
@@ -459,6 +469,11 @@ func onEachTopic(actions []access.Action, request any, _ admission.Call) (needs 
 		needs = append(needs, access.Need{Actions: actions, Name: name})
 	}
 	return needs
+}
+
+// onEachWritableTopic also needs the write grants.
+func onEachWritableTopic(actions []access.Action, request any, call admission.Call) []access.Need {
+	return append(onEachTopic(actions, request, call), onEachTopic(access.ToWrite, request, call)...)
 }
 
 // onTransaction needs the grants for all parts of a Transact request.

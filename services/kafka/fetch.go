@@ -290,7 +290,7 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 		return f.fillPage(ctx, r, p)
 	case err != nil:
 		return err
-	case r.next > r.end:
+	case r.next > r.end && !r.head.Partition.Copied: // a mirror's source can have that offset already
 		return kerr.OffsetOutOfRange
 	}
 	if _, err := deps.ControlPlane.CachedActiveTopic(t.UID); err != nil {

@@ -77,7 +77,7 @@ func askForEnd(
 ) (int64, error) {
 	head := p.Head()
 	if head.State == metadata.RangeSealing { // consumers can be past the end that has survived
-		return p.SealedEnd(), fmt.Errorf("the range is being sealed after a recovery: %w", storage.ErrUnavailable)
+		return p.SealedEnd(), fmt.Errorf("a recovery or a promotion is sealing the range: %w", storage.ErrUnavailable)
 	}
 	if head.Open == nil {
 		return p.SealedEnd(), nil

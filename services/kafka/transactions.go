@@ -236,6 +236,15 @@ func (s *Server) prepareTarget(ctx context.Context, t *metadata.Topic, numbers [
 	} else if t.IsPinned() && t.Transactions.Has(topicconfig.Output) { // without the role, EnsureRole refuses it
 		return target, fmt.Errorf("topic %s has not finished becoming elastic: %w", t.Name, storage.ErrUnavailable)
 	}
+	if t.IsMirror() {
+		current, err := s.ReadTopic(ctx, t.Name)
+		if err == nil {
+			err = current.CheckNotMirror()
+		}
+		if err != nil {
+			return target, err
+		}
+	}
 	if err := s.deps.Transactions.CheckPolicy(ctx, t, target); err != nil {
 		return target, err
 	}

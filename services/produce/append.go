@@ -153,7 +153,7 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
 		j.req.scope = scope
 	}
-	j.topic, err = s.findTopic(ctx, topic)
+	j.topic, err = s.findWritable(ctx, topic)
 	return err
 }
 
@@ -256,6 +256,8 @@ func (j *job) followName(ctx context.Context) error {
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	case t.UID == j.topic.UID: // a broker of an older version reports a cache miss this way
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
+	case t.IsMirror():
+		return t.CheckNotMirror()
 	}
 	fresh := make([][]byte, len(j.req.Batches)) // the old primary may still be replicating these bytes
 	for i, b := range j.req.Batches {
@@ -365,8 +367,8 @@ func (s *Service) requireLevel(ctx context.Context, level storage.Level) error {
 	return err
 }
 
-// CheckTopic returns the error that Append would return for a topic that does not exist.
+// CheckTopic returns the error that Append would return for a missing or read-only topic.
 func (s *Service) CheckTopic(ctx context.Context, topic string) error {
-	_, err := s.findTopic(ctx, topic)
+	_, err := s.findWritable(ctx, topic)
 	return err
 }

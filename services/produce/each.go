@@ -119,7 +119,7 @@ func (e *each) start(ctx context.Context, i int) {
 func (s *Service) mayWait(item *Item) bool {
 	t, cached := s.deps.Topics.CachedTopic(item.Topic)
 	switch {
-	case !cached || s.isValidated(t) || s.mayBeOversized(t, item):
+	case !cached || t.IsMirror() || s.isValidated(t) || s.mayBeOversized(t, item):
 		return true
 	case item.Transcoded != nil:
 		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)

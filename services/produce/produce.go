@@ -3,6 +3,7 @@
 //   - append.go is the entry for all protocols, and handler.go adapts the public ProduceService.
 //   - each.go appends many independent batches with one wait, and many.go adapts ProduceMany.
 //   - conditional.go appends only if a key has not changed.
+//   - copies.go appends the batches of mirrors.
 //   - chain.go orders the requests that a producer has in flight.
 //   - request.go validates the request and turns it into batches.
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.

@@ -78,6 +78,8 @@ func (s *Service) Divide(
 		return nil, "", err
 	}
 	switch {
+	case t.IsMirror():
+		return nil, "", t.CheckNotMirror()
 	case len(records) == 0:
 		return nil, "", rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the write has no records: leave it out")
 	case t.IsPinned() && t.Partitions.Count == 0:

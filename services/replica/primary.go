@@ -29,14 +29,15 @@ const maxWaiterAge = time.Minute
 
 // primary is a segment that this process opened as its primary and serves.
 type primary struct {
-	s      *Service
-	id     storage.SegmentID
-	key    wireKey
-	slice  storage.Slice
-	base   storage.Offset
-	open   wire.Open
-	opened time.Time
-	clock  storage.Time // wall clock at opened, not before the segment's creation time
+	s        *Service
+	id       storage.SegmentID
+	key      wireKey
+	slice    storage.Slice
+	base     storage.Offset
+	isCopied bool // its range is a mirror's
+	open     wire.Open
+	opened   time.Time
+	clock    storage.Time // wall clock at opened, not before the segment's creation time
 
 	maintained, metered atomic.Bool // it is in that set of the service
 
@@ -45,6 +46,7 @@ type primary struct {
 	feeds      []*feed      // one per follower
 	last       storage.Time // append time of the newest batch
 	bytes      int64        // of data, appended since the open
+	unused     uint64       // offsets without a record in its sparse batches
 	meter      traffic.Meter
 	maxBytes   int64 // SegmentMaxBytes, as of maxBytesAt
 	maxBytesAt time.Time
@@ -95,21 +97,22 @@ type shipped struct {
 	own  bool // data is a private copy that pins no larger message
 }
 
-func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open) *primary {
+func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open, isCopied bool) *primary {
 	now := s.deps.Now()
 	p := &primary{
-		s:       s,
-		id:      h.ID,
-		slice:   h.Slice,
-		base:    h.Base,
-		opened:  now,
-		clock:   max(storage.Time(now.UnixNano()), h.CreateTime),
-		machine: machine,
-		open:    o,
-		last:    h.CreateTime,
-		bytes:   int64(len(o.Header)),
-		meter:   traffic.NewMeter(h.Slice),
-		dedup:   dedupState{brokerInflight: &s.inflight},
+		s:        s,
+		id:       h.ID,
+		slice:    h.Slice,
+		base:     h.Base,
+		isCopied: isCopied,
+		opened:   now,
+		clock:    max(storage.Time(now.UnixNano()), h.CreateTime),
+		machine:  machine,
+		open:     o,
+		last:     h.CreateTime,
+		bytes:    int64(len(o.Header)),
+		meter:    traffic.NewMeter(h.Slice),
+		dedup:    dedupState{brokerInflight: &s.inflight},
 	}
 	p.open.Header = slices.Clone(o.Header) // it may be part of a larger message
 	p.key.segment.Range, p.key.segment.Seq = &p.key.of, p.id.Seq
@@ -123,8 +126,9 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 			})
 		}
 	}
-	if s.deps.Topic == nil || h.ID.Seq == 0 && len(h.Lineage) == 0 {
-		p.adoptTable(producers.NewTable()) // the range has no history
+	hasHistory := s.deps.Topic != nil && (h.ID.Seq > 0 || len(h.Lineage) > 0)
+	if !hasHistory || isCopied { // a copied range has no producers
+		p.adoptTable(producers.NewTable())
 	}
 	return p
 }
@@ -137,8 +141,9 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 //
 // A returned error means that nothing was appended. done can receive the same errors:
 // storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull,
-// ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (split the batch) and
-// ErrUnavailable (the deduplication state cannot be loaded).
+// ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (split the batch),
+// ErrUnavailable (the deduplication state cannot be loaded) and ErrConflict (a mirror's batch is
+// not at the next offset).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	return s.AppendChecked(id, b, nil, done)
 }
@@ -278,6 +283,9 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	if err := p.checkAccepting(now, int64(len(b))); err != nil {
 		return err
 	}
+	if err := p.checkOffsets(&h); err != nil {
+		return err
+	}
 	if p.dedup.table == nil || p.dedup.holding && !first {
 		return p.holdAppend(now, a)
 	}
@@ -297,6 +305,9 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	p.dedup.table.Record(p.id.Range, &h)
 	p.checks.Record(a.check, &h, b)
 	p.dedup.sinceTable += int64(len(b))
+	if p.isCopied {
+		p.unused += h.CountUnused()
+	}
 	p.meter.CountBatch(&h, b)
 	p.addBytes(int64(len(b))) // exclude tables, which can be larger than a small segment
 	return nil

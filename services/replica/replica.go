@@ -4,6 +4,7 @@
 //   - primary.go appends to the open segments that this broker is the primary of. ship.go
 //     replicates them live, and catchup.go to followers that lag.
 //   - dedup.go deduplicates producer retries, with package history.
+//   - copied.go keeps the offsets of a mirror equal to those of its source.
 //   - seal.go is the replica's side of the seal protocol.
 //   - maintain.go checks the timeouts of the primaries that are not idle.
 //   - server.go handles requests from other brokers.
@@ -287,7 +288,12 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if err := s.checkStillOpen(ctx, &h); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
+	var isCopied bool
 	if isPrimary {
+		isCopied, err = s.isCopied(ctx, h.ID.Range)
+		if err != nil {
+			return fmt.Errorf("open replica %s: %w", h.ID, err)
+		}
 		defer s.markOpening(h.ID)()
 	}
 	done := make(chan error, 1)
@@ -312,7 +318,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if info.State != "open" || info.End != storage.EndBefore(h.Base) {
 		return fmt.Errorf("open replica %s: it is %s with end %d: %w", h.ID, info.State, info.End, storage.ErrStaleBoot)
 	}
-	p := s.newPrimary(&h, machine, o)
+	p := s.newPrimary(&h, machine, o, isCopied)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.primaries[h.ID] == nil {

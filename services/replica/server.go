@@ -315,7 +315,9 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 			return nil, err
 		}
 		if req.GetWaitMs() == 0 {
-			return &intrav1.TailResponse{Committed: uint64(end), Controls: v.listControls(id)}, nil
+			return &intrav1.TailResponse{
+				Committed: uint64(end), Controls: v.listControls(id), Unused: v.s.CountUnused(id),
+			}, nil
 		}
 		if uint64(end) > req.GetBeyond() {
 			return &intrav1.TailResponse{Committed: uint64(end)}, nil
@@ -344,8 +346,9 @@ func (v *Server) Ends(_ context.Context, req *intrav1.EndsRequest) (*intrav1.End
 			return nil, err
 		}
 		end, err := v.s.Committed(id)
-		out.Ends = append(out.Ends,
-			&intrav1.SegmentEnd{Committed: uint64(end), Controls: v.listControls(id), Error: rpc.PeerError(err)})
+		out.Ends = append(out.Ends, &intrav1.SegmentEnd{
+			Committed: uint64(end), Controls: v.listControls(id), Unused: v.s.CountUnused(id), Error: rpc.PeerError(err),
+		})
 	}
 	return out, nil
 }

@@ -95,7 +95,10 @@ func (r *Router) ReadServedEnds(ctx context.Context, open []*metadata.Segment) w
 		if !errors.Is(err, storage.ErrUnknownSegment) {
 			r.reportPrimaryFailure(seg.ID, err)
 		}
-		out[seg.ID] = wire.End{Committed: end, Controls: r.deps.Local.ControlOffsets(seg.ID), Err: err}
+		out[seg.ID] = wire.End{
+			Committed: end, Controls: r.deps.Local.ControlOffsets(seg.ID), Unused: r.deps.Local.CountUnused(seg.ID),
+			Err: err,
+		}
 	}
 	var calls each.Group
 	var mu sync.Mutex

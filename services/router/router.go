@@ -48,6 +48,7 @@ type Local interface {
 	) ([]reader.Batch, storage.End, error)
 	Committed(storage.SegmentID) (storage.End, error)
 	ControlOffsets(storage.SegmentID) []storage.Offset
+	CountUnused(storage.SegmentID) uint64
 	Contact(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
 	ReadTimes(storage.SegmentID) (timeindex.Marks, error)

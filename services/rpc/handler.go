@@ -47,6 +47,7 @@ type Services struct {
 	Access      malachiv1connect.AccessServiceHandler
 	Conditional malachiv1connect.ConditionalServiceHandler
 	Compaction  malachiv1connect.CompactionServiceHandler
+	Mirror      malachiv1connect.MirrorServiceHandler
 	Transaction malachiv1connect.TransactionServiceHandler
 	Schema      malachiv1connect.SchemaServiceHandler
 	Routes      []Route
@@ -129,6 +130,8 @@ func newRouter(s Services, d Deps) *router {
 		s.Conditional, malachiv1connect.UnimplementedConditionalServiceHandler{}))
 	malachiv1connect.RegisterCompactionServiceHandler(server, cmp.Or[malachiv1connect.CompactionServiceHandler](
 		s.Compaction, malachiv1connect.UnimplementedCompactionServiceHandler{}))
+	malachiv1connect.RegisterMirrorServiceHandler(server,
+		cmp.Or[malachiv1connect.MirrorServiceHandler](s.Mirror, malachiv1connect.UnimplementedMirrorServiceHandler{}))
 	malachiv1connect.RegisterTransactionServiceHandler(server, cmp.Or[malachiv1connect.TransactionServiceHandler](
 		s.Transaction, malachiv1connect.UnimplementedTransactionServiceHandler{}))
 	malachiv1connect.RegisterSchemaServiceHandler(server, cmp.Or[malachiv1connect.SchemaServiceHandler](

@@ -56,6 +56,8 @@ type Gauges struct {
 	Lags func() map[storage.BrokerID]int64
 	// Groups is how far the consumer groups of these topics are behind.
 	Groups func() []GroupLag
+	// Mirrors lists the mirrors that this broker coordinates. If nil, their metrics are omitted.
+	Mirrors func() []MirrorLag
 	// TopicName finds the name of a topic that exists.
 	TopicName func(storage.TopicUID) (string, bool)
 	// Tier is the state of the object tier.
@@ -283,6 +285,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 	}
 	if g.Transactions != nil {
 		s.addTransactions(g.Transactions)
+	}
+	if g.Mirrors != nil {
+		s.addMirrors(g.Mirrors)
 	}
 	if g.SchemaBytes != nil {
 		s.addSchemas(g.SchemaBytes)

@@ -193,6 +193,14 @@ func (h *Header) Stored() uint32 {
 // HasData reports whether the batch has records for consumers.
 func (h *Header) HasData() bool { return h.Kind == KindData || h.Kept > 0 }
 
+// CountUnused returns the number of offsets that have no record for consumers.
+func (h *Header) CountUnused() uint64 {
+	if !h.HasData() {
+		return uint64(h.Records)
+	}
+	return uint64(h.Records - h.Stored())
+}
+
 // HasLargeRecord reports whether a record of the batch exceeds DefaultLimit.
 func (h *Header) HasLargeRecord() bool { return h.Version >= largeVersion }
 

@@ -111,20 +111,22 @@ func (d *Decoder) Err() error { return d.err }
 // It allocates nothing for CodecNone and otherwise uses a pooled buffer of at most
 // storage.MaxBatchBytes. Errors: those of Verify, storage.ErrInvalid for inconsistent content,
 // storage.ErrTooLarge for an oversized record.
-func Check(b []byte) (Header, error) { return checkBatch(b, allFlags) }
+func Check(b []byte) (Header, error) { return checkBatch(b, allFlags, nil) }
 
 // CheckNative is Check for a batch from a client of Malachi's own API. Of version 2, it allows
 // tombstones, null header values and the pinned flag. The caller checks the feature level, the
 // topic's Limit, and the partition of a pinned batch.
 func CheckNative(b []byte) (Header, error) {
-	h, err := checkBatch(b, allFlags&^flagErase)
+	h, err := checkBatch(b, allFlags&^flagErase, nil)
 	if h.Kind == KindSparse || h.Kafka {
 		return Header{}, fmt.Errorf("only brokers write sparse and Kafka batches: %w", storage.ErrInvalid)
 	}
 	return h, err
 }
 
-func checkBatch(b []byte, allowed byte) (Header, error) {
+// checkBatch allows only some flags of records. checkOrigin, if not nil, can refuse the offset, the
+// append time and the ID of each record of a sparse batch.
+func checkBatch(b []byte, allowed byte, checkOrigin func(recordOrigin) error) (Header, error) {
 	h, err := Verify(b)
 	if err != nil {
 		return Header{}, err
@@ -137,13 +139,20 @@ func checkBatch(b []byte, allowed byte) (Header, error) {
 		return Header{}, err
 	}
 	defer releasePlain(buf)
-	if err := checkRecords(h, plain, allowed); err != nil {
+	if err := checkRecords(h, plain, allowed, checkOrigin); err != nil {
 		return Header{}, err
 	}
 	return h, nil
 }
 
-func checkRecords(h Header, plain []byte, allowed byte) error {
+// recordOrigin precedes a record in a sparse batch. age is how much later the batch was appended.
+type recordOrigin struct {
+	offset storage.Offset
+	age    storage.Time
+	id     []byte
+}
+
+func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordOrigin) error) error {
 	var r Record
 	var d Decoder
 	d.start(&h, plain)
@@ -157,10 +166,14 @@ func checkRecords(h Header, plain []byte, allowed byte) error {
 	free := false // has records whose position only the builder knew
 	for i := range h.Stored() {
 		if h.Kind == KindSparse {
-			if err := d.readOrigin(); err != nil {
+			err := d.readOrigin()
+			d.end++
+			if err == nil && checkOrigin != nil {
+				err = checkOrigin(recordOrigin{d.Offset(), h.AppendTime - d.appended, d.id})
+			}
+			if err != nil {
 				return fmt.Errorf("record %d: %w", i, err)
 			}
-			d.end++
 		}
 		if err := w.next(&r); err != nil {
 			return fmt.Errorf("record %d: %w", i, err)

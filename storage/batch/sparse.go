@@ -56,13 +56,18 @@ func (b *SparseBuilder) Bytes() int {
 // Offsets must ascend. On error the builder is as before: ErrFull if only this batch has no room,
 // storage.ErrInvalid for the offset or ID, else as CheckRecord.
 func (b *SparseBuilder) Add(r *Record, offset storage.Offset, appended storage.Time, id string) error {
+	rawID, err := base64.RawURLEncoding.AppendDecode(make([]byte, 0, maxIDBytes), []byte(id))
+	if err != nil || len(rawID) > maxIDBytes {
+		return fmt.Errorf("sparse batch: record ID %.80q: %w", id, storage.ErrInvalid)
+	}
+	return b.addRecord(r, offset, appended, rawID)
+}
+
+func (b *SparseBuilder) addRecord(r *Record, offset storage.Offset, appended storage.Time, rawID []byte) error {
 	if err := CheckRecord(r); err != nil {
 		return err
 	}
-	rawID, err := base64.RawURLEncoding.AppendDecode(make([]byte, 0, maxIDBytes), []byte(id))
 	switch n := len(b.entries); {
-	case err != nil || len(rawID) > maxIDBytes:
-		return fmt.Errorf("sparse batch: record ID %.80q: %w", id, storage.ErrInvalid)
 	case n == 0:
 		b.first, b.max = r.Time, r.Time
 	case offset <= b.entries[n-1].offset:
@@ -83,8 +88,8 @@ func (b *SparseBuilder) Add(r *Record, offset storage.Offset, appended storage.T
 	return nil
 }
 
-// Build appends the batch of the records added since Reset, if any, to dst and returns it. The
-// batch is complete and must not be stamped. Invalid options give storage.ErrInvalid.
+// Build appends the batch of the records added since Reset, if any, to dst and returns it. Only
+// a mirror's batch may be stamped afterwards. Invalid options give storage.ErrInvalid.
 func (b *SparseBuilder) Build(dst []byte, o SparseOptions) ([]byte, error) {
 	n, span := len(b.entries), o.End.Next()-o.Base
 	if span > MaxSpan || n > 0 && (b.entries[0].offset < o.Base || !o.End.Holds(b.entries[n-1].offset)) {

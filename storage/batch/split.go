@@ -44,7 +44,7 @@ func Split(b []byte, into []storage.Slice) ([]Part, error) {
 		return nil, fmt.Errorf("split batch: %w", err)
 	}
 	defer releasePlain(buf)
-	if err := checkRecords(h, plain, allFlags); err != nil {
+	if err := checkRecords(h, plain, allFlags, nil); err != nil {
 		return nil, fmt.Errorf("split batch: %w", err)
 	}
 	return splitRecords(&h, plain, into)

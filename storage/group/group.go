@@ -62,6 +62,7 @@ type Group struct {
 	Committed  storage.Time // when a position last advanced
 	Offsets    Offsets      // only in a Kafka group, whose members package classic manages
 	Origin     storage.Time // when a native group's position was last set; see Change.SetsOrigin
+	Copied     bool         // all Offsets come from changes with Change.Copies
 }
 
 // Limits of a group.
@@ -138,6 +139,9 @@ type Change struct {
 	// Replaced has the offsets that the proposer read before it checked the committer's generation
 	// (Store). The change fails if another one has overtaken it in one of these partitions.
 	Replaced Offsets
+	// Copies means that the offsets come from the source of a mirror (Store). Without Force, they
+	// never replace what was committed in this cluster.
+	Copies bool
 }
 
 // Worked is an offset up to which a member has processed a range.

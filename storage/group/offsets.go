@@ -30,6 +30,10 @@ var ErrOtherKind = fmt.Errorf("a group cannot have both Kafka and native consume
 // ErrOvertaken means that an offset has changed since the proposer of a commit read it.
 var ErrOvertaken = errors.New("another commit has overtaken this one")
 
+// ErrMoved means that a group's offsets are no longer copied from the source of a mirror.
+var ErrMoved = fmt.Errorf("the group has committed in this cluster: "+
+	"to copy its offsets again, delete them here: %w", storage.ErrConflict)
+
 // Offset is what a Kafka consumer has committed for a partition. It can be outside the log.
 type Offset struct {
 	Partition int32
@@ -107,6 +111,10 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 		return nil, fmt.Errorf("offsets in a change of kind %d: %w", c.Kind, storage.ErrInvalid)
 	case g == nil || c.Kind == Restore:
 		g = &Group{}
+	case c.Copies && !g.Copied && !c.Force:
+		return nil, ErrMoved
+	case c.Copies && !g.Copied:
+		g = &Group{Version: g.Version}
 	case !g.IsKafka():
 		return nil, ErrOtherKind
 	}
@@ -122,7 +130,7 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 	if err := all.Check(); err != nil {
 		return nil, err
 	}
-	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: all}, nil
+	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: all, Copied: c.Copies}, nil
 }
 
 // ToProto returns the stored form.

@@ -48,11 +48,15 @@ type Topic struct {
 	// ResizeTime and PartitionerTime date the last changes of Count and of Partitioner, from
 	// LevelChoice on. Every change raises its time, so that one which was undone still shows.
 	ResizeTime, PartitionerTime storage.Time
+	// Mirror is set if the topic was created as a mirror.
+	Mirror Mirror
 }
 
-// NeedsLevelChoice reports whether t has anything that LevelChoice has introduced.
+// NeedsLevelChoice reports whether t has anything that LevelChoice has introduced. That is also
+// LevelMirror.
 func (t Topic) NeedsLevelChoice() bool {
-	return t.Choice != Assumed || t.Partitioner == FNV1a || t.ResizeTime != 0 || t.PartitionerTime != 0
+	hasTimes := t.ResizeTime != 0 || t.PartitionerTime != 0
+	return t.Choice != Assumed || t.Partitioner == FNV1a || hasTimes || t.Mirror != Mirror{}
 }
 
 // UsesPartitioner reports whether t needs LevelPartitioner.
@@ -63,6 +67,9 @@ type Range struct {
 	// Pinned means that the range can hold any key, whatever its slice is. It never changes. Pinned
 	// and other ranges follow each other only through a range with the whole keyspace.
 	Pinned bool
+	// Copied means that the range holds records of a mirror's source, in sparse batches, and no
+	// others. It never changes.
+	Copied bool
 	// Number is its partition, and Base is the partition's offset for the range's offset 0. They
 	// apply only while the topic is partitioned.
 	Number int32
@@ -99,6 +106,7 @@ func (t Topic) AfterRestore(e Extent) Topic {
 	if t.Epoch > 0 {
 		t.Floor = e.skipLost(max(t.Floor, e.Highest))
 	}
+	t.Mirror = t.Mirror.Interrupt()
 	return t
 }
 
@@ -171,7 +179,7 @@ func (t Topic) ToProto() *intrav1.TopicPartitions {
 	return &intrav1.TopicPartitions{
 		Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor, Partitioner: uint32(t.Partitioner),
 		PartitionerChanged: t.PartitionerChanged, Choice: uint32(t.Choice),
-		ResizeTime: int64(t.ResizeTime), PartitionerTime: int64(t.PartitionerTime),
+		ResizeTime: int64(t.ResizeTime), PartitionerTime: int64(t.PartitionerTime), Mirror: t.Mirror.ToProto(),
 	}
 }
 
@@ -181,6 +189,7 @@ func TopicFromProto(p *intrav1.TopicPartitions) Topic {
 		Count: int(p.GetCount()), Epoch: p.GetEpoch(), Floor: p.GetFloor(), Choice: Choice(p.GetChoice()),
 		Partitioner: Partitioner(p.GetPartitioner()), PartitionerChanged: p.GetPartitionerChanged(),
 		ResizeTime: storage.Time(p.GetResizeTime()), PartitionerTime: storage.Time(p.GetPartitionerTime()),
+		Mirror: MirrorFromProto(p.GetMirror()),
 	}
 }
 
@@ -189,18 +198,20 @@ func (r Range) ToProto() *intrav1.RangePartition {
 	if r == (Range{}) {
 		return nil
 	}
-	return &intrav1.RangePartition{Pinned: r.Pinned, Number: r.Number, Base: r.Base}
+	return &intrav1.RangePartition{Pinned: r.Pinned, Number: r.Number, Base: r.Base, Copied: r.Copied}
 }
 
 // RangeFromProto is the inverse of Range.ToProto.
 func RangeFromProto(p *intrav1.RangePartition) Range {
-	return Range{Pinned: p.GetPinned(), Number: p.GetNumber(), Base: p.GetBase()}
+	return Range{Pinned: p.GetPinned(), Number: p.GetNumber(), Base: p.GetBase(), Copied: p.GetCopied()}
 }
 
 // Allows reports whether t is valid, and can have a range with this place and slice.
 func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
 	switch {
-	case !t.Partitioner.IsValid() || !t.Choice.IsValid():
+	case !t.Partitioner.IsValid() || !t.Choice.IsValid() || !t.Mirror.IsValid():
+		return false
+	case r.Copied && t.Mirror == Mirror{}:
 		return false
 	case t.Epoch == 0:
 		return t == Topic{Partitioner: t.Partitioner, Choice: t.Choice} && r == Range{}

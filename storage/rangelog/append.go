@@ -352,9 +352,7 @@ func (s *Store) tryAppendBatch(
 	}
 	r.m.Extended(end)
 	r.queuedPos, r.queuedDigest, r.queuedTime = pos, digest, h.AppendTime
-	if h.Kind == batch.KindControl {
-		r.controls++
-	}
+	r.controls += h.CountUnused()
 	return 0, nil
 }
 

@@ -27,7 +27,7 @@ type Vote struct {
 	Header []byte // the complete header; not to be changed
 	// LastAppend is the append time of the last batch below End; 0 if there is none.
 	LastAppend storage.Time
-	Controls   uint64 // number of control batches below End
+	Controls   uint64 // number of offsets without a record below End
 }
 
 // Fence makes the replica permanently reject appends, and returns its state once the fence and all

@@ -155,7 +155,7 @@ type replica struct {
 	queuedPos    int64
 	queuedDigest storage.Digest
 	queuedTime   storage.Time // append time of the newest batch
-	controls     uint64       // queued control batches; 0 after a restart, until the file is verified
+	controls     uint64       // queued offsets without a record; 0 after a restart, until the file is verified
 	waiters      []waiter
 	awaited      bool // a reader was ahead of the durable end, so the next barrier wakes the watchers
 	// tally is what the applier has written to the file.

@@ -6,7 +6,8 @@
 //
 //  1. Below one and a half reserves, those to topics that fill the disk while their uploads are
 //     stalled. If the bucket only has a backlog, that begins at one and a quarter reserves.
-//  2. Below one reserve, or twice the size of a batch, the staging of transactions.
+//  2. Below one reserve, or twice the size of a batch, the staging of transactions. Below one
+//     reserve, also the copies into mirrors.
 //  3. Below half a reserve, all plain writes and repairs, if any bytes are promised.
 //
 // Publications are never refused. The store refuses every write when only the reserve is free.
@@ -51,6 +52,8 @@ var (
 		"so the remaining space is kept for other topics: see `malachi tiering status`: %w", storage.ErrDiskFull)
 	ErrPromised = fmt.Errorf("the free disk space is reserved for committed transactions: "+
 		"add space, shorten retention, or end open transactions: %w", storage.ErrDiskFull)
+	ErrCopying = fmt.Errorf("the free disk space is kept for topics that are not mirrors: "+
+		"add space, or wait for uploads and retention: %w", storage.ErrDiskFull)
 )
 
 // Report is what a broker tells the others. Sizes are bytes.
@@ -83,7 +86,7 @@ func (r *Report) Lacks(kind Kind) bool {
 	switch {
 	case r.Unwritable || kind == Owed:
 		return false
-	case kind == Staged:
+	case kind == Staged || kind == Copied:
 		return r.Room() < r.Reserve
 	}
 	return r.Promised > 0 && r.Room() < r.Reserve/2 // the margin is for preallocation and other files
@@ -117,6 +120,8 @@ const (
 	Plain
 	// Staged is a batch of a transaction, which needs its size twice.
 	Staged
+	// Copied is a batch of a mirror. Its source keeps it, so it yields to plain writes.
+	Copied
 )
 
 // Uploads is the state of the uploads to a topic's bucket.
@@ -252,10 +257,13 @@ func (l *Ledger) check(w Write, stateOf func(*disk) *Report) error {
 		}
 	}
 	// A publication needs only a quorum, so one small disk does not stop the cluster.
-	if lacking > 0 && len(w.Replicas)-lacking-unwritable < w.Quorum {
-		return ErrPromised
+	switch {
+	case lacking == 0 || len(w.Replicas)-lacking-unwritable >= w.Quorum:
+		return nil
+	case w.Kind == Copied:
+		return ErrCopying
 	}
-	return nil
+	return ErrPromised
 }
 
 // IsAnyNearlyShort reports whether that is true of any report.

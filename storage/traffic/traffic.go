@@ -50,7 +50,7 @@ func (m *Meter) CountBatch(h *batch.Header, b []byte) {
 		}
 	}
 	to.Bytes[half] += uint64(len(b))
-	to.Records[half] += uint64(h.Records)
+	to.Records[half] += uint64(h.Stored())
 }
 
 // TakeCounts returns and resets the counters. wanted requests a sample in the next period.

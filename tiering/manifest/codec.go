@@ -295,7 +295,7 @@ func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]
 		sp := &intrav1.ManifestSegment{
 			Seq: s.Seq, State: intrav1.ManifestSegmentState(s.State), Base: uint64(s.Base), End: uint64(s.End),
 			DataBytes: s.Bytes, Digest: uint64(s.Digest), SealTime: int64(s.SealTime), Attempt: s.Attempt,
-			Compacted: s.Compacted.ToProto(),
+			Compacted: s.Compacted.ToProto(), Unused: s.Unused,
 		}
 		if l := s.Loss; l != nil {
 			sp.Loss = &intrav1.ManifestLoss{
@@ -446,7 +446,7 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 		Digest:    storage.Digest(p.Digest),
 		SealTime:  storage.Time(p.SealTime),
 		Attempt:   p.Attempt,
-		Compacted: compaction.SegmentFromProto(p.Compacted),
+		Compacted: compaction.SegmentFromProto(p.Compacted), Unused: p.Unused,
 	}
 	if l := p.Loss; l != nil {
 		s.Loss = &Loss{

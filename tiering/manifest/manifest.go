@@ -148,6 +148,8 @@ type Segment struct {
 	Folded   *Folded // set only in state SegmentFolded
 	// Compacted is set for a sealed segment that a compaction pass wrote.
 	Compacted *compaction.Segment
+	// Unused counts the offsets without a record, in a range of a mirror.
+	Unused uint64
 }
 
 // Folded describes the page of a folded entry. The entry's Seq and Base are those of its first

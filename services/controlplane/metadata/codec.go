@@ -27,7 +27,8 @@ func Encode(cmd Command) ([]byte, error) {
 	case *CreateTopic:
 		create := &intrav1.CreateTopic{Nonce: c.Nonce[:], Uid: c.UID[:], Name: c.Name, Time: int64(c.Time),
 			InitialRanges: uint32(c.InitialRanges), Partitions: uint32(c.Partitions),
-			Partitioner: uint32(c.Partitioner), Choice: uint32(c.Choice), Floor: c.Floor}
+			Partitioner: uint32(c.Partitioner), Choice: uint32(c.Choice), Floor: c.Floor,
+			Mirror: c.Mirror.ToProto(), Bases: c.Bases, ReuseOffsets: c.ReuseOffsets}
 		topicconfig.ToProto(c.Settings, create)
 		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: create}
 	case *UpdateTopic:
@@ -40,6 +41,8 @@ func Encode(cmd Command) ([]byte, error) {
 			DeleteTopic: &intrav1.DeleteTopic{Name: c.Name, Uid: optionalUID(c.UID),
 				Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion, Time: int64(c.Time)},
 		}
+	case *PromoteMirror:
+		p.Body = &intrav1.MetadataCommand_PromoteMirror{PromoteMirror: c.toProto()}
 	case *ForgetTopic:
 		p.Body = &intrav1.MetadataCommand_ForgetTopic{ForgetTopic: &intrav1.ForgetTopic{Name: c.Name, Uid: c.UID[:]}}
 	case *OpenSegment:
@@ -109,7 +112,8 @@ func sealToProto(c *SealSegment) *intrav1.SealSegment {
 		End:       uint64(c.End),
 		DataBytes: c.DataBytes, Digest: uint64(c.Digest), ProducerTableDigest: uint64(c.ProducerTableDigest),
 		ProducerTableBytes: c.ProducerTableBytes, Votes: brokersToProto(c.Votes), Time: int64(c.Time),
-		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone), Controls: uint32(c.Controls)}
+		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone), Controls: uint32(c.Controls),
+		Unused: c.Unused}
 	if c.Next != nil {
 		p.Next = openToProto(c.Next)
 	}
@@ -144,6 +148,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
 			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Time: storage.Time(c.Time),
 			Partitioner: partition.Partitioner(c.Partitioner), Choice: partition.Choice(c.Choice), Floor: c.Floor,
+			Mirror: partition.MirrorFromProto(c.Mirror), Bases: c.Bases, ReuseOffsets: c.ReuseOffsets,
 			Settings: d.checkSettings(topicconfig.FromProto(c))}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
@@ -158,6 +163,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			Name: c.Name, UID: d.optionalUID(c.Uid), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
 			Time: storage.Time(c.Time),
 		}
+	case *intrav1.MetadataCommand_PromoteMirror:
+		cmd = d.decodePromote(b.PromoteMirror)
 	case *intrav1.MetadataCommand_ForgetTopic:
 		cmd = &ForgetTopic{Name: b.ForgetTopic.Name, UID: storage.TopicUID(d.id(b.ForgetTopic.Uid))}
 	case *intrav1.MetadataCommand_OpenSegment:
@@ -279,6 +286,7 @@ func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
 		ProducerTableDigest: storage.Digest(c.ProducerTableDigest), ProducerTableBytes: c.ProducerTableBytes,
 		Votes: brokersFromProto(c.Votes), Time: storage.Time(c.Time), Reason: SealReason(c.Reason)}
 	s.Controls = uint8(min(c.Controls, MaxControls))
+	s.Unused = c.Unused
 	if len(c.Gone) > 0 {
 		s.Gone = brokersFromProto(c.Gone)
 	}
@@ -346,6 +354,7 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 		p.End = uint64(s.End)
 		p.DataBytes = s.DataBytes
 		p.Controls = uint32(s.controls)
+		p.Unused = d.Unused
 		p.Digest = uint64(s.Digest)
 		p.SealTime = int64(s.SealTime)
 		p.SealReason = intrav1.SealReason(s.SealReason)
@@ -406,6 +415,7 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	s.SealReason = SealReason(p.SealReason)
 	s.Thin = p.Thin
 	s.controls = uint8(min(p.Controls, MaxControls))
+	more.Unused = p.Unused
 	s.ReplicaVersion = uint32(p.ReplicaVersion)
 	more.ProducerTableDigest, more.ProducerTableBytes = storage.Digest(p.ProducerTableDigest), p.ProducerTableBytes
 	more.SealNonce, more.DeleteTime = Nonce(d.id(p.SealNonce)), storage.Time(p.DeleteTime)
@@ -416,7 +426,8 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		more.Loss = &Loss{From: storage.Offset(l.LostFrom), DataBytes: l.DataBytes, Digest: storage.Digest(l.Digest),
 			Time: storage.Time(l.Time), Nonce: Nonce(d.id(l.Nonce)), Places: placesFromProto(l.Places),
 			Held: Held{storage.End(l.ObjectEnd), l.ObjectDataBytes, storage.Digest(l.ObjectDigest)}}
-		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes, p.Compacted != nil) ||
+		const mayBeSparse = true // only the segment's range knows, and ResolveSegment has checked it
+		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes, mayBeSparse) ||
 			!d.allowed.accepts(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
 			d.bad = true
 		}

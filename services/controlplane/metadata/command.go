@@ -38,6 +38,11 @@ type CreateTopic struct {
 	Floor         int64 // the lowest Kafka offset, unless the floor of the name is higher
 	Time          storage.Time
 	topicconfig.Settings
+	// Mirror makes the topic a mirror, whose partitions start at Bases. A name with a floor is
+	// refused, unless ReuseOffsets is set.
+	Mirror       partition.Mirror
+	Bases        []int64
+	ReuseOffsets bool
 }
 
 // UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID
@@ -117,6 +122,8 @@ type SealSegment struct {
 	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote
 	// for the base, and a possible loss after the end is recorded.
 	Gone []storage.BrokerID
+	// Unused is the number of offsets without a record, in a copied range.
+	Unused uint64
 	// Controls is the number of control batches, or 0 if it is unknown. It requires LevelControls.
 	Controls uint8
 }

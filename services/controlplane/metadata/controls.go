@@ -2,6 +2,8 @@ package metadata
 
 import (
 	"math"
+	"math/bits"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -16,8 +18,12 @@ func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
 
 // CountControls returns how many offsets of a sealed or folded entry are control batches. It is 0
 // for segments that were restored, or sealed below LevelControls, and an estimate after an Unfold.
-// The removed records of a compacted segment count as well. Use it only for statistics.
+// The removed records of a compacted segment, and the unused offsets of a mirror, count as well.
+// Use it only for statistics.
 func (s *Segment) CountControls() uint64 {
+	if unused := s.sharedDetails().Unused; unused > 0 { // a copied range has no control batches
+		return unused
+	}
 	if f := s.Folded(); f != nil {
 		return uint64(f.controls)
 	}
@@ -29,11 +35,41 @@ func (s *Segment) CountControls() uint64 {
 
 func (s *Segment) countOffsets() uint64 { return uint64(s.End.Next() - s.Base) }
 
+// IsSparse reports whether an entry is known to have sparse batches with unused offsets.
+func (s *Segment) IsSparse() bool { return s.Compacted() != nil || s.sharedDetails().Unused > 0 }
+
+// shareUnused returns copies of parts that have the unused offsets of the entries they replace.
+// Pages do not store the counts, so the records are shared in proportion to the bytes.
+func shareUnused(replaced []*Segment, parts []*Segment) []*Segment {
+	var records, bytes uint64
+	for _, s := range replaced {
+		records += s.countOffsets() - s.CountControls()
+	}
+	for _, s := range parts {
+		bytes += s.DataBytes
+	}
+	out := make([]*Segment, len(parts))
+	for i, s := range parts {
+		// The quotient is at most records, so it cannot overflow.
+		high, low := bits.Mul64(records, s.DataBytes)
+		share, _ := bits.Div64(high, low, max(bytes, 1))
+		share = min(share, s.countOffsets())
+		records, bytes = records-share, bytes-s.DataBytes
+		d := s.Details()
+		d.Unused = s.countOffsets() - share
+		out[i] = s.With(d)
+	}
+	return out
+}
+
 // shareControls returns copies of parts that have the control batches of the entries they replace.
 // Pages do not store the counts, so each segment gets an equal share. Later ones get the remainder,
 // because a range usually has one in each segment but its first. The result is part of the Raft
 // log's meaning and must not change.
 func shareControls(replaced []*Segment, parts ...*Segment) []*Segment {
+	if slices.ContainsFunc(replaced, func(s *Segment) bool { return s.sharedDetails().Unused > 0 }) {
+		return shareUnused(replaced, parts)
+	}
 	var controls, segments uint64
 	for _, s := range replaced {
 		controls += s.CountControls()

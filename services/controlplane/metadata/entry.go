@@ -24,13 +24,16 @@ type Details struct {
 	DeleteTime storage.Time       // when the start offset passed the segment, or 0
 	Folded     *Folded            // set only in state SegmentFolded
 	Compacted  *compaction.Segment
+	// Unused counts the offsets without a record in an entry of a copied range, unless it is
+	// compacted. It is an estimate after an Unfold. Use it only for statistics.
+	Unused uint64
 }
 
 // isMinimal reports whether all fields other than DeleteTime are empty.
 func (d *Details) isMinimal() bool {
 	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() &&
 		d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
-		d.Incoming == nil && d.Loss == nil && d.Folded == nil && d.Compacted == nil
+		d.Incoming == nil && d.Loss == nil && d.Folded == nil && d.Compacted == nil && d.Unused == 0
 }
 
 // Details returns a copy of the segment's details. Use With to change them.

@@ -218,7 +218,7 @@ func foldedToProto(s *Segment) *intrav1.SegmentRecord {
 		Seq: s.ID.Seq, State: intrav1.SegmentState(s.State), Base: uint64(s.Base), End: uint64(s.End),
 		DataBytes: s.DataBytes, CreateTime: int64(s.CreateTime), SealTime: int64(s.SealTime),
 		DeleteTime: int64(s.DeleteTime()), Folded: &intrav1.FoldedRecord{Span: f.ToProto(), Bucket: f.Bucket},
-		Controls: f.controls,
+		Controls: f.controls, Unused: s.sharedDetails().Unused,
 	}
 	if o := f.Origin; o != nil {
 		p.Folded.OriginCluster, p.Folded.OriginTopic = o.Cluster[:], o.Topic[:]
@@ -242,6 +242,7 @@ func (d *decoder) decodeFolded(p *intrav1.SegmentRecord, rng storage.RangeID) *S
 		SealTime: storage.Time(p.SealTime),
 	}.With(Details{
 		DeleteTime: storage.Time(p.DeleteTime),
+		Unused:     p.Unused,
 		Folded:     &Folded{Span: span, Place: d.interner.internPlace(at), controls: p.Controls},
 	})
 }

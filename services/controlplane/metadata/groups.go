@@ -132,6 +132,9 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
+	if c.Copies && t.ExplainNotCopying() != "" { // a promotion ends the copy of offsets too (INV-B6)
+		return GroupResult{Outcome: OutcomeConflict, Detail: t.ExplainNotCopying()}
+	}
 	id := GroupID{t.UID, c.Group}
 	old, _ := s.groups.Get(groupEntry{GroupID: id})
 	if c.Kind == group.Restore && t.State != TopicImporting {
@@ -156,6 +159,9 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 		// is enough.
 		case OutcomeInvalid, OutcomeLimit, OutcomeNotOwner:
 			out.Detail = err.Error()
+		}
+		if errors.Is(err, group.ErrMoved) {
+			out = GroupResult{Outcome: OutcomeConflict, Detail: err.Error()}
 		}
 		return out
 	}
@@ -253,6 +259,7 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 			Generation: g.Generation,
 			Beats:      g.Beats,
 			Force:      g.Force,
+			Copies:     g.Copies,
 			Offsets:    g.Offsets.ToProto(),
 			Replaced:   g.Replaced.ToProto(),
 			Owner:      uint64(g.Owner),
@@ -284,7 +291,7 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			Owner:     Owner(g.GetOwner()),
 			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
 				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
-				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(),
+				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
 				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
 		}
 		if len(g.GetMember()) > 0 {
@@ -323,6 +330,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	}
 	p.IdleSince, p.Owner = int64(e.idleSince), uint64(e.owner)
 	p.Offsets, p.Origin = g.Offsets.ToProto(), int64(g.Origin)
+	p.Copied = g.Copied
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
@@ -349,6 +357,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		id := GroupID{storage.TopicUID(d.id(p.TopicUid)), p.Name}
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
 		g.Offsets, g.Origin = group.OffsetsFromProto(p.Offsets), storage.Time(p.Origin)
+		g.Copied = p.Copied
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{
 				ID:        group.MemberID(d.id(m.GetId())),

@@ -25,6 +25,9 @@ func (s *Segment) HasOnlyControls() bool { return s.CountControls() == s.countOf
 // FindHeirs returns the active ranges whose next segment would load its producer table from before
 // the given entries of r.
 func (t *Topic) FindHeirs(r *Range, later []*Segment) (heirs []*Range) {
+	if r.Partition.Copied { // it has no producers, and its parents are copied too
+		return nil
+	}
 	seen := map[storage.RangeID]bool{}
 	var visit func(*Range, []*Segment)
 	visit = func(r *Range, later []*Segment) {

@@ -78,6 +78,9 @@ func commandLevel(cmd Command) storage.Level {
 	if c, ok := cmd.(*EditSchemas); ok {
 		return registry.LevelOf(c.Edit)
 	}
+	if needsMirrorLevel(cmd) {
+		return partition.LevelMirror
+	}
 	if c, ok := cmd.(*ImportTopic); ok && slices.ContainsFunc(c.Ranges, (*Range).hidesRecords) {
 		return LevelExactTrim
 	}

@@ -216,6 +216,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.updateTopic(c)
 	case *DeleteTopic:
 		return s.deleteTopic(c)
+	case *PromoteMirror:
+		return s.promoteMirror(c)
 	case *ForgetTopic:
 		return s.forgetTopic(c)
 	case *OpenSegment:
@@ -283,6 +285,8 @@ func topicName(cmd Command) string {
 	case *UpdateTopic:
 		return c.Name
 	case *DeleteTopic:
+		return c.Name
+	case *PromoteMirror:
 		return c.Name
 	case *ForgetTopic:
 		return c.Name

@@ -54,6 +54,9 @@ func (v *View) IsFirstOfPartition(id storage.RangeID) bool {
 		reused = e.name == t.Name && e.uid != t.UID
 		return e.name == t.Name && !reused
 	})
+	if t.Partitions.Mirror != (partition.Mirror{}) { // its producers have written to the source
+		return false
+	}
 	return !reused && t.Range(id).Partition.Pinned && t.Range(id).Partition.Base == 0 &&
 		!slices.ContainsFunc(t.ranges, func(r *Range) bool { return r.Restored || r.ID.Timeline != 0 })
 }
@@ -235,6 +238,12 @@ func (c *ReplaceRanges) Converts() bool {
 func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 	count, merges, allowed := t.Partitions.Count, len(c.Ranges) == 2, false
 	switch {
+	case t.IsMirror() && (c.Partitions == nil || int(*c.Partitions) != count+1):
+		return t.ExplainReadOnly()
+	case t.IsMirror() && t.ExplainNotCopying() != "":
+		return t.ExplainNotCopying()
+	case !t.IsMirror() && t.HasCopiedHead():
+		return "the mirror is being promoted: retry when that has finished"
 	case c.Partitions == nil && count > 0:
 		return "the ranges of a partitioned topic are its Kafka partitions: `malachi topic update " + t.Name +
 			" --kafka-partitions N` adds some, or makes the topic elastic if N is 0"
@@ -278,6 +287,8 @@ func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
 	default:
 		added[0].Partition = t.Partitions.Continue(parent.Partition, parent.SealedEnd)
 		added[1].Partition = partition.Range{Pinned: true, Number: int32(t.Partitions.Count), Base: t.Partitions.Floor}
+		added[0].Partition.Copied = parent.Partition.Copied
+		added[1].Partition.Copied = parent.Partition.Copied
 		t.Partitions.Count++
 	}
 	return true

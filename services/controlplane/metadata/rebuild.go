@@ -168,11 +168,13 @@ func (t Topic) WithRecoveredRanges(ranges []*Range, now storage.Time) *Topic {
 // endSealingRange seals r and adds its successor in r.NextTimeline. It modifies
 // t and r, which must not be published yet; the caller rebuilds t.owners.
 //
-// The lost brokers may have acknowledged more, so the range ends with a loss of
-// unknown size that every consumer crosses. If there is no room for it,
-// r.Restored still reports a gap to consumers that are past the end.
+// Lost brokers may have acknowledged more, as may the lost source of a mirror. The
+// range then ends with a loss of unknown size that every consumer crosses. If there is
+// no room for it, r.Restored still reports a gap to consumers that are past the end.
 func (t *Topic) endSealingRange(r *Range, now storage.Time) {
-	if last := r.Last(); (last == nil || last.Loss() == nil || last.LossKnown()) && r.Len() < MaxSegments {
+	last := r.Last()
+	hasLostTail := last != nil && last.Loss() != nil && !last.LossKnown()
+	if !r.IsBeingPromoted() && !hasLostTail && r.Len() < MaxSegments {
 		empty := Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}, Base: r.SealedEnd.Next(),
 			Quorum: 1, ReplicationFactor: 1, CreateTime: now}
 		r.AppendLostTail(empty, Held{End: r.SealedEnd}, now)

@@ -68,7 +68,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	case ended:
 		return no(OutcomeConflict, "the range was already split or merged: see malachi range list "+t.Name)
 	case slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealing }):
-		return no(OutcomeConflict, "the range is being sealed after a cluster recovery: retry with its successor")
+		return no(OutcomeConflict, describeSealing(old[0]))
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
 	case c.IsOvertaken(t):
@@ -116,6 +116,13 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	next.owners = ownersOf(next.ranges)
 	s.put(&next)
 	return topicResult(&next, false)
+}
+
+func describeSealing(r *Range) string {
+	if r.Partition.Copied {
+		return "the mirror is being promoted or recovered: retry when that has finished"
+	}
+	return "the range is being sealed after a cluster recovery: retry with its successor"
 }
 
 // successorSlices returns the slices of the new ranges, or the reason why there are none.

@@ -103,7 +103,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 		return no(OutcomeConflict, "the segment has changed since")
 	case c.LostFrom < seg.Base || from > end || from == end && !extendsLoss(d.Loss, c.Places):
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
-	case !validPlaces(c.Places, seg.Base, from, c.DataBytes, d.Compacted != nil) ||
+	case !validPlaces(c.Places, seg.Base, from, c.DataBytes, d.Compacted != nil || r.Partition.Copied) ||
 		len(c.Places) > s.rules().maxLostPlaces:
 		return no(OutcomeInvalid, "malformed lost intervals")
 	case from > storage.EndBefore(seg.Base) && c.DataBytes == 0:

@@ -155,6 +155,9 @@ func (s *state) sealSegment(c *SealSegment) Result {
 		}
 	}
 	t = t.withRange(rng)
+	if len(c.Gone) > 0 { // the end has jumped
+		t.Partitions.Mirror = t.Partitions.Mirror.Interrupt()
+	}
 	if rng.State == RangeSealing {
 		t.endSealingRange(rng, c.Time)
 		t.owners = ownersOf(t.ranges)
@@ -177,6 +180,7 @@ func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed.controls = uint8(min(uint64(c.Controls), sealed.countOffsets()))
 	// With lost replicas, the operator has accepted the risk.
 	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum)
+	d.Unused = min(c.Unused, sealed.countOffsets())
 	d.SealNonce = c.Nonce
 	d.ProducerTableDigest = c.ProducerTableDigest
 	d.ProducerTableBytes = c.ProducerTableBytes

@@ -241,24 +241,25 @@ type LostPlace struct {
 // MaxLostPlaces limits the lost regions per segment.
 const MaxLostPlaces = 1000
 
-// MaxLostRecords limits the offsets of one lost region, as it does those of a batch.
-func MaxLostRecords(compacted bool) uint32 {
-	if compacted {
+// MaxLostRecords limits the offsets of one lost region, as it does those of a batch. Compacted
+// segments and those of copied ranges are sparse.
+func MaxLostRecords(sparse bool) uint32 {
+	if sparse {
 		return math.MaxInt32
 	}
 	return storage.MaxBatchRecords
 }
 
-func (p LostPlace) valid(compacted bool) bool {
+func (p LostPlace) valid(sparse bool) bool {
 	return p.Pos > 0 && p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes && p.Records > 0 &&
-		p.Records <= MaxLostRecords(compacted) && p.Base <= storage.MaxOffset-storage.Offset(p.Records)
+		p.Records <= MaxLostRecords(sparse) && p.Base <= storage.MaxOffset-storage.Offset(p.Records)
 }
 
 // validPlaces reports whether places are sorted and within the given offsets and size.
-func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64, compacted bool) bool {
+func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64, sparse bool) bool {
 	pos := int64(0)
 	for _, p := range places {
-		if !p.valid(compacted) || p.Pos < pos || p.Base < base || storage.EndAfter(p.Base, uint64(p.Records)) > end ||
+		if !p.valid(sparse) || p.Pos < pos || p.Base < base || storage.EndAfter(p.Base, uint64(p.Records)) > end ||
 			uint64(p.Pos)+uint64(p.Bytes) > bytes {
 			return false
 		}
@@ -334,7 +335,7 @@ type Range struct {
 	// Restored means that a restore sealed the range, and any later records are lost.
 	Restored bool
 	// NextTimeline is the timeline of a sealing range's successor. Only a cluster
-	// recovery makes sealing ranges.
+	// recovery and the promotion of a mirror make sealing ranges.
 	NextTimeline storage.Timeline
 	// SealedEnd is the end of the sealed segments, and the base of the open or next one.
 	SealedEnd storage.End

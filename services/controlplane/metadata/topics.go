@@ -41,6 +41,9 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if err := s.rules().validSettings(c.Settings); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
+	if why := checkNewMirror(c); why != "" {
+		return reject(OutcomeInvalid, why)
+	}
 	// Check the nonce first, because its topic may have been deleted.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce}); ok {
 		t := s.topic(e.uid)
@@ -65,6 +68,11 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if s.byUID.Len() >= s.rules().maxTopics {
 		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
+	isMirror := c.Mirror.IsReadOnly()
+	if isMirror && !c.ReuseOffsets && s.floorOf(c.Name) > slices.Min(c.Bases) {
+		return reject(OutcomeConflict, "a deleted topic with this name has used the source's offsets, so a consumer "+
+			"that has kept one could skip records: if there is no such consumer, run the copier with --reuse-offsets")
+	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Settings: c.Settings,
 		InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive, createdWith: settingsHash(c)}
 	depth := uint8(bits.TrailingZeros(uint(c.InitialRanges)))
@@ -79,7 +87,11 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	t.Partitions.Partitioner = c.Partitioner
 	t.Partitions.Choice = c.Choice
 	t.owners = ownersOf(t.ranges)
-	s.startAtFloor(t, c.Floor)
+	if isMirror {
+		t.startMirror(c)
+	} else {
+		s.startAtFloor(t, c.Floor)
+	}
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
 	return topicResult(t, false)
@@ -89,6 +101,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 // never change.
 func settingsHash(c *CreateTopic) uint64 {
 	layout := binary.LittleEndian.AppendUint32(nil, uint32(c.InitialRanges|c.Partitions<<16|int(c.Partitioner)<<28))
+	layout = append(layout, c.Mirror.Cluster+c.Mirror.TopicID...)
 	return xxhash.Sum64(topicconfig.AppendFingerprint(layout, c.Settings))
 }
 
@@ -131,6 +144,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 		}
 	}
 	becomesOutput := c.Transactions.Has(topicconfig.Output) && !t.Transactions.Has(topicconfig.Output)
+	if becomesOutput && t.IsMirror() {
+		return reject(OutcomeInvalid, t.ExplainReadOnly())
+	}
 	if becomesOutput && t.IsPinned() && t.Partitions.Count == 0 {
 		return reject(OutcomeInvalid, "the topic has not finished becoming elastic: run `malachi topic update "+t.Name+
 			" --kafka-partitions 0`")

@@ -213,7 +213,8 @@ func (s *Service) storeOffsets(
 	ctx context.Context, c *kafka.Call, name string, w *topicWork, before group.Offsets,
 	partitions []kmsg.OffsetCommitRequestTopicPartition,
 ) error {
-	change, changed := group.Change{Kind: group.Store}, w.isUnjoined
+	// Even an unchanged commit must end the copy of the group's offsets from a mirror's source.
+	change, changed := group.Change{Kind: group.Store}, w.isUnjoined || w.stored.Copied
 	for _, p := range partitions {
 		if checkOffset(w.topic, p.Partition, p.Metadata) == nil {
 			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}

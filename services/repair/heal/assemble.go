@@ -101,6 +101,7 @@ func tallyBatches(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error
 type sources struct {
 	ctx         context.Context //nolint:containedctx // lives for one call of assemble
 	seg         *metadata.Segment
+	isSparse    bool // its batches can span any number of offsets
 	copies      []source
 	lost        []metadata.LostPlace // known and newly found gaps, in order
 	unreachable []storage.BrokerID
@@ -128,6 +129,7 @@ func (f *sources) readSource(c source, pos int64, n int) ([]byte, error) {
 
 func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *sources {
 	out := &sources{ctx: ctx, seg: seg}
+	out.isSparse = seg.Compacted() != nil || (c.deps.IsCopied != nil && c.deps.IsCopied(seg.ID.Range))
 	if l := seg.Loss(); l != nil {
 		out.lost = slices.Clone(l.Places)
 	}

@@ -49,6 +49,8 @@ type Deps struct {
 	Peer func(storage.BrokerID) (Peer, error)
 	// Impaired reports whether a call to a broker is likely to fail.
 	Impaired func(storage.BrokerID) bool
+	// IsCopied reports whether a range holds the records of a mirror. It may be nil.
+	IsCopied func(storage.RangeID) bool
 	// Objects is nil without tiered storage.
 	Objects Objects
 	Limiter *yield.Limiter // optional

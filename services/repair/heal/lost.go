@@ -57,7 +57,7 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 	size, records := next.pos-at.pos, uint64(next.end-at.end)
 	// Use as many placeholders as the batch limits require. The lost batches obeyed those limits,
 	// so each gets at least one byte and one record.
-	most := uint64(metadata.MaxLostRecords(f.seg.Compacted() != nil))
+	most := uint64(metadata.MaxLostRecords(f.isSparse))
 	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+most-1)/most))
 	var out []reader.Batch
 	for ; n > 0; n-- {

@@ -168,6 +168,9 @@ func (h *History) loadRangeTable(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time,
 	known map[storage.RangeID]*producers.Table,
 ) (*producers.Table, error) {
+	if r.Partition.Copied { // it has no producers, and its parents are copied too
+		return producers.NewTable(), nil
+	}
 	if table, err := h.loadLastTable(ctx, t, r.Closed, before, now); table != nil || err != nil {
 		return table, err
 	}

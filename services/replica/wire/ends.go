@@ -26,7 +26,9 @@ type End struct {
 	Committed storage.End
 	// Controls are the offsets of the control batches. They are read-only, and can be past the end.
 	Controls []storage.Offset
-	Err      error
+	// Unused counts the offsets without a record in a mirror's segment, also those past the end.
+	Unused uint64
+	Err    error
 }
 
 // Ends holds the ends of open segments.
@@ -64,7 +66,10 @@ func (r *Remote) callEnds(ctx context.Context, ids []storage.SegmentID) ([]End, 
 	}
 	ends := make([]End, len(ids))
 	for i, e := range res.GetEnds() {
-		ends[i] = End{storage.End(e.GetCommitted()), toOffsets(e.GetControls()), rpc.FromPeer(r.broker, e.GetError())}
+		ends[i] = End{
+			Committed: storage.End(e.GetCommitted()), Controls: toOffsets(e.GetControls()), Unused: e.GetUnused(),
+			Err: rpc.FromPeer(r.broker, e.GetError()),
+		}
 	}
 	return ends, nil
 }
@@ -91,7 +96,10 @@ func (r *Remote) readEachEnd(ctx context.Context, ids []storage.SegmentID) ([]En
 // ReadEnd returns the end of one segment. With contact, the primary first contacts a quorum.
 func (r *Remote) ReadEnd(ctx context.Context, id storage.SegmentID, contact bool) End {
 	res, err := r.client.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(id), Contact: contact})
-	return End{storage.End(res.GetCommitted()), toOffsets(res.GetControls()), r.wrapError(ctx, err)}
+	return End{
+		Committed: storage.End(res.GetCommitted()), Controls: toOffsets(res.GetControls()), Unused: res.GetUnused(),
+		Err: r.wrapError(ctx, err),
+	}
 }
 
 func toOffsets(numbers []uint64) (out []storage.Offset) {

@@ -31,6 +31,9 @@ func (s *Service) CheckErasable(ctx context.Context, name string, uid storage.To
 	switch {
 	case err != nil:
 		return nil, err
+	case t.IsMirror():
+		return nil, fmt.Errorf("an erasure writes a marker, so erase the key in the source, and again here after the "+
+			"promotion: %w", t.CheckNotMirror())
 	case t.DeletionProtection:
 		return nil, fmt.Errorf("topic %s is protected: to erase a key, "+
 			"run `malachi topic update %s --deletion-protection=false` first: %w", name, name, storage.ErrConflict)

@@ -82,6 +82,7 @@ func FromSegment(seg *metadata.Segment) manifest.Segment {
 		SealTime:  seg.SealTime,
 		Attempt:   seg.Attempt,
 		Compacted: seg.Compacted(),
+		Unused:    seg.Details().Unused,
 	}
 	if seg.State == metadata.SegmentAbandoned {
 		return manifest.Segment{

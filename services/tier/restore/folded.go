@@ -47,7 +47,7 @@ func foldedEntry(r storage.RangeID, s *manifest.Segment) *metadata.Segment {
 	return metadata.Segment{
 		ID: storage.SegmentID{Range: r, Seq: s.Seq}, State: metadata.SegmentFolded, Base: s.Base, End: s.End,
 		DataBytes: s.Bytes, SealTime: s.SealTime,
-	}.With(metadata.Details{Folded: &metadata.Folded{Span: s.Folded.Span, Place: at}})
+	}.With(metadata.Details{Folded: &metadata.Folded{Span: s.Folded.Span, Place: at}, Unused: s.Unused})
 }
 
 // replaceFolded returns a copy of m in which each live folded entry is replaced by the result of

@@ -643,7 +643,7 @@ func restoredSegment(r *manifest.Range, s *manifest.Segment) *metadata.Segment {
 		Digest:            s.Digest,
 		SealTime:          s.SealTime,
 		SealReason:        metadata.SealSize,
-	}, metadata.Details{Compacted: s.Compacted}
+	}, metadata.Details{Compacted: s.Compacted, Unused: s.Unused}
 	if l := s.Loss; l != nil {
 		more.Loss = &metadata.Loss{From: l.From, DataBytes: l.Bytes, Digest: l.Digest, Time: l.Time}
 		if l.CountUnknown {

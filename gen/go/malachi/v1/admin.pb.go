@@ -287,7 +287,9 @@ type Topic struct {
 	// fits the keys of the topic's Kafka producers.
 	PartitionerProvisional bool `protobuf:"varint,25,opt,name=partitioner_provisional,json=partitionerProvisional,proto3" json:"partitioner_provisional,omitempty"`
 	// The topic's policy or its overrides turn compaction on.
-	Compacted     bool `protobuf:"varint,40,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	Compacted bool `protobuf:"varint,40,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	// Set if the topic is a mirror, or has been one.
+	Mirror        *TopicMirror `protobuf:"bytes,41,opt,name=mirror,proto3" json:"mirror,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -453,6 +455,13 @@ func (x *Topic) GetCompacted() bool {
 		return x.Compacted
 	}
 	return false
+}
+
+func (x *Topic) GetMirror() *TopicMirror {
+	if x != nil {
+		return x.Mirror
+	}
+	return nil
 }
 
 type CreateTopicRequest struct {
@@ -6429,7 +6438,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xfc\x06\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xad\a\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -6451,7 +6460,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
 	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x127\n" +
 	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x12\x1c\n" +
-	"\tcompacted\x18( \x01(\bR\tcompacted\x1a9\n" +
+	"\tcompacted\x18( \x01(\bR\tcompacted\x12/\n" +
+	"\x06mirror\x18) \x01(\v2\x17.malachi.v1.TopicMirrorR\x06mirror\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
@@ -7175,44 +7185,45 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	nil,                               // 94: malachi.v1.Broker.AttributesEntry
 	nil,                               // 95: malachi.v1.Policy.OriginsEntry
 	(*timestamppb.Timestamp)(nil),     // 96: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 97: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 98: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 99: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 100: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 101: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 102: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 103: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 104: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 105: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 106: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 107: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 108: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 109: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 110: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 111: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 112: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 113: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 114: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 115: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 116: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 117: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 118: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 119: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 120: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 121: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 122: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 123: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 124: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 125: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 126: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 127: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 128: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 129: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 130: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 131: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 132: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 133: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 134: malachi.v1.AdoptTopicResponse
+	(*TopicMirror)(nil),               // 97: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 98: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 99: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 100: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 101: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 102: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 103: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 104: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 105: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 106: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 107: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 108: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 109: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 110: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 111: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 112: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 113: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 114: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 115: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 116: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 117: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 118: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 119: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 120: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 121: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 122: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 123: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 124: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 125: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 126: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 127: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 128: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 129: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 130: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 131: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 132: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 133: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 134: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 135: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
 	96,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
@@ -7220,193 +7231,194 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	16,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
 	87,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
 	96,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	88,  // 5: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	89,  // 6: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
-	4,   // 7: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	97,  // 8: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 9: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	97,  // 10: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 11: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	20,  // 12: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	11,  // 13: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
-	12,  // 14: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
-	13,  // 15: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
-	16,  // 16: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	19,  // 17: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	19,  // 18: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	19,  // 19: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	19,  // 20: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	98,  // 21: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 22: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	20,  // 23: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	20,  // 24: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	26,  // 25: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	90,  // 26: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	91,  // 27: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	4,   // 28: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	72,  // 29: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	99,  // 30: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	96,  // 31: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	97,  // 32: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	32,  // 33: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	96,  // 34: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	96,  // 35: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	100, // 36: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	96,  // 37: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	96,  // 38: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	92,  // 39: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	76,  // 40: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	97,  // 41: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	41,  // 42: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 43: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	96,  // 44: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	96,  // 45: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	101, // 46: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	97,  // 47: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	50,  // 48: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	51,  // 49: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	49,  // 50: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	102, // 51: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	46,  // 52: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	44,  // 53: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	2,   // 54: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	3,   // 55: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	45,  // 56: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	48,  // 57: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	47,  // 58: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	47,  // 59: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	48,  // 60: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	99,  // 61: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	93,  // 62: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	94,  // 63: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	97,  // 64: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	52,  // 65: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	99,  // 66: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	56,  // 67: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	57,  // 68: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	99,  // 69: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	56,  // 70: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	57,  // 71: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	57,  // 72: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	58,  // 73: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	56,  // 74: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	56,  // 75: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	99,  // 76: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	55,  // 77: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	55,  // 78: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	95,  // 79: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	97,  // 80: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	59,  // 81: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	55,  // 82: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	59,  // 83: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	72,  // 84: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	59,  // 85: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	55,  // 86: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	59,  // 87: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	72,  // 88: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	55,  // 89: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	97,  // 90: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	70,  // 91: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	74,  // 92: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	72,  // 93: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	73,  // 94: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	96,  // 95: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	76,  // 96: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	76,  // 97: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	76,  // 98: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	75,  // 99: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	50,  // 100: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	41,  // 101: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	83,  // 102: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 103: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 104: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 105: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14,  // 106: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	17,  // 107: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	103, // 108: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	25,  // 109: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	28,  // 110: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	30,  // 111: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	33,  // 112: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	35,  // 113: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	37,  // 114: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	39,  // 115: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	53,  // 116: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	42,  // 117: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	60,  // 118: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	62,  // 119: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	64,  // 120: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	66,  // 121: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	68,  // 122: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	70,  // 123: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	77,  // 124: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	79,  // 125: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	81,  // 126: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	21,  // 127: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	23,  // 128: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	84,  // 129: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	104, // 130: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	105, // 131: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	106, // 132: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	107, // 133: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	108, // 134: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	109, // 135: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	110, // 136: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	111, // 137: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	112, // 138: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	113, // 139: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	114, // 140: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	115, // 141: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	116, // 142: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	117, // 143: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	118, // 144: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 145: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 146: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 147: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	15,  // 148: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	18,  // 149: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	119, // 150: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	27,  // 151: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	29,  // 152: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	31,  // 153: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	34,  // 154: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	36,  // 155: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	38,  // 156: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	40,  // 157: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	54,  // 158: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	43,  // 159: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	61,  // 160: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	63,  // 161: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	65,  // 162: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	67,  // 163: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	69,  // 164: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	71,  // 165: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	78,  // 166: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	80,  // 167: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	82,  // 168: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	22,  // 169: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	24,  // 170: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	85,  // 171: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	120, // 172: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	121, // 173: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	122, // 174: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	123, // 175: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	124, // 176: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	125, // 177: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	126, // 178: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	127, // 179: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	128, // 180: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	129, // 181: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	130, // 182: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	131, // 183: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	132, // 184: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	133, // 185: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	134, // 186: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	145, // [145:187] is the sub-list for method output_type
-	103, // [103:145] is the sub-list for method input_type
-	103, // [103:103] is the sub-list for extension type_name
-	103, // [103:103] is the sub-list for extension extendee
-	0,   // [0:103] is the sub-list for field type_name
+	97,  // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	88,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	89,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	4,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	98,  // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	98,  // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	20,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	11,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
+	12,  // 15: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
+	13,  // 16: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
+	16,  // 17: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	19,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	19,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	19,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	19,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	99,  // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 23: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	20,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	20,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	26,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	90,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	91,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	4,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	72,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	100, // 31: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	96,  // 32: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	98,  // 33: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	32,  // 34: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	96,  // 35: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	96,  // 36: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	101, // 37: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	96,  // 38: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	96,  // 39: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	92,  // 40: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	76,  // 41: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	98,  // 42: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	41,  // 43: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 44: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	96,  // 45: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	96,  // 46: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	102, // 47: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	98,  // 48: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	50,  // 49: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	51,  // 50: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	49,  // 51: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	103, // 52: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	46,  // 53: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	44,  // 54: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	2,   // 55: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	3,   // 56: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	45,  // 57: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	48,  // 58: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	47,  // 59: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	47,  // 60: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	48,  // 61: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	100, // 62: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	93,  // 63: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	94,  // 64: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	98,  // 65: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	52,  // 66: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	100, // 67: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	56,  // 68: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	57,  // 69: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	100, // 70: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	56,  // 71: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	57,  // 72: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	57,  // 73: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	58,  // 74: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	56,  // 75: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	56,  // 76: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	100, // 77: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	55,  // 78: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	55,  // 79: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	95,  // 80: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	98,  // 81: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	59,  // 82: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	55,  // 83: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	59,  // 84: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	72,  // 85: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	59,  // 86: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	55,  // 87: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	59,  // 88: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	72,  // 89: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	55,  // 90: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	98,  // 91: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	70,  // 92: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	74,  // 93: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	72,  // 94: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	73,  // 95: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	96,  // 96: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	76,  // 97: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	76,  // 98: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	76,  // 99: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	75,  // 100: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	50,  // 101: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	41,  // 102: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	83,  // 103: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 104: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 105: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 106: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14,  // 107: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	17,  // 108: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	104, // 109: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	25,  // 110: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	28,  // 111: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	30,  // 112: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	33,  // 113: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	35,  // 114: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	37,  // 115: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	39,  // 116: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	53,  // 117: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	42,  // 118: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	60,  // 119: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	62,  // 120: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	64,  // 121: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	66,  // 122: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	68,  // 123: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	70,  // 124: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	77,  // 125: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	79,  // 126: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	81,  // 127: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	21,  // 128: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	23,  // 129: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	84,  // 130: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	105, // 131: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	106, // 132: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	107, // 133: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	108, // 134: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	109, // 135: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	110, // 136: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	111, // 137: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	112, // 138: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	113, // 139: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	114, // 140: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	115, // 141: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	116, // 142: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	117, // 143: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	118, // 144: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	119, // 145: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 146: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 147: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 148: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	15,  // 149: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	18,  // 150: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	120, // 151: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	27,  // 152: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	29,  // 153: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	31,  // 154: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	34,  // 155: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	36,  // 156: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	38,  // 157: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	40,  // 158: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	54,  // 159: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	43,  // 160: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	61,  // 161: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	63,  // 162: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	65,  // 163: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	67,  // 164: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	69,  // 165: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	71,  // 166: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	78,  // 167: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	80,  // 168: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	82,  // 169: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	22,  // 170: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	24,  // 171: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	85,  // 172: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	121, // 173: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	122, // 174: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	123, // 175: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	124, // 176: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	125, // 177: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	126, // 178: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	127, // 179: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	128, // 180: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	129, // 181: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	130, // 182: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	131, // 183: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	132, // 184: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	133, // 185: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	134, // 186: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	135, // 187: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	146, // [146:188] is the sub-list for method output_type
+	104, // [104:146] is the sub-list for method input_type
+	104, // [104:104] is the sub-list for extension type_name
+	104, // [104:104] is the sub-list for extension extendee
+	0,   // [0:104] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

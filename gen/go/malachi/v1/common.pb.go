@@ -415,6 +415,64 @@ func (Gap_Kind) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_common_proto_rawDescGZIP(), []int{5, 0}
 }
 
+// State is the stage of a mirror's life.
+type TopicMirror_State int32
+
+const (
+	// Not used.
+	TopicMirror_STATE_UNSPECIFIED TopicMirror_State = 0
+	// It accepts copied records, and no others.
+	TopicMirror_COPYING TopicMirror_State = 1
+	// It accepts no records, because a restore, a recovery or a loss has moved its end past the
+	// source's. It can be read, deleted, or promoted with `source_lost`.
+	TopicMirror_INTERRUPTED TopicMirror_State = 2
+	// It is an ordinary topic.
+	TopicMirror_PROMOTED TopicMirror_State = 3
+)
+
+// Enum value maps for TopicMirror_State.
+var (
+	TopicMirror_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "COPYING",
+		2: "INTERRUPTED",
+		3: "PROMOTED",
+	}
+	TopicMirror_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"COPYING":           1,
+		"INTERRUPTED":       2,
+		"PROMOTED":          3,
+	}
+)
+
+func (x TopicMirror_State) Enum() *TopicMirror_State {
+	p := new(TopicMirror_State)
+	*p = x
+	return p
+}
+
+func (x TopicMirror_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (TopicMirror_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_common_proto_enumTypes[3].Descriptor()
+}
+
+func (TopicMirror_State) Type() protoreflect.EnumType {
+	return &file_malachi_v1_common_proto_enumTypes[3]
+}
+
+func (x TopicMirror_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use TopicMirror_State.Descriptor instead.
+func (TopicMirror_State) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{6, 0}
+}
+
 // A key, value or header value. Only the bytes are stored, not the form. With no form set, a key is
 // absent and a value is empty.
 type Payload struct {
@@ -899,6 +957,70 @@ func (x *Gap) GetRange() string {
 	return ""
 }
 
+// TopicMirror says what a mirror copies, or has copied.
+type TopicMirror struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The mirror's state.
+	State TopicMirror_State `protobuf:"varint,1,opt,name=state,proto3,enum=malachi.v1.TopicMirror_State" json:"state,omitempty"`
+	// The source's cluster ID.
+	SourceCluster string `protobuf:"bytes,2,opt,name=source_cluster,json=sourceCluster,proto3" json:"source_cluster,omitempty"`
+	// The source's topic ID; empty if the source has none.
+	SourceTopicId string `protobuf:"bytes,3,opt,name=source_topic_id,json=sourceTopicId,proto3" json:"source_topic_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TopicMirror) Reset() {
+	*x = TopicMirror{}
+	mi := &file_malachi_v1_common_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicMirror) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicMirror) ProtoMessage() {}
+
+func (x *TopicMirror) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_common_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicMirror.ProtoReflect.Descriptor instead.
+func (*TopicMirror) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *TopicMirror) GetState() TopicMirror_State {
+	if x != nil {
+		return x.State
+	}
+	return TopicMirror_STATE_UNSPECIFIED
+}
+
+func (x *TopicMirror) GetSourceCluster() string {
+	if x != nil {
+		return x.SourceCluster
+	}
+	return ""
+}
+
+func (x *TopicMirror) GetSourceTopicId() string {
+	if x != nil {
+		return x.SourceTopicId
+	}
+	return ""
+}
+
 var File_malachi_v1_common_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_common_proto_rawDesc = "" +
@@ -951,7 +1073,16 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04LOST\x10\x02\x12\r\n" +
 	"\tCOMPACTED\x10\x03B\n" +
 	"\n" +
-	"\b_offsets*K\n" +
+	"\b_offsets\"\xdd\x01\n" +
+	"\vTopicMirror\x123\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x1d.malachi.v1.TopicMirror.StateR\x05state\x12%\n" +
+	"\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n" +
+	"\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\"J\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aCOPYING\x10\x01\x12\x0f\n" +
+	"\vINTERRUPTED\x10\x02\x12\f\n" +
+	"\bPROMOTED\x10\x03*K\n" +
 	"\bEncoding\x12\x18\n" +
 	"\x14ENCODING_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04TEXT\x10\x01\x12\b\n" +
@@ -1029,39 +1160,42 @@ func file_malachi_v1_common_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_common_proto_rawDescData
 }
 
-var file_malachi_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_malachi_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_malachi_v1_common_proto_goTypes = []any{
 	(Encoding)(0),                 // 0: malachi.v1.Encoding
 	(Reason)(0),                   // 1: malachi.v1.Reason
 	(Gap_Kind)(0),                 // 2: malachi.v1.Gap.Kind
-	(*Payload)(nil),               // 3: malachi.v1.Payload
-	(*Header)(nil),                // 4: malachi.v1.Header
-	(*Record)(nil),                // 5: malachi.v1.Record
-	(*ErrorDetail)(nil),           // 6: malachi.v1.ErrorDetail
-	(*PageRequest)(nil),           // 7: malachi.v1.PageRequest
-	(*Gap)(nil),                   // 8: malachi.v1.Gap
-	nil,                           // 9: malachi.v1.ErrorDetail.MetadataEntry
-	(*structpb.Value)(nil),        // 10: google.protobuf.Value
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 12: google.protobuf.Duration
+	(TopicMirror_State)(0),        // 3: malachi.v1.TopicMirror.State
+	(*Payload)(nil),               // 4: malachi.v1.Payload
+	(*Header)(nil),                // 5: malachi.v1.Header
+	(*Record)(nil),                // 6: malachi.v1.Record
+	(*ErrorDetail)(nil),           // 7: malachi.v1.ErrorDetail
+	(*PageRequest)(nil),           // 8: malachi.v1.PageRequest
+	(*Gap)(nil),                   // 9: malachi.v1.Gap
+	(*TopicMirror)(nil),           // 10: malachi.v1.TopicMirror
+	nil,                           // 11: malachi.v1.ErrorDetail.MetadataEntry
+	(*structpb.Value)(nil),        // 12: google.protobuf.Value
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
 }
 var file_malachi_v1_common_proto_depIdxs = []int32{
-	10, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
-	3,  // 1: malachi.v1.Header.value:type_name -> malachi.v1.Payload
-	3,  // 2: malachi.v1.Record.key:type_name -> malachi.v1.Payload
-	3,  // 3: malachi.v1.Record.value:type_name -> malachi.v1.Payload
-	4,  // 4: malachi.v1.Record.headers:type_name -> malachi.v1.Header
-	11, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
+	12, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
+	4,  // 1: malachi.v1.Header.value:type_name -> malachi.v1.Payload
+	4,  // 2: malachi.v1.Record.key:type_name -> malachi.v1.Payload
+	4,  // 3: malachi.v1.Record.value:type_name -> malachi.v1.Payload
+	5,  // 4: malachi.v1.Record.headers:type_name -> malachi.v1.Header
+	13, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
 	1,  // 6: malachi.v1.ErrorDetail.reason:type_name -> malachi.v1.Reason
-	9,  // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
-	12, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
+	11, // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
+	14, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
 	2,  // 9: malachi.v1.Gap.kind:type_name -> malachi.v1.Gap.Kind
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	3,  // 10: malachi.v1.TopicMirror.state:type_name -> malachi.v1.TopicMirror.State
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_common_proto_init() }
@@ -1081,8 +1215,8 @@ func file_malachi_v1_common_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_common_proto_rawDesc), len(file_malachi_v1_common_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   7,
+			NumEnums:      4,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -691,7 +691,9 @@ type ManifestSegment struct {
 	// Set only in state FOLDED.
 	Folded *ManifestFolded `protobuf:"bytes,11,opt,name=folded,proto3" json:"folded,omitempty"`
 	// From format version 3.
-	Compacted     *CompactedSegment `protobuf:"bytes,12,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	Compacted *CompactedSegment `protobuf:"bytes,12,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	// Number of offsets without a record, in a range of a mirror. From format version 9.
+	Unused        uint64 `protobuf:"varint,13,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -808,6 +810,13 @@ func (x *ManifestSegment) GetCompacted() *CompactedSegment {
 		return x.Compacted
 	}
 	return nil
+}
+
+func (x *ManifestSegment) GetUnused() uint64 {
+	if x != nil {
+		return x.Unused
+	}
+	return 0
 }
 
 // The page of a folded entry, and the location that it shares with its segments' objects.
@@ -1858,7 +1867,7 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x03 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x04 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x05 \x01(\x04R\x03end\"\xee\x03\n" +
+	"\x03end\x18\x05 \x01(\x04R\x03end\"\x86\x04\n" +
 	"\x0fManifestSegment\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x12?\n" +
 	"\x05state\x18\x02 \x01(\x0e2).malachi.internal.v1.ManifestSegmentStateR\x05state\x12\x12\n" +
@@ -1873,7 +1882,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x06object\x18\n" +
 	" \x01(\v2#.malachi.internal.v1.ManifestObjectR\x06object\x12;\n" +
 	"\x06folded\x18\v \x01(\v2#.malachi.internal.v1.ManifestFoldedR\x06folded\x12C\n" +
-	"\tcompacted\x18\f \x01(\v2%.malachi.internal.v1.CompactedSegmentR\tcompacted\"s\n" +
+	"\tcompacted\x18\f \x01(\v2%.malachi.internal.v1.CompactedSegmentR\tcompacted\x12\x16\n" +
+	"\x06unused\x18\r \x01(\x04R\x06unused\"s\n" +
 	"\x0eManifestFolded\x121\n" +
 	"\x04span\x18\x01 \x01(\v2\x1d.malachi.internal.v1.PageSpanR\x04span\x12\x16\n" +
 	"\x06bucket\x18\x02 \x01(\rR\x06bucket\x12\x16\n" +

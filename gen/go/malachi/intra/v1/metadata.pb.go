@@ -527,6 +527,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_EditSchemas
 	//	*MetadataCommand_TrimRange
 	//	*MetadataCommand_AddTimeMarks
+	//	*MetadataCommand_PromoteMirror
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -909,6 +910,15 @@ func (x *MetadataCommand) GetAddTimeMarks() *AddTimeMarks {
 	return nil
 }
 
+func (x *MetadataCommand) GetPromoteMirror() *PromoteMirror {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_PromoteMirror); ok {
+			return x.PromoteMirror
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1066,6 +1076,10 @@ type MetadataCommand_AddTimeMarks struct {
 	AddTimeMarks *AddTimeMarks `protobuf:"bytes,41,opt,name=add_time_marks,json=addTimeMarks,proto3,oneof"`
 }
 
+type MetadataCommand_PromoteMirror struct {
+	PromoteMirror *PromoteMirror `protobuf:"bytes,42,opt,name=promote_mirror,json=promoteMirror,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1139,6 +1153,8 @@ func (*MetadataCommand_EditSchemas) isMetadataCommand_Body() {}
 func (*MetadataCommand_TrimRange) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_AddTimeMarks) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_PromoteMirror) isMetadataCommand_Body() {}
 
 // Extends a range's timestamp index. Level 21.
 type AddTimeMarks struct {
@@ -1603,7 +1619,9 @@ type GroupChange struct {
 	// The offsets that a STORE expects to replace, without metadata; from level 18.
 	Replaced []*KafkaOffset `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`
 	// The user that the group's growth counts against; from level 18.
-	Owner         uint64 `protobuf:"fixed64,16,opt,name=owner,proto3" json:"owner,omitempty"`
+	Owner uint64 `protobuf:"fixed64,16,opt,name=owner,proto3" json:"owner,omitempty"`
+	// The offsets of a STORE come from the source of a mirror; from level 21.
+	Copies        bool `protobuf:"varint,17,opt,name=copies,proto3" json:"copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1750,6 +1768,13 @@ func (x *GroupChange) GetOwner() uint64 {
 	return 0
 }
 
+func (x *GroupChange) GetCopies() bool {
+	if x != nil {
+		return x.Copies
+	}
+	return false
+}
+
 type WorkedPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -1830,7 +1855,9 @@ type GroupRecord struct {
 	// The user that the group counts against; from level 18.
 	Owner uint64 `protobuf:"fixed64,10,opt,name=owner,proto3" json:"owner,omitempty"`
 	// When a native group was created or last reset; from level 19.
-	Origin        int64 `protobuf:"fixed64,11,opt,name=origin,proto3" json:"origin,omitempty"`
+	Origin int64 `protobuf:"fixed64,11,opt,name=origin,proto3" json:"origin,omitempty"`
+	// All its offsets come from the source of a mirror; from level 21.
+	Copied        bool `protobuf:"varint,12,opt,name=copied,proto3" json:"copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1940,6 +1967,13 @@ func (x *GroupRecord) GetOrigin() int64 {
 		return x.Origin
 	}
 	return 0
+}
+
+func (x *GroupRecord) GetCopied() bool {
+	if x != nil {
+		return x.Copied
+	}
+	return false
 }
 
 // Marks the memberless groups of a topic as idle, and deletes those that have been idle for
@@ -2378,7 +2412,11 @@ type CreateTopic struct {
 	// As in TopicPartitions; from level 21.
 	Choice uint32 `protobuf:"varint,20,opt,name=choice,proto3" json:"choice,omitempty"`
 	// The lowest Kafka offset; from level 21.
-	Floor         int64 `protobuf:"varint,36,opt,name=floor,proto3" json:"floor,omitempty"`
+	Floor int64 `protobuf:"varint,36,opt,name=floor,proto3" json:"floor,omitempty"`
+	// Set for a mirror, with the first offset of each partition; from level 21.
+	Mirror        *MirrorRecord `protobuf:"bytes,37,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	Bases         []int64       `protobuf:"varint,38,rep,packed,name=bases,proto3" json:"bases,omitempty"`
+	ReuseOffsets  bool          `protobuf:"varint,39,opt,name=reuse_offsets,json=reuseOffsets,proto3" json:"reuse_offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2518,6 +2556,97 @@ func (x *CreateTopic) GetFloor() int64 {
 	return 0
 }
 
+func (x *CreateTopic) GetMirror() *MirrorRecord {
+	if x != nil {
+		return x.Mirror
+	}
+	return nil
+}
+
+func (x *CreateTopic) GetBases() []int64 {
+	if x != nil {
+		return x.Bases
+	}
+	return nil
+}
+
+func (x *CreateTopic) GetReuseOffsets() bool {
+	if x != nil {
+		return x.ReuseOffsets
+	}
+	return false
+}
+
+// PromoteMirror makes a mirror an ordinary topic; from level 21.
+type PromoteMirror struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid   []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// If not 0, the source is lost, and the new ranges get this timeline.
+	LostTimeline  uint64 `protobuf:"fixed64,3,opt,name=lost_timeline,json=lostTimeline,proto3" json:"lost_timeline,omitempty"`
+	Time          int64  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteMirror) Reset() {
+	*x = PromoteMirror{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteMirror) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteMirror) ProtoMessage() {}
+
+func (x *PromoteMirror) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteMirror.ProtoReflect.Descriptor instead.
+func (*PromoteMirror) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *PromoteMirror) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PromoteMirror) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
+func (x *PromoteMirror) GetLostTimeline() uint64 {
+	if x != nil {
+		return x.LostTimeline
+	}
+	return 0
+}
+
+func (x *PromoteMirror) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
 type Label struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2528,7 +2657,7 @@ type Label struct {
 
 func (x *Label) Reset() {
 	*x = Label{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2540,7 +2669,7 @@ func (x *Label) String() string {
 func (*Label) ProtoMessage() {}
 
 func (x *Label) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2553,7 +2682,7 @@ func (x *Label) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Label.ProtoReflect.Descriptor instead.
 func (*Label) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Label) GetKey() string {
@@ -2598,7 +2727,7 @@ type UpdateTopic struct {
 
 func (x *UpdateTopic) Reset() {
 	*x = UpdateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2739,7 @@ func (x *UpdateTopic) String() string {
 func (*UpdateTopic) ProtoMessage() {}
 
 func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2752,7 @@ func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopic.ProtoReflect.Descriptor instead.
 func (*UpdateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UpdateTopic) GetName() string {
@@ -2739,7 +2868,7 @@ type DeleteTopic struct {
 
 func (x *DeleteTopic) Reset() {
 	*x = DeleteTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2751,7 +2880,7 @@ func (x *DeleteTopic) String() string {
 func (*DeleteTopic) ProtoMessage() {}
 
 func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2764,7 +2893,7 @@ func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopic.ProtoReflect.Descriptor instead.
 func (*DeleteTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteTopic) GetName() string {
@@ -2812,7 +2941,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2824,7 +2953,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2837,7 +2966,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -2865,7 +2994,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2877,7 +3006,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2890,7 +3019,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -2924,7 +3053,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2936,7 +3065,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2949,7 +3078,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -2987,7 +3116,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3128,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3141,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -3120,14 +3249,16 @@ type SealSegment struct {
 	// base offset, and anything they held past the end is recorded as lost.
 	Gone []uint64 `protobuf:"fixed64,14,rep,packed,name=gone,proto3" json:"gone,omitempty"`
 	// Number of control batches in the segment. Level 10.
-	Controls      uint32 `protobuf:"varint,15,opt,name=controls,proto3" json:"controls,omitempty"`
+	Controls uint32 `protobuf:"varint,15,opt,name=controls,proto3" json:"controls,omitempty"`
+	// Number of offsets without a record, in a range of a mirror. Level 21.
+	Unused        uint64 `protobuf:"varint,16,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3139,7 +3270,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3152,7 +3283,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3260,6 +3391,13 @@ func (x *SealSegment) GetControls() uint32 {
 	return 0
 }
 
+func (x *SealSegment) GetUnused() uint64 {
+	if x != nil {
+		return x.Unused
+	}
+	return 0
+}
+
 // Seals ranges and creates their children: a split or a merge. Level 3.
 type ReplaceRanges struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -3283,7 +3421,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3433,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3446,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3391,7 +3529,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3403,7 +3541,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3416,7 +3554,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -3504,7 +3642,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3516,7 +3654,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3529,7 +3667,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -3619,7 +3757,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3769,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3782,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -3704,7 +3842,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3716,7 +3854,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +3867,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -3809,7 +3947,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3821,7 +3959,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3834,7 +3972,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -3880,7 +4018,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3892,7 +4030,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3905,7 +4043,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -3958,7 +4096,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3970,7 +4108,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3983,7 +4121,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -4040,7 +4178,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4052,7 +4190,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4065,7 +4203,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -4131,7 +4269,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4143,7 +4281,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4156,7 +4294,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -4202,7 +4340,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4214,7 +4352,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4227,7 +4365,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -4281,7 +4419,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4293,7 +4431,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4306,7 +4444,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -4364,7 +4502,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4376,7 +4514,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4389,7 +4527,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -4421,7 +4559,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4433,7 +4571,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4446,7 +4584,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -4497,7 +4635,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4509,7 +4647,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4522,7 +4660,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -4576,7 +4714,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4588,7 +4726,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4601,7 +4739,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -4677,7 +4815,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4689,7 +4827,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4702,7 +4840,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -4761,14 +4899,16 @@ type SegmentRecord struct {
 	// Number of control batches; 0 if unknown. From level 10.
 	Controls uint32 `protobuf:"varint,29,opt,name=controls,proto3" json:"controls,omitempty"`
 	// From level 12.
-	Compacted     *CompactedSegment `protobuf:"bytes,30,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	Compacted *CompactedSegment `protobuf:"bytes,30,opt,name=compacted,proto3" json:"compacted,omitempty"`
+	// Number of offsets without a record, in a range of a mirror. From level 21.
+	Unused        uint64 `protobuf:"varint,31,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4780,7 +4920,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4793,7 +4933,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -5006,6 +5146,13 @@ func (x *SegmentRecord) GetCompacted() *CompactedSegment {
 	return nil
 }
 
+func (x *SegmentRecord) GetUnused() uint64 {
+	if x != nil {
+		return x.Unused
+	}
+	return 0
+}
+
 // The page of a folded entry, and the location that it shares with its segments' objects.
 type FoldedRecord struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -5020,7 +5167,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5032,7 +5179,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5045,7 +5192,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -5099,7 +5246,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5111,7 +5258,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5124,7 +5271,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -5206,7 +5353,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5218,7 +5365,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5231,7 +5378,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -5295,7 +5442,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5307,7 +5454,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5320,7 +5467,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -5402,7 +5549,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5414,7 +5561,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5427,7 +5574,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -5477,7 +5624,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5489,7 +5636,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5502,7 +5649,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -5569,7 +5716,7 @@ type RangeRecord struct {
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5581,7 +5728,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5594,7 +5741,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -5741,7 +5888,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5753,7 +5900,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5766,7 +5913,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -5786,7 +5933,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +5945,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +5958,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -5869,7 +6016,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5881,7 +6028,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5894,7 +6041,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -6065,7 +6212,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6077,7 +6224,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6090,7 +6237,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -6162,7 +6309,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6174,7 +6321,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6187,7 +6334,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -6286,7 +6433,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6298,7 +6445,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6311,7 +6458,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -6349,7 +6496,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6361,7 +6508,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6374,7 +6521,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -6415,7 +6562,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6427,7 +6574,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6440,7 +6587,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -6461,7 +6608,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6473,7 +6620,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6486,7 +6633,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -6517,7 +6664,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6529,7 +6676,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6542,7 +6689,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -6677,7 +6824,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6689,7 +6836,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6702,7 +6849,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -6732,7 +6879,7 @@ type ReplaceSegments struct {
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6744,7 +6891,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6757,7 +6904,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -6802,7 +6949,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6814,7 +6961,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6827,7 +6974,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -6877,7 +7024,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6889,7 +7036,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6902,7 +7049,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -6944,7 +7091,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6956,7 +7103,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6969,7 +7116,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -7007,13 +7154,15 @@ type TopicPartitions struct {
 	// The last changes of the count and of the partitioner; from level 21.
 	ResizeTime      int64 `protobuf:"fixed64,7,opt,name=resize_time,json=resizeTime,proto3" json:"resize_time,omitempty"`
 	PartitionerTime int64 `protobuf:"fixed64,8,opt,name=partitioner_time,json=partitionerTime,proto3" json:"partitioner_time,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// From level 21.
+	Mirror        *MirrorRecord `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7025,7 +7174,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7038,7 +7187,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -7097,18 +7246,89 @@ func (x *TopicPartitions) GetPartitionerTime() int64 {
 	return 0
 }
 
+func (x *TopicPartitions) GetMirror() *MirrorRecord {
+	if x != nil {
+		return x.Mirror
+	}
+	return nil
+}
+
+// MirrorRecord is the source of a mirror.
+type MirrorRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Copying (1), interrupted (2) or promoted (3).
+	State         uint32 `protobuf:"varint,1,opt,name=state,proto3" json:"state,omitempty"`
+	Cluster       string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	TopicId       string `protobuf:"bytes,3,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MirrorRecord) Reset() {
+	*x = MirrorRecord{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MirrorRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MirrorRecord) ProtoMessage() {}
+
+func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MirrorRecord.ProtoReflect.Descriptor instead.
+func (*MirrorRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *MirrorRecord) GetState() uint32 {
+	if x != nil {
+		return x.State
+	}
+	return 0
+}
+
+func (x *MirrorRecord) GetCluster() string {
+	if x != nil {
+		return x.Cluster
+	}
+	return ""
+}
+
+func (x *MirrorRecord) GetTopicId() string {
+	if x != nil {
+		return x.TopicId
+	}
+	return ""
+}
+
 type RangePartition struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Pinned        bool                   `protobuf:"varint,1,opt,name=pinned,proto3" json:"pinned,omitempty"`
-	Number        int32                  `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
-	Base          int64                  `protobuf:"varint,3,opt,name=base,proto3" json:"base,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Pinned bool                   `protobuf:"varint,1,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	Number int32                  `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	Base   int64                  `protobuf:"varint,3,opt,name=base,proto3" json:"base,omitempty"`
+	// It holds the records of a mirror; from level 21.
+	Copied        bool `protobuf:"varint,4,opt,name=copied,proto3" json:"copied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7120,7 +7340,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7133,7 +7353,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -7157,6 +7377,13 @@ func (x *RangePartition) GetBase() int64 {
 	return 0
 }
 
+func (x *RangePartition) GetCopied() bool {
+	if x != nil {
+		return x.Copied
+	}
+	return false
+}
+
 // The Go package tiering/override describes the fields.
 type TopicOverrides struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -7174,7 +7401,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7186,7 +7413,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7199,7 +7426,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -7262,7 +7489,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7274,7 +7501,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7287,7 +7514,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -7336,7 +7563,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xf1\x14\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xbe\x15\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7382,7 +7609,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fedit_schemas\x18' \x01(\v2\x1f.malachi.internal.v1.SchemaEditH\x00R\veditSchemas\x12?\n" +
 	"\n" +
 	"trim_range\x18( \x01(\v2\x1e.malachi.internal.v1.TrimRangeH\x00R\ttrimRange\x12I\n" +
-	"\x0eadd_time_marks\x18) \x01(\v2!.malachi.internal.v1.AddTimeMarksH\x00R\faddTimeMarksB\x06\n" +
+	"\x0eadd_time_marks\x18) \x01(\v2!.malachi.internal.v1.AddTimeMarksH\x00R\faddTimeMarks\x12K\n" +
+	"\x0epromote_mirror\x18* \x01(\v2\".malachi.internal.v1.PromoteMirrorH\x00R\rpromoteMirrorB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\fAddTimeMarks\x12\x1d\n" +
 	"\n" +
@@ -7418,7 +7646,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05nonce\x18\a \x01(\x06R\x05nonce\x12\x16\n" +
 	"\x06bucket\x18\b \x01(\tR\x06bucket\"J\n" +
 	"\fChangeGroups\x12:\n" +
-	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xcc\x04\n" +
+	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xe4\x04\n" +
 	"\vGroupChange\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7440,11 +7668,12 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05force\x18\r \x01(\bR\x05force\x12:\n" +
 	"\aoffsets\x18\x0e \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12<\n" +
 	"\breplaced\x18\x0f \x03(\v2 .malachi.internal.v1.KafkaOffsetR\breplaced\x12\x14\n" +
-	"\x05owner\x18\x10 \x01(\x06R\x05owner\"s\n" +
+	"\x05owner\x18\x10 \x01(\x06R\x05owner\x12\x16\n" +
+	"\x06copies\x18\x11 \x01(\bR\x06copies\"s\n" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\x9d\x03\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xb5\x03\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -7460,7 +7689,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\aoffsets\x18\t \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12\x14\n" +
 	"\x05owner\x18\n" +
 	" \x01(\x06R\x05owner\x12\x16\n" +
-	"\x06origin\x18\v \x01(\x10R\x06origin\"\xaf\x01\n" +
+	"\x06origin\x18\v \x01(\x10R\x06origin\x12\x16\n" +
+	"\x06copied\x18\f \x01(\bR\x06copied\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7495,7 +7725,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\x8c\x04\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\x82\x05\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -7514,7 +7744,15 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vpartitioner\x18\x11 \x01(\rR\vpartitioner\x12\"\n" +
 	"\ftransactions\x18\x12 \x01(\rR\ftransactions\x12\x16\n" +
 	"\x06choice\x18\x14 \x01(\rR\x06choice\x12\x14\n" +
-	"\x05floor\x18$ \x01(\x03R\x05floor\"/\n" +
+	"\x05floor\x18$ \x01(\x03R\x05floor\x129\n" +
+	"\x06mirror\x18% \x01(\v2!.malachi.internal.v1.MirrorRecordR\x06mirror\x12\x14\n" +
+	"\x05bases\x18& \x03(\x03R\x05bases\x12#\n" +
+	"\rreuse_offsets\x18' \x01(\bR\freuseOffsets\"n\n" +
+	"\rPromoteMirror\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid\x12#\n" +
+	"\rlost_timeline\x18\x03 \x01(\x06R\flostTimeline\x12\x12\n" +
+	"\x04time\x18\x04 \x01(\x10R\x04time\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\"\xb7\x04\n" +
@@ -7568,7 +7806,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fprimary_boot\x18\n" +
 	" \x01(\x04R\vprimaryBoot\x12\x16\n" +
 	"\x06header\x18\v \x01(\fR\x06header\x12\x12\n" +
-	"\x04time\x18\f \x01(\x10R\x04time\"\x92\x04\n" +
+	"\x04time\x18\f \x01(\x10R\x04time\"\xaa\x04\n" +
 	"\vSealSegment\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7587,7 +7825,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06reason\x18\f \x01(\x0e2\x1f.malachi.internal.v1.SealReasonR\x06reason\x124\n" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
 	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
-	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xcd\x02\n" +
+	"\bcontrols\x18\x0f \x01(\rR\bcontrols\x12\x16\n" +
+	"\x06unused\x18\x10 \x01(\x04R\x06unused\"\xcd\x02\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7725,7 +7964,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06groups\x18\t \x03(\v2 .malachi.internal.v1.GroupResultR\x06groups\"]\n" +
 	"\vGroupResult\x126\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1c.malachi.internal.v1.OutcomeR\aoutcome\x12\x16\n" +
-	"\x06detail\x18\x02 \x01(\tR\x06detail\"\xea\b\n" +
+	"\x06detail\x18\x02 \x01(\tR\x06detail\"\x82\t\n" +
 	"\rSegmentRecord\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x127\n" +
 	"\x05state\x18\x02 \x01(\x0e2!.malachi.internal.v1.SegmentStateR\x05state\x12\x12\n" +
@@ -7763,7 +8002,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04thin\x18\x1b \x01(\bR\x04thin\x129\n" +
 	"\x06folded\x18\x1c \x01(\v2!.malachi.internal.v1.FoldedRecordR\x06folded\x12\x1a\n" +
 	"\bcontrols\x18\x1d \x01(\rR\bcontrols\x12C\n" +
-	"\tcompacted\x18\x1e \x01(\v2%.malachi.internal.v1.CompactedSegmentR\tcompacted\"\xa3\x01\n" +
+	"\tcompacted\x18\x1e \x01(\v2%.malachi.internal.v1.CompactedSegmentR\tcompacted\x12\x16\n" +
+	"\x06unused\x18\x1f \x01(\x04R\x06unused\"\xa3\x01\n" +
 	"\fFoldedRecord\x121\n" +
 	"\x04span\x18\x01 \x01(\v2\x1d.malachi.internal.v1.PageSpanR\x04span\x12\x16\n" +
 	"\x06bucket\x18\x02 \x01(\tR\x06bucket\x12%\n" +
@@ -7951,7 +8191,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\x8a\x02\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\xc5\x02\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
@@ -7961,11 +8201,17 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06choice\x18\x06 \x01(\rR\x06choice\x12\x1f\n" +
 	"\vresize_time\x18\a \x01(\x10R\n" +
 	"resizeTime\x12)\n" +
-	"\x10partitioner_time\x18\b \x01(\x10R\x0fpartitionerTime\"T\n" +
+	"\x10partitioner_time\x18\b \x01(\x10R\x0fpartitionerTime\x129\n" +
+	"\x06mirror\x18\t \x01(\v2!.malachi.internal.v1.MirrorRecordR\x06mirror\"Y\n" +
+	"\fMirrorRecord\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\rR\x05state\x12\x18\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\x12\x19\n" +
+	"\btopic_id\x18\x03 \x01(\tR\atopicId\"l\n" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
-	"\x04base\x18\x03 \x01(\x03R\x04base\"\xe1\x01\n" +
+	"\x04base\x18\x03 \x01(\x03R\x04base\x12\x16\n" +
+	"\x06copied\x18\x04 \x01(\bR\x06copied\"\xe1\x01\n" +
 	"\x0eTopicOverrides\x12\x18\n" +
 	"\acleanup\x18\x01 \x01(\rR\acleanup\x12\x1b\n" +
 	"\x06millis\x18\x02 \x01(\x12H\x00R\x06millis\x88\x01\x01\x12\x19\n" +
@@ -8076,7 +8322,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -8103,203 +8349,208 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*InitVnode)(nil),              // 22: malachi.internal.v1.InitVnode
 	(*HashArc)(nil),                // 23: malachi.internal.v1.HashArc
 	(*CreateTopic)(nil),            // 24: malachi.internal.v1.CreateTopic
-	(*Label)(nil),                  // 25: malachi.internal.v1.Label
-	(*UpdateTopic)(nil),            // 26: malachi.internal.v1.UpdateTopic
-	(*DeleteTopic)(nil),            // 27: malachi.internal.v1.DeleteTopic
-	(*ForgetTopic)(nil),            // 28: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 29: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 30: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 31: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 32: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 33: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 34: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 35: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 36: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 37: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 38: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 39: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 40: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 41: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 42: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 43: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 44: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 45: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 46: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 47: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 48: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 49: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 50: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 51: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 52: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 53: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 54: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 55: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 56: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 57: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 58: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 59: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 60: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 61: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 62: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 63: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 64: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 65: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 66: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 67: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 68: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 69: malachi.internal.v1.ReplaceSegments
-	(*FinishPass)(nil),             // 70: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 71: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 72: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 73: malachi.internal.v1.TopicPartitions
-	(*RangePartition)(nil),         // 74: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 75: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 76: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 77: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 78: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 79: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 80: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 81: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 82: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 83: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 84: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 85: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 86: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 87: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 88: malachi.internal.v1.ErasureRecord
+	(*PromoteMirror)(nil),          // 25: malachi.internal.v1.PromoteMirror
+	(*Label)(nil),                  // 26: malachi.internal.v1.Label
+	(*UpdateTopic)(nil),            // 27: malachi.internal.v1.UpdateTopic
+	(*DeleteTopic)(nil),            // 28: malachi.internal.v1.DeleteTopic
+	(*ForgetTopic)(nil),            // 29: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 30: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 31: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 32: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 33: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 34: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 35: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 36: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 37: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 38: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 39: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 40: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 41: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 42: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 43: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 44: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 45: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 46: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 47: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 48: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 49: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 50: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 51: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 52: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 53: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 54: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 55: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 56: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 57: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 58: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 59: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 60: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 61: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 62: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 63: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 64: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 65: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 66: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 67: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 68: malachi.internal.v1.Compact
+	(*BeginPass)(nil),              // 69: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 70: malachi.internal.v1.ReplaceSegments
+	(*FinishPass)(nil),             // 71: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 72: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 73: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 74: malachi.internal.v1.TopicPartitions
+	(*MirrorRecord)(nil),           // 75: malachi.internal.v1.MirrorRecord
+	(*RangePartition)(nil),         // 76: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 77: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 78: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 79: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 80: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 81: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 82: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 83: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 84: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 85: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 86: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 87: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 88: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 89: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 90: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	63,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	64,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	65,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	64,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	65,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	66,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
 	24,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
-	26,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
-	27,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	28,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	31,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	32,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	34,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	35,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	36,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	37,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	38,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	39,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	40,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	42,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	45,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	46,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	47,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	41,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	27,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
+	28,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
+	29,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	32,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	33,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	35,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	36,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	37,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	38,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	39,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	40,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	41,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	43,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	46,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	47,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	48,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	42,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
 	21,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	33,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	34,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
 	14,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
 	18,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	43,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	44,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	44,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	45,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	67,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	77,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	78,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	79,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	80,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	81,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	68,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	79,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	80,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	81,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	82,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	83,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
-	29,  // 37: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 38: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
-	29,  // 39: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	29,  // 40: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	12,  // 41: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	13,  // 42: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	15,  // 43: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 44: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	82,  // 45: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 46: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	83,  // 47: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	83,  // 48: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	82,  // 49: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	19,  // 50: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	20,  // 51: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	83,  // 52: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	82,  // 53: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 54: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	25,  // 55: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	75,  // 56: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	76,  // 57: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	25,  // 58: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	75,  // 59: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	76,  // 60: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	29,  // 61: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	29,  // 62: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	30,  // 63: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 64: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	31,  // 65: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	29,  // 66: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	32,  // 67: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	30,  // 68: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 69: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	30,  // 70: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	55,  // 71: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	30,  // 72: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	30,  // 73: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	30,  // 74: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	30,  // 75: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	29,  // 76: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	29,  // 77: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	29,  // 78: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	50,  // 79: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	29,  // 80: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	50,  // 81: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	60,  // 82: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	57,  // 83: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	29,  // 84: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	50,  // 85: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 86: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	50,  // 87: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	50,  // 88: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	49,  // 89: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 90: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 91: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 92: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	54,  // 93: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	53,  // 94: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	51,  // 95: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	84,  // 96: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	52,  // 97: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	55,  // 98: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	29,  // 99: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 100: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	56,  // 101: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 102: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	85,  // 103: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	86,  // 104: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	74,  // 105: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 106: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	50,  // 107: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	25,  // 108: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 109: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	59,  // 110: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	87,  // 111: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	73,  // 112: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	75,  // 113: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	76,  // 114: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	23,  // 115: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 116: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	88,  // 117: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	68,  // 118: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	69,  // 119: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	70,  // 120: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	72,  // 121: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	29,  // 122: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	50,  // 123: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	71,  // 124: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	29,  // 125: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	126, // [126:126] is the sub-list for method output_type
-	126, // [126:126] is the sub-list for method input_type
-	126, // [126:126] is the sub-list for extension type_name
-	126, // [126:126] is the sub-list for extension extendee
-	0,   // [0:126] is the sub-list for field type_name
+	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
+	30,  // 38: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 39: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	30,  // 40: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	30,  // 41: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 42: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 43: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 44: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 45: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	84,  // 46: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 47: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	85,  // 48: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	85,  // 49: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	84,  // 50: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 51: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 52: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	85,  // 53: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	84,  // 54: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 55: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 56: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	77,  // 57: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	78,  // 58: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	75,  // 59: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 60: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	77,  // 61: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	78,  // 62: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	30,  // 63: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	30,  // 64: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	31,  // 65: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 66: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	32,  // 67: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	30,  // 68: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	33,  // 69: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	31,  // 70: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 71: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	31,  // 72: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	56,  // 73: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	31,  // 74: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	31,  // 75: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	31,  // 76: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	31,  // 77: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	30,  // 78: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	30,  // 79: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	30,  // 80: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	51,  // 81: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	30,  // 82: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	51,  // 83: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	61,  // 84: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	58,  // 85: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	30,  // 86: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	51,  // 87: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 88: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	51,  // 89: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	51,  // 90: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	50,  // 91: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 92: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 93: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 94: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	55,  // 95: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	54,  // 96: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	52,  // 97: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	86,  // 98: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	53,  // 99: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	56,  // 100: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	30,  // 101: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 102: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	57,  // 103: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 104: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	87,  // 105: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	88,  // 106: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	76,  // 107: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 108: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	51,  // 109: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 110: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 111: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	60,  // 112: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	89,  // 113: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	74,  // 114: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	77,  // 115: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	78,  // 116: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	23,  // 117: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 118: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	90,  // 119: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	69,  // 120: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	70,  // 121: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	71,  // 122: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	73,  // 123: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	30,  // 124: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	51,  // 125: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	72,  // 126: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	30,  // 127: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	75,  // 128: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	129, // [129:129] is the sub-list for method output_type
+	129, // [129:129] is the sub-list for method input_type
+	129, // [129:129] is the sub-list for extension type_name
+	129, // [129:129] is the sub-list for extension extendee
+	0,   // [0:129] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -8350,10 +8601,11 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_EditSchemas)(nil),
 		(*MetadataCommand_TrimRange)(nil),
 		(*MetadataCommand_AddTimeMarks)(nil),
+		(*MetadataCommand_PromoteMirror)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[19].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[26].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[60].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[20].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[27].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[61].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -8361,15 +8613,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[68].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[69].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[70].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[71].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   70,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

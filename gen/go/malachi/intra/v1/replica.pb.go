@@ -1620,7 +1620,9 @@ type TailResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Committed uint64                 `protobuf:"varint,1,opt,name=committed,proto3" json:"committed,omitempty"`
 	// Offsets of the segment's control batches, including uncommitted ones. Unset in a long poll.
-	Controls      []uint64 `protobuf:"varint,2,rep,packed,name=controls,proto3" json:"controls,omitempty"`
+	Controls []uint64 `protobuf:"varint,2,rep,packed,name=controls,proto3" json:"controls,omitempty"`
+	// Number of offsets without a record in a mirror's segment, likewise.
+	Unused        uint64 `protobuf:"varint,3,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1667,6 +1669,13 @@ func (x *TailResponse) GetControls() []uint64 {
 		return x.Controls
 	}
 	return nil
+}
+
+func (x *TailResponse) GetUnused() uint64 {
+	if x != nil {
+		return x.Unused
+	}
+	return 0
 }
 
 type EndsRequest struct {
@@ -1764,6 +1773,7 @@ type SegmentEnd struct {
 	Committed     uint64                 `protobuf:"varint,1,opt,name=committed,proto3" json:"committed,omitempty"`
 	Controls      []uint64               `protobuf:"varint,2,rep,packed,name=controls,proto3" json:"controls,omitempty"`
 	Error         *PeerError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Unused        uint64                 `protobuf:"varint,4,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1817,6 +1827,13 @@ func (x *SegmentEnd) GetError() *PeerError {
 		return x.Error
 	}
 	return nil
+}
+
+func (x *SegmentEnd) GetUnused() uint64 {
+	if x != nil {
+		return x.Unused
+	}
+	return 0
 }
 
 type OffsetAtRequest struct {
@@ -2673,19 +2690,21 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x16\n" +
 	"\x06beyond\x18\x02 \x01(\x04R\x06beyond\x12\x17\n" +
 	"\await_ms\x18\x03 \x01(\rR\x06waitMs\x12\x18\n" +
-	"\acontact\x18\x04 \x01(\bR\acontact\"H\n" +
+	"\acontact\x18\x04 \x01(\bR\acontact\"`\n" +
 	"\fTailResponse\x12\x1c\n" +
 	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
-	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\"J\n" +
+	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\x12\x16\n" +
+	"\x06unused\x18\x03 \x01(\x04R\x06unused\"J\n" +
 	"\vEndsRequest\x12;\n" +
 	"\bsegments\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\bsegments\"C\n" +
 	"\fEndsResponse\x123\n" +
-	"\x04ends\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentEndR\x04ends\"|\n" +
+	"\x04ends\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentEndR\x04ends\"\x94\x01\n" +
 	"\n" +
 	"SegmentEnd\x12\x1c\n" +
 	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
 	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\x124\n" +
-	"\x05error\x18\x03 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\"\x7f\n" +
+	"\x05error\x18\x03 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\x12\x16\n" +
+	"\x06unused\x18\x04 \x01(\x04R\x06unused\"\x7f\n" +
 	"\x0fOffsetAtRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x10R\x04time\x12\x1d\n" +

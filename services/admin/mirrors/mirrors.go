@@ -1,0 +1,207 @@
+// Package mirrors implements the public MirrorService. Its client, the copier, reads the source, so
+// brokers store no foreign credentials. No state or goroutine outlives a call.
+//
+//   - mirrors.go creates, resizes and promotes mirrors.
+//   - copies.go stores batches and the offsets of groups.
+//   - status.go stores the copiers' reports, and shows them.
+package mirrors
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/mirror"
+	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// sealTimeout is how long a promotion waits for the seals of the copied ranges.
+const sealTimeout = time.Minute
+
+// Deps are the service's collaborators. All are required.
+type Deps struct {
+	ControlPlane *controlplane.ControlPlane
+	Coordinator  resize.Coordinator
+	// GuardLayout is transactions.Service.GuardLayout.
+	GuardLayout resize.Guard
+	// Append is produce.Service.AppendCopies.
+	Append func(context.Context, []produce.Copy) []error
+	// ReadEnds is fetch.Service.ReadEnds.
+	ReadEnds func(context.Context, ...*metadata.Topic) wire.Ends
+}
+
+// Service implements malachiv1connect.MirrorServiceHandler.
+type Service struct {
+	deps Deps
+	cp   *controlplane.ControlPlane
+}
+
+// New returns the service.
+func New(deps Deps) *Service { return &Service{deps: deps, cp: deps.ControlPlane} }
+
+func checkName(name string) error {
+	if err := metadata.ValidTopicName(name); err != nil {
+		return &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
+	}
+	return nil
+}
+
+// readTopic is a linearizable read of the topic with a name and a UID.
+func (s *Service) readTopic(ctx context.Context, name, uid string) (*metadata.Topic, error) {
+	if err := checkName(name); err != nil {
+		return nil, err
+	}
+	if _, err := storage.ParseTopicUID(uid); err != nil {
+		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "uid", Cause: err}
+	}
+	t, err := s.cp.ReadTopic(ctx, name)
+	if err == nil && t.UID.String() != uid {
+		return nil, fmt.Errorf("topic %s has another UID: %w", name, storage.ErrTopicNotFound)
+	}
+	return t, err
+}
+
+// readCopying is readTopic for a mirror that accepts copies.
+func (s *Service) readCopying(ctx context.Context, name, uid string) (*metadata.Topic, error) {
+	t, err := s.readTopic(ctx, name, uid)
+	if err == nil && t.ExplainNotCopying() != "" {
+		return nil, fmt.Errorf("%s: %w", t.ExplainNotCopying(), storage.ErrConflict)
+	}
+	return t, err
+}
+
+// CreateMirror creates a mirror.
+func (s *Service) CreateMirror(ctx context.Context, req *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error) {
+	if err := checkName(req.GetTopic()); err != nil {
+		return nil, err
+	}
+	if n := len(req.GetStartOffsets()); n < 1 || n > partition.Max {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d partitions: a mirror has 1 to %d", n, partition.Max)
+	}
+	n := controlplane.NewTopic{
+		Name: req.GetTopic(), Partitions: len(req.GetStartOffsets()),
+		Bases: req.GetStartOffsets(), ReuseOffsets: req.GetReuseOffsets(),
+		Mirror: partition.Mirror{
+			State: partition.Copying, Cluster: req.GetSourceCluster(), TopicID: req.GetSourceTopicId(),
+		},
+	}
+	if !n.Mirror.IsValid() {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"source_cluster is required, and the source's IDs have at most %d bytes", partition.MaxSourceID)
+	}
+	var err error
+	n.Policy = req.GetPolicy()
+	n.Overrides, err = override.Set{}.With(req.GetOverrides())
+	if err == nil {
+		err = gate.AuthorizeOverrides(ctx, s.cp, n.Policy, n.Overrides)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if req.GetNonce() != "" {
+		sum := sha256.Sum256([]byte(req.GetNonce()))
+		copy(n.Nonce[:], sum[:])
+	}
+	t, err := s.cp.CreateTopic(ctx, n)
+	if err != nil {
+		return nil, err
+	}
+	return &v1.CreateMirrorResponse{Mirror: s.describe(ctx, t, s.deps.ReadEnds(ctx, t))}, nil
+}
+
+// AddMirrorPartitions raises a mirror's number of partitions.
+func (s *Service) AddMirrorPartitions(
+	ctx context.Context, req *v1.AddMirrorPartitionsRequest,
+) (*v1.AddMirrorPartitionsResponse, error) {
+	wanted := int(req.GetPartitions())
+	if err := metadata.ValidPartitions(int64(wanted)); err != nil {
+		return nil, err
+	}
+	t, err := s.readCopying(ctx, req.GetTopic(), req.GetUid())
+	if err == nil && wanted > t.Partitions.Count {
+		err = s.cp.CheckPartitions(ctx, t.Name, wanted)
+	}
+	if err != nil {
+		return nil, err
+	}
+	job := resize.Job{
+		Topic: t, Coordinator: s.deps.Coordinator, Guard: s.deps.GuardLayout,
+		ReadTopic: func(ctx context.Context, name string) (*metadata.Topic, error) {
+			return s.readCopying(ctx, name, req.GetUid())
+		},
+	}
+	err = job.Run(ctx, func(t *metadata.Topic) (resize.Round, error) {
+		return resize.ToPartitions(max(wanted, t.Partitions.Count))(t) // another copier may have added more
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &v1.AddMirrorPartitionsResponse{}, nil
+}
+
+// PromoteMirror makes a mirror an ordinary topic.
+func (s *Service) PromoteMirror(ctx context.Context, req *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error) {
+	t, err := s.readTopic(ctx, req.GetTopic(), req.GetUid())
+	if err == nil {
+		t, err = s.cp.PromoteMirror(ctx, t, req.GetSourceLost())
+	}
+	if err != nil {
+		return nil, err
+	}
+	t, err = s.awaitSeals(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
+		TopicName: t.Name, Topic: t.UID, Group: mirror.ReportGroup, Change: group.Change{Kind: group.Delete},
+	})
+	if err != nil && !errors.Is(err, group.ErrNoGroup) {
+		return nil, fmt.Errorf("topic %s is promoted, but its reports remain: repeat the call: %w", t.Name, err)
+	}
+	out := &v1.PromoteMirrorResponse{}
+	for number := range int32(t.Partitions.Count) {
+		out.CopiedEndOffsets = append(out.CopiedEndOffsets, findCopiedEnd(t.Partition(number)))
+	}
+	return out, nil
+}
+
+// awaitSeals returns a promoted topic once its copied ranges have their final ends.
+func (s *Service) awaitSeals(ctx context.Context, t *metadata.Topic) (*metadata.Topic, error) {
+	waiting, cancel := context.WithTimeout(ctx, sealTimeout)
+	defer cancel()
+	sealed, err := s.cp.Await(waiting, t.UID, func(t *metadata.Topic) bool { return !t.HasCopiedHead() })
+	if err != nil && waiting.Err() != nil {
+		return nil, fmt.Errorf("topic %s is promoted, but some partitions take no writes until their segments are "+
+			"sealed: see `malachi cluster status`, and repeat the call: %w", t.Name, storage.ErrUnavailable)
+	}
+	return sealed, err
+}
+
+// findCopiedEnd returns the offset after the last copied one of a promoted partition.
+func findCopiedEnd(p metadata.Partition) int64 {
+	end := p[0].Partition.Base
+	for _, r := range p {
+		if !r.Partition.Copied {
+			break
+		}
+		end = r.Partition.OffsetOf(r.SealedEnd.Next())
+		last := r.Last()
+		if last != nil && last.Loss() != nil && !last.LossKnown() { // the rest is the jump after it
+			end = r.Partition.OffsetOf(last.Loss().From)
+		}
+	}
+	return end
+}
