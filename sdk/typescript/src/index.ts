@@ -13,6 +13,7 @@ export { type Gap, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
 export { CompactionService } from "./gen/malachi/v1/compaction_pb.js";
 export { FetchService } from "./gen/malachi/v1/fetch_pb.js";
 export { GroupService } from "./gen/malachi/v1/group_pb.js";
+export { MirrorService } from "./gen/malachi/v1/mirror_pb.js";
 export { ProduceService } from "./gen/malachi/v1/produce_pb.js";
 export { SchemaService } from "./gen/malachi/v1/schema_pb.js";
 export { TransactionService } from "./gen/malachi/v1/transaction_pb.js";

@@ -16,6 +16,7 @@ from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
 from .v1.compaction_connect import CompactionServiceClient, CompactionServiceClientSync
 from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
 from .v1.group_connect import GroupServiceClient, GroupServiceClientSync
+from .v1.mirror_connect import MirrorServiceClient, MirrorServiceClientSync
 from .v1.schema_connect import SchemaServiceClient, SchemaServiceClientSync
 from .v1.transaction_connect import TransactionServiceClient, TransactionServiceClientSync
 
@@ -46,6 +47,7 @@ class Client(SyncClientBase):
         self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.mirrors = MirrorServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.schemas = SchemaServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.transactions = TransactionServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
@@ -119,6 +121,7 @@ class AsyncClient(AsyncClientBase):
         self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.compaction = CompactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.mirrors = MirrorServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.schemas = SchemaServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.transactions = TransactionServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
 
