@@ -9,6 +9,7 @@ import {
   GroupService,
   type Logger,
   MalachiError,
+  MirrorService,
   SchemaService,
   TransactionService,
 } from "@malachilog/client";
@@ -90,6 +91,7 @@ export const admin = client.service(AdminService);
 export const compaction = client.service(CompactionService);
 export const fetcher = client.service(FetchService);
 export const groups = client.service(GroupService);
+export const mirrors = client.service(MirrorService);
 export const schemas = client.service(SchemaService);
 export const transactions = client.service(TransactionService);
 

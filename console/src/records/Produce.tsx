@@ -43,9 +43,10 @@ async function produce(topic: string, records: ProducerRecord[], warning?: strin
   );
 }
 
-export function ProduceAgain({ topic, record }: { topic: string; record: StoredRecord }): ReactNode {
+export function ProduceAgain(props: { topic: string; isMirror: boolean; record: StoredRecord }): ReactNode {
+  const { topic, isMirror, record } = props;
   const { key, value, headers, tombstone, partition } = record;
-  const [target, setTarget] = useState(topic);
+  const [target, setTarget] = useState(isMirror ? "" : topic);
   // The number of a partition means nothing in another topic, so there the user must enter it.
   const kept = target.trim() === topic ? partition : undefined;
   return (
@@ -66,6 +67,7 @@ export function ProduceAgain({ topic, record }: { topic: string; record: StoredR
         name="topic"
         value={target}
         onChange={(e) => setTarget(e.target.value)}
+        hint={isMirror ? `${topic} is a read-only mirror, so name another topic.` : undefined}
         required
         autoFocus
       />

@@ -42,8 +42,13 @@ export function openRecord(record: ShownRecord): void {
 }
 
 /** Shows the record that the URL names. It reads the record unless it is one of the rows. */
-export function RecordDialog(props: { topic: string; reference: string; rows: readonly ShownRecord[] }): ReactNode {
-  const { topic, reference, rows } = props;
+export function RecordDialog(props: {
+  topic: string;
+  isMirror: boolean;
+  reference: string;
+  rows: readonly ShownRecord[];
+}): ReactNode {
+  const { topic, isMirror, reference, rows } = props;
   const caller = useCaller();
   const [producing, setProducing] = useState(false);
   const index = rows.findIndex((row) => referenceOf(row) === reference || positionOf(row) === reference);
@@ -75,7 +80,7 @@ export function RecordDialog(props: { topic: string; reference: string; rows: re
           !record ? (
             <Empty title="This record was not found">It has expired or was deleted, or the link is incomplete.</Empty>
           ) : producing && stored ? (
-            <ProduceAgain topic={topic} record={stored} />
+            <ProduceAgain topic={topic} isMirror={isMirror} record={stored} />
           ) : (
             <div className="form">
               <div className="row">

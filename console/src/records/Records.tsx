@@ -66,7 +66,7 @@ function useFeed(query: Query, live: boolean): { state: FeedState; feed: Feed | 
   return { state, feed, reload: () => setReloads((n) => n + 1) };
 }
 
-export function Records({ topic }: { topic: string }): ReactNode {
+export function Records({ topic, isMirror }: { topic: string; isMirror: boolean }): ReactNode {
   const query = useUrlQuery(topic);
   const { forwards, position, search } = query;
   const [live, selected] = [useParam("live") !== "" && !forwards, useParam("record")];
@@ -109,6 +109,8 @@ export function Records({ topic }: { topic: string }): ReactNode {
       <Losses state={state} isSearch={search?.filter.contains !== undefined} />
       {rows.length > 0 ? (
         <RecordList rows={rows} onScrollAway={() => live && setParams({ live: "" })} live={live} />
+      ) : isTopicEmpty && isMirror ? (
+        <Empty title="This mirror has no records" />
       ) : isTopicEmpty ? (
         <FirstRecord topic={topic} />
       ) : (
@@ -133,7 +135,7 @@ export function Records({ topic }: { topic: string }): ReactNode {
             </button>
           ))}
       </div>
-      {selected && <RecordDialog topic={topic} reference={selected} rows={rows} />}
+      {selected && <RecordDialog topic={topic} isMirror={isMirror} reference={selected} rows={rows} />}
     </Card>
   );
 }

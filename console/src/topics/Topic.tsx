@@ -18,6 +18,7 @@ import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
 import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic, ResizeTopic } from "./forms";
+import { isMirror, Mirror, MirrorNotice } from "./Mirror";
 import { AddPartitions, Partitions } from "./Partitions";
 import { HoldNotice, Settings } from "./Settings";
 import { useTopicStats } from "./stats";
@@ -31,9 +32,16 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
   });
   const topic = dataOf(query)?.topic;
   const isPartitioned = Boolean(topic?.kafkaPartitions);
+  const isReadOnly = isMirror(topic);
   const canSeeGroups = caller.canInspect(name) || caller.can("consume", name);
   const tabs = [
-    { id: "records", label: "Records", allowed: caller.can("read", name), view: () => <Records topic={name} /> },
+    { id: "mirror", label: "Mirror", allowed: isReadOnly, view: () => topic && <Mirror topic={topic} /> },
+    {
+      id: "records",
+      label: "Records",
+      allowed: caller.can("read", name),
+      view: () => <Records topic={name} isMirror={isReadOnly} />,
+    },
     {
       id: "partitions",
       label: "Partitions",
@@ -50,7 +58,8 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
     { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
     { id: "details", label: "Details", allowed: true, view: (d: DescribeTopicResponse) => <Details described={d} /> },
   ].filter((t) => t.allowed);
-  const current = tab ? tabs.find((t) => t.id === tab) : tabs[0];
+  // A promotion removes the mirror's tab, also while it is open.
+  const current = tab && tab !== "mirror" ? tabs.find((t) => t.id === tab) : tabs[0];
   const actions = topic && (
     <>
       {caller.can("manage", name) && !topic.kafkaPartitions && (
@@ -58,12 +67,12 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
           <ResizeTopic topic={topic} />
         </DialogButton>
       )}
-      {caller.canChangeTopic(name, Acl_Operation.ALTER) && isPartitioned && (
+      {caller.canChangeTopic(name, Acl_Operation.ALTER) && isPartitioned && !isReadOnly && (
         <DialogButton label="Add partitions" title={`Add partitions to ${name}`}>
           <AddPartitions topic={topic} />
         </DialogButton>
       )}
-      {caller.can("manage", name) && !topic.deletionProtection && (
+      {caller.can("manage", name) && !topic.deletionProtection && !isReadOnly && (
         <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
           <EraseKey topic={topic} />
         </DialogButton>
@@ -73,7 +82,7 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
           <DeleteTopic topic={topic} />
         </DialogButton>
       )}
-      {caller.can("write", name) && (
+      {caller.can("write", name) && !isReadOnly && (
         <DialogButton label="Produce" title={`Produce a record to ${name}`} kind="primary">
           <Produce topic={topic} />
         </DialogButton>
@@ -86,6 +95,7 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       <Loaded query={query}>
         {(described) => (
           <>
+            <MirrorNotice topic={described.topic} />
             <Figures name={name} described={described} />
             <nav className="tabs" aria-label="Topic">
               {tabs.map((t) => (
@@ -185,6 +195,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
             changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
             ["Kafka partitions", topic.kafkaPartitions || conversion],
             ["Partitioner", topic.partitionerProvisional ? "not chosen yet" : topic.partitioner || undefined],
+            ["Copied from", topic.mirror && <span className="mono">{visible(topic.mirror.sourceCluster)}</span>],
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],
           ]}

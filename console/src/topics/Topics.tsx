@@ -14,6 +14,7 @@ import { type Column, SearchBox, Table } from "../ui/Table";
 import { DeletedTopics } from "./Deleted";
 import { FirstRecord } from "./FirstRecord";
 import { CreateTopic } from "./forms";
+import { MirrorBadge } from "./Mirror";
 import { useTopicStats } from "./stats";
 
 interface Row {
@@ -52,6 +53,7 @@ const columns: Column<Row>[] = [
       <div className="row name">
         <Link href={`/topics/${topic.name}`}>{topic.name}</Link>
         {topic.kafkaPartitions > 0 && <Badge>Kafka</Badge>}
+        <MirrorBadge topic={topic} />
         {topic.compacted && <Badge>compacted</Badge>}
         {Object.entries(topic.labels)
           .toSorted()
