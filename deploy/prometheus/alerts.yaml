@@ -223,6 +223,22 @@ groups:
         annotations:
           summary: "Retention deleted {{ $value }} records of {{ $labels.topic }} before group {{ $labels.group }} committed them"
           runbook: docs/alerts.md#malachigrouprecordsexpired
+      - alert: MalachiMirrorStopped
+        # The window bridges a change of the topic's coordinator.
+        expr: max by (malachi_cluster, topic) (max_over_time(malachi_mirror_stopped[3m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.topic }} has stopped in {{ $value }} partitions"
+          runbook: docs/alerts.md#malachimirrorstopped
+      - alert: MalachiMirrorBehind
+        # The lag includes the time since a copier's last report, which can be a minute.
+        expr: max by (malachi_cluster, topic) (max_over_time(malachi_mirror_lag_seconds[3m])) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.topic }} is {{ $value | humanizeDuration }} behind its source"
+          runbook: docs/alerts.md#malachimirrorbehind
       - alert: MalachiIngestRejectsRecords
         expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_rejected_records_total[15m])) > 0
         labels: {severity: warning}

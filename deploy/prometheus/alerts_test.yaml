@@ -37,6 +37,8 @@ tests:
       - {series: 'malachi_transactions_staged_bytes{instance="a"}', values: '9000000000x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
+      - {series: 'malachi_mirror_stopped{topic="orders"}', values: '2x120'}
+      - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '4000x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
       - {series: 'malachi_ingest_refused_requests_total{cause="not_found"}', values: '0x100 1x19'}
       - {series: 'malachi_job_panics_total{instance="a", name="upload"}', values: '_x100 1x19'}
@@ -74,6 +76,8 @@ tests:
           - {labels: '{alertname="MalachiIngestRejectsRecords"}', value: 1}
           - {labels: '{alertname="MalachiJobPanics"}', value: 1}
           - {labels: '{alertname="MalachiMemoryBudgetExhausted"}', value: 1}
+          - {labels: '{alertname="MalachiMirrorBehind"}', value: 1}
+          - {labels: '{alertname="MalachiMirrorStopped"}', value: 1}
           - {labels: '{alertname="MalachiNoLeader"}', value: 1}
           - {labels: '{alertname="MalachiObjectsMissing"}', value: 1}
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}
@@ -118,6 +122,8 @@ tests:
       - {series: 'malachi_transactions_staged_bytes{instance="a"}', values: '2147483648x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
+      - {series: 'malachi_mirror_stopped{topic="orders"}', values: '0x120'}
+      - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '60x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}
       - {series: 'malachi_ingest_refused_requests_total{cause="temporary"}', values: '0+5x120'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '1x120'}
@@ -148,6 +154,24 @@ tests:
         eval_time: 40m
         exp_samples:
           - {labels: '{malachi_cluster="always"}', value: 1}
+  - name: mirrors alert without a copier and across a change of coordinator, but not after a brief fault
+    interval: 1m
+    input_series:
+      - {series: 'malachi_mirror_lag_seconds{topic="no copier"}', values: '0+60x15'}
+      - {series: 'malachi_mirror_lag_seconds{topic="restarted"}', values: '0+60x6 30x8'}
+      - {series: 'malachi_mirror_stopped{topic="restarted"}', values: '0x5 1 0x8'}
+      - {series: 'malachi_mirror_stopped{topic="moved", instance="a"}', values: '1x10 stale'}
+      - {series: 'malachi_mirror_stopped{topic="moved", instance="b"}', values: '_x12 1x3'}
+    promql_expr_test:
+      - expr: count by (alertname, topic) (max_over_time(ALERTS{alertname=~"MalachiMirror.*", alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="MalachiMirrorBehind", topic="no copier"}', value: 1}
+          - {labels: '{alertname="MalachiMirrorStopped", topic="moved"}', value: 1}
+      - expr: count by (topic) (ALERTS{alertname="MalachiMirrorStopped", alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{topic="moved"}', value: 1}
   - name: a healthy cluster hides no fault of another
     interval: 1m
     input_series:

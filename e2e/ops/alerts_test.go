@@ -200,7 +200,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	}
 }
 
-// The test first uses a producer, a group and a transaction, so that all series exist.
+// The test first uses a producer, a mirror, a group and a transaction, so that all series exist.
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
@@ -215,6 +215,9 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	if err := c.Produce(ctx, "orders", client.Record{Value: []byte("coffee")}); err != nil {
 		t.Fatal(err)
 	}
+	testcluster.Call(t, c.Mirrors().CreateMirror, &v1.CreateMirrorRequest{
+		Topic: "copied", SourceCluster: "east", StartOffsets: []int64{0}, Nonce: "the test's own",
+	})
 	testwait.NoError(t, "a transaction commits", func() error {
 		res, err := http.Post(cluster.Brokers[0].URL()+"/malachi.v1.TransactionService/Transact", "application/json",
 			strings.NewReader(`{"writes":[{"topic":"orders","records":[{"value":{"text":"tea"}}]}]}`))

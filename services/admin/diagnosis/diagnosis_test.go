@@ -237,6 +237,8 @@ func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 		"MalachiBrokerMissing":     "only Prometheus can tell it from MalachiBrokerDown",
 		"MalachiStagingLarge":      "it is harmless unless a disk fills, which has its own checks",
 		"MalachiAccessNotEnforced": "an open cluster works as configured, and the status shows the mode",
+		"MalachiMirrorBehind":      "it concerns a copier or its source, and `mirror status` shows it",
+		"MalachiMirrorStopped":     "it concerns a copier or its source, and `mirror status` shows it",
 	}
 	thresholds := map[string]string{
 		"MalachiErasureIncomplete": fmt.Sprintf("> %d\n", maxErasureSeconds),
