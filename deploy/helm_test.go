@@ -72,7 +72,12 @@ type objects struct {
 	network  networking.NetworkPolicy
 	monitor  prometheus.ServiceMonitor
 	cert     certmanager.Certificate
+	budget   policy.PodDisruptionBudget
 	kinds    []string
+
+	copiers       []apps.Deployment
+	copierNetwork networking.NetworkPolicy
+	copierMonitor prometheus.ServiceMonitor
 
 	formerConfig core.ConfigMap // of charts up to 0.5.0
 }
@@ -93,14 +98,20 @@ func decode(t *testing.T, rendered string) (o objects) {
 		}
 		o.kinds = append(o.kinds, head.Kind)
 		var service core.Service
+		var copier apps.Deployment
 		into := map[string]any{
 			"StatefulSet": &o.set, "ConfigMap": &o.config, "Service": &service,
-			"ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &policy.PodDisruptionBudget{},
+			"ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &o.budget,
 			"NetworkPolicy": &o.network, "ServiceMonitor": &o.monitor,
-			"Certificate": &o.cert,
+			"Certificate": &o.cert, "Deployment": &copier,
 		}[head.Kind]
 		if head.Kind == "ConfigMap" && head.Metadata.Name == "logs" {
 			into = &o.formerConfig
+		}
+		if head.Metadata.Name == "logs-mirror" {
+			into = map[string]any{
+				"Service": &service, "NetworkPolicy": &o.copierNetwork, "ServiceMonitor": &o.copierMonitor,
+			}[head.Kind]
 		}
 		if into == nil {
 			t.Fatalf("an object of kind %s is not expected", head.Kind)
@@ -110,6 +121,9 @@ func decode(t *testing.T, rendered string) (o objects) {
 		}
 		if head.Kind == "Service" {
 			o.services = append(o.services, service)
+		}
+		if head.Kind == "Deployment" {
+			o.copiers = append(o.copiers, copier)
 		}
 	}
 	return o
@@ -144,7 +158,7 @@ func checkPod(t *testing.T, malachi string, o objects) {
 // Each example renders valid Kubernetes objects and broker settings.
 func TestChartExamples(t *testing.T) {
 	examples, err := filepath.Glob("helm/examples/*.yaml")
-	if err != nil || len(examples) != 9 {
+	if err != nil || len(examples) != 10 {
 		t.Fatalf("%v, %v", examples, err)
 	}
 	malachi := build(t)

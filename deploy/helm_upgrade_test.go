@@ -261,7 +261,8 @@ func TestChartMaintenanceKeepsThePodButStartsNoBroker(t *testing.T) {
 // With --reuse-values, Helm omits the defaults that a newer chart adds.
 func TestChartNeedsNoValueThatIsNewerThan050(t *testing.T) {
 	got := renderValues(t, "service=null,kafkaExternal=null,maintenance=null,forceRevision=null,envFrom=null,"+
-		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null,nodePortRange=null")
+		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null,nodePortRange=null,"+
+		"copiers=null")
 	if !reflect.DeepEqual(got, renderValues(t, "")) {
 		t.Errorf("the objects differ: %v", got)
 	}

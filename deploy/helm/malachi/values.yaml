@@ -132,6 +132,25 @@ podLabels: {}
 serviceAccount:
   annotations: {} # for example, an IAM role with access to the bucket
 
+# Copiers, which fill mirrors from other clusters. Each is a Deployment that runs `malachi mirror run`.
+# See "Mirrors" in docs/kubernetes.md.
+copiers: []
+#  - name: east # required
+#    topics: ["orders*"] # required
+#    sourceSecret: kafka-east # required; with source.properties, and any files that it names
+#    keySecret: malachi-copier # with key: an API key of this cluster
+#    groups: ["*"] # the groups whose offsets are copied; [] copies none
+#    policy: default # of new mirrors
+#    rate: 50MiB # per second; default: no limit
+#    extraArgs: [] # such as [--accept-gap, orders]
+#    extraVolumes: [] # such as the source's certificates
+#    extraVolumeMounts: []
+#    resources: {} # default: 256Mi of memory as request and limit, and a request of 100m of CPU
+#    nodeSelector: {} # a copier inherits none of these four from the brokers
+#    tolerations: []
+#    podAnnotations: {}
+#    podLabels: {}
+
 networkPolicy:
   enabled: true
   clients: [] # NetworkPolicy `from` entries for the API and Kafka ports; empty allows all

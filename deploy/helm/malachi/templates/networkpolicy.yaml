@@ -35,4 +35,11 @@ spec:
       {{- with .Values.networkPolicy.monitoring }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- if .Values.copiers }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "malachi.copierSelector" . | nindent 14 }}
+      ports:
+        - port: api
+    {{- end }}
 {{- end }}
