@@ -1,5 +1,5 @@
 #!/bin/sh
-# Keep the data directory and the user: removing a package must not delete records.
+# Keep the data directory and the users: removing a package must not delete records.
 set -e
 if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload

@@ -4,6 +4,8 @@ set -e
 case "$1" in
 remove | 0)
 	if [ -d /run/systemd/system ]; then
+		systemctl stop 'malachi-mirror@*.service'
+		systemctl disable malachi-mirror@.service # all instances
 		systemctl disable --now malachi.service
 	fi
 	;;

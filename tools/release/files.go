@@ -80,7 +80,9 @@ func (r *release) archives(context.Context) error {
 			{name: "server.example.yaml", source: filepath.Join(r.root, "deploy", "server.example.yaml"), mode: 0o644},
 		}
 		if t.os == "linux" {
-			items = append(items, item{name: "malachi.service", source: r.unit(), mode: 0o644})
+			for _, name := range []string{brokerUnit, copierUnit} {
+				items = append(items, item{name: name, source: r.unit(name), mode: 0o644})
+			}
 		}
 		for _, name := range slices.Concat(pages, shells) {
 			items = append(items, item{name: name, source: filepath.Join(r.work, name), mode: 0o644})
@@ -93,7 +95,13 @@ func (r *release) archives(context.Context) error {
 	return nil
 }
 
-func (r *release) unit() string { return filepath.Join(r.root, "deploy", "systemd", "malachi.service") }
+// The systemd units.
+const (
+	brokerUnit = "malachi.service"
+	copierUnit = "malachi-mirror@.service"
+)
+
+func (r *release) unit(name string) string { return filepath.Join(r.root, "deploy", "systemd", name) }
 
 // chart packs the Helm chart as `helm package` does, with the versions of this release.
 func (r *release) chart(context.Context) error {

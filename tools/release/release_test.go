@@ -220,7 +220,7 @@ func checkArchive(t *testing.T, archive []byte) {
 			t.Error("the program is not static")
 		}
 	})
-	if len(names) != 10 {
+	if len(names) != 11 {
 		t.Errorf("the archive has %v", names)
 	}
 }
@@ -290,7 +290,7 @@ func checkDebian(t *testing.T, path string) {
 	list, err := exec.CommandContext(t.Context(), "dpkg-deb", "--contents", path).Output()
 	for _, name := range []string{
 		"/usr/bin/malachi", "/usr/lib/systemd/system/malachi.service", "/man1/malachi.1", "/man5/malachi-server.yaml.5",
-		"/completions/malachi", "/THIRD-PARTY-LICENSES",
+		"/completions/malachi", "/THIRD-PARTY-LICENSES", "/usr/lib/systemd/system/malachi-mirror@.service",
 	} {
 		if err != nil || !strings.Contains(string(list), name+"\n") {
 			t.Errorf("%v: the package lacks %s", err, name)

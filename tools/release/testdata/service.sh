@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Tests the package life cycle: install, start, crash, restart, invalid configuration, upgrade and
-# removal.
+# removal, of a broker and of a copier.
 set -ex
 export DEBIAN_FRONTEND=noninteractive
 show() { systemctl show -p "$1" --value malachi; }
@@ -25,6 +25,33 @@ upgrade() {
 		needrestart -r a -l
 	fi
 	test "$(show MainPID)" = "$pid"
+}
+
+show_copier() { systemctl show -p "$1" --value malachi-mirror@east; }
+
+# Usage: await_copier OLD-PID
+await_copier() {
+	set +x
+	until [ "$(show_copier MainPID)" != "$1" ] && curl --fail --silent --noproxy '*' http://127.0.0.1:4051/livez; do
+		if systemctl is-failed --quiet malachi-mirror@east; then exit 1; fi
+		sleep 0.1
+	done
+	set -x
+}
+
+# The copier's source is down, so it waits.
+check_copier() {
+	dir=/etc/malachi/mirror/east
+	install -d -g malachi-mirror -m 750 $dir
+	echo bootstrap.servers=127.0.0.1:9092 >$dir/source.properties
+	printf '%s\n' 'TOPICS=copied*' 'OPTIONS=--metrics 127.0.0.1:4051' >$dir/environment
+	systemctl enable --now malachi-mirror@east
+	await_copier 0
+	pid=$(show_copier MainPID)
+	kill -s SEGV "$pid"
+	await_copier "$pid"
+	if runuser -u malachi-mirror -- ls /var/lib/malachi; then exit 1; fi
+	if runuser -u malachi -- cat $dir/source.properties; then exit 1; fi
 }
 
 dpkg -i /malachi.deb
@@ -54,7 +81,10 @@ journalctl -u malachi | grep 'no_such_key: no such key'
 sed -i '$d' /etc/malachi/server.yaml
 systemctl start malachi
 upgrade dpkg -i /malachi.deb
+check_copier
 dpkg -r malachi
+if systemctl is-active malachi-mirror@east; then exit 1; fi
+test ! -L /etc/systemd/system/multi-user.target.wants/malachi-mirror@east.service
 if systemctl is-active malachi; then exit 1; fi
 test -e /var/lib/malachi/LOCK
 if command -v rpm; then # reuses the data directory
