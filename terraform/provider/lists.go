@@ -57,6 +57,9 @@ var lists = []list{
 			"warnings":            "Settings that may not do what their author expects.",
 
 			"partitioner_provisional": "Whether the first native record with a key will still choose the partitioner.",
+
+			"mirror": "Null unless the topic is or was a mirror. It has `state` (`copying`, `interrupted` or " +
+				"`promoted`), `source_cluster` and `source_topic_id`.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
@@ -254,6 +257,9 @@ func typeOf(f protoreflect.FieldDescriptor) attr.Type {
 		if f.Message().FullName() == (*v1.PolicySettings)(nil).ProtoReflect().Descriptor().FullName() {
 			return types.ObjectType{AttrTypes: settingTypes()}
 		}
+		if f.Message().FullName() == mirrorObject.of.ProtoReflect().Descriptor().FullName() {
+			return types.ObjectType{AttrTypes: mirrorObject.types()}
+		}
 		return types.StringType
 	}
 	return types.Int64Type
@@ -297,6 +303,11 @@ func valueOf(f protoreflect.FieldDescriptor, v protoreflect.Value, has bool) att
 			all[s.Name] = settingValue(s, m)
 		}
 		return types.ObjectValueMust(settingTypes(), all)
+	case *v1.TopicMirror:
+		if !has {
+			return types.ObjectNull(mirrorObject.types())
+		}
+		return types.ObjectValueMust(mirrorObject.types(), mirrorObject.valuesOf(v.Message()))
 	case *timestamppb.Timestamp:
 		if has {
 			return types.StringValue(m.AsTime().Format(time.RFC3339Nano))

@@ -72,6 +72,8 @@ func (t *topic) planPartitions(ctx context.Context, next topicModel, diags *diag
 	switch has, n := int64(found.GetTopic().GetKafkaPartitions()), next.KafkaPartitions.ValueInt64(); {
 	case err != nil:
 		diags.AddError(errorText(err), "")
+	case isMirror(found.GetTopic()) && n != has:
+		refuseResizingMirror(at, found.GetTopic(), diags)
 	case n > has:
 		if t.cluster.requireLevel(ctx, partition.Level, diags); n > 1 {
 			warnOfMovedKeys(at, name, diags)

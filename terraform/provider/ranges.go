@@ -46,6 +46,9 @@ func (t *topic) planRanges(ctx context.Context, now, next topicModel, private pr
 	}
 	has := int64(found.GetTopic().GetActiveRanges())
 	switch {
+	case isMirror(found.GetTopic()):
+		refuseResizingMirror(at, found.GetTopic(), diags)
+		return
 	case has == 0:
 		diags.AddAttributeError(at,
 			fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
