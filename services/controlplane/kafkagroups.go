@@ -122,7 +122,9 @@ func rewindOutdated(t *metadata.Topic, g *group.Group) *group.Group {
 		}
 	}
 	// A conversion moves the backlog of every partition to partition 0.
-	if p := t.Partition(0); p != nil && g.Offsets[0].Partition != 0 &&
+	p := t.Partition(0)
+	mayBeConverted := p != nil && (!p[0].Partition.Copied || t.Partitions.Epoch > 1)
+	if mayBeConverted && g.Offsets[0].Partition != 0 &&
 		slices.ContainsFunc(g.Offsets, func(o group.Offset) bool { return p.Predates(o.Next) }) {
 		rewound.Offsets = slices.Insert(rewound.Offsets, 0, group.Offset{Next: p.Start()})
 	}

@@ -24,7 +24,7 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 		if slices.ContainsFunc(t.Owners(), func(o *metadata.Range) bool {
 			return o.State == metadata.RangeSealing && o.Slice.Overlaps(p.Slice)
 		}) {
-			text := fmt.Sprintf("range %s is being sealed after a cluster recovery", p.Range)
+			text := fmt.Sprintf("range %s is being sealed after a cluster recovery or a promotion", p.Range)
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: pollInterval / 10}
 		}
 		if b.opts.FailOnGap {

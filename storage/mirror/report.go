@@ -14,7 +14,8 @@ import (
 )
 
 // ReportGroup is the Kafka group in which a mirror keeps its copiers' reports. A group is stored
-// apart from its topic, so a report neither wakes the topic's watchers nor causes a manifest.
+// apart from its topic, so a report neither wakes the topic's watchers nor causes a manifest. Lists
+// of groups leave it out.
 const ReportGroup = "__malachi_mirror"
 
 const nanosPerMilli = 1_000_000

@@ -124,13 +124,19 @@ func (s *Service) CopyGroups(ctx context.Context, req *v1.CopyGroupsRequest) (*v
 	if len(groups) > maxGroups {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d groups: send at most %d", len(groups), maxGroups)
 	}
-	t, err := s.readCopying(ctx, req.GetTopic(), req.GetUid()) // also makes the cached groups current
+	t, err := s.readTopic(ctx, req.GetTopic(), req.GetUid()) // also makes the cached groups current
 	if err != nil {
 		return nil, err
 	}
-	owner := metadata.OwnerOf(admission.From(ctx).User())
+	change := metadata.GroupChange{
+		TopicName: t.Name, Topic: t.UID, Owner: metadata.OwnerOf(admission.From(ctx).User()),
+		FollowsPromotion: req.GetAfterPromotion() && t.Partitions.Mirror.State == partition.Promoted,
+	}
+	if !change.FollowsPromotion && t.ExplainNotCopying() != "" {
+		return nil, fmt.Errorf("%s: %w", t.ExplainNotCopying(), storage.ErrConflict)
+	}
 	errs := make([]error, len(groups))
-	each.Run(len(groups), concurrency, func(i int) { errs[i] = s.copyGroup(ctx, t, owner, groups[i]) })
+	each.Run(len(groups), concurrency, func(i int) { errs[i] = s.copyGroup(ctx, t, change, groups[i]) })
 	out := &v1.CopyGroupsResponse{Errors: map[string]*v1.ProduceError{}}
 	for i, err := range errs {
 		if err != nil {
@@ -142,7 +148,9 @@ func (s *Service) CopyGroups(ctx context.Context, req *v1.CopyGroupsRequest) (*v
 
 // copyGroup stores the offsets that differ. They are not limited to the mirror's end: a consumer
 // that moves early waits there, and repeats nothing.
-func (s *Service) copyGroup(ctx context.Context, t *metadata.Topic, owner metadata.Owner, g *v1.CopiedGroup) error {
+func (s *Service) copyGroup(
+	ctx context.Context, t *metadata.Topic, change metadata.GroupChange, g *v1.CopiedGroup,
+) error {
 	name := g.GetGroup()
 	if name == mirror.ReportGroup {
 		return fmt.Errorf("group %s holds the mirror's own reports: %w", name, storage.ErrInvalid)
@@ -174,9 +182,8 @@ func (s *Service) copyGroup(ctx context.Context, t *metadata.Topic, owner metada
 		return rpc.Fail(v1.Reason_GROUP_HAS_MEMBERS, nil,
 			"the group has members in this cluster: stop them to copy its newer offsets")
 	}
-	_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: t.Name, Topic: t.UID, Group: name, Owner: owner,
-		Change: group.Change{Kind: group.Store, Offsets: changed, Copies: true},
-	})
+	change.Group = name
+	change.Change = group.Change{Kind: group.Store, Offsets: changed, Copies: true}
+	_, err = s.cp.ChangeGroup(ctx, change)
 	return err
 }

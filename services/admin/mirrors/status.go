@@ -168,7 +168,7 @@ func findEnd(p metadata.Partition, ends wire.Ends) *int64 {
 
 func (s *Service) listMovedGroups(t *metadata.Topic) (names []string) {
 	for _, g := range s.cp.CachedGroupsOf(t.UID) {
-		if g.IsKafka() && !g.Copied && g.Name != mirror.ReportGroup && len(names) < maxMovedGroups {
+		if g.IsKafka() && !g.Copied && len(names) < maxMovedGroups {
 			names = append(names, g.Name)
 		}
 	}

@@ -53,8 +53,10 @@ func shareUnused(replaced []*Segment, parts []*Segment) []*Segment {
 		// The quotient is at most records, so it cannot overflow.
 		high, low := bits.Mul64(records, s.DataBytes)
 		share, _ := bits.Div64(high, low, max(bytes, 1))
-		share = min(share, s.countOffsets())
-		records, bytes = records-share, bytes-s.DataBytes
+		// Each segment keeps a record, so that an estimate never hides its records from a trim.
+		share = min(max(share, uint64(s.CountWithData())), s.countOffsets())
+		records -= min(records, share)
+		bytes -= s.DataBytes
 		d := s.Details()
 		d.Unused = s.countOffsets() - share
 		out[i] = s.With(d)

@@ -38,9 +38,12 @@ func (v *View) ListIdleKafkaGroups(c *ExpireGroups) []string {
 }
 
 func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry, kept []string) {
+	t := s.topic(c.Topic)
+	isMirror := t != nil && t.IsMirror()
 	s.eachGroup(c.Topic, "", func(e groupEntry) bool {
 		switch {
 		case len(e.group.Members) > 0:
+		case isMirror && e.group.Copied: // its members are in the source
 		case e.idleSince == 0:
 			unmarked = append(unmarked, e)
 		case c.Time-e.idleSince < c.MaxIdle:

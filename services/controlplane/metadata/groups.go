@@ -14,6 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/mirror"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -30,6 +32,8 @@ type GroupChange struct {
 	Topic     storage.TopicUID
 	Group     string
 	Owner     Owner // if the group is new or grows
+	// FollowsPromotion allows Change.Copies in a promoted mirror.
+	FollowsPromotion bool
 	group.Change
 }
 
@@ -132,7 +136,9 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
-	if c.Copies && t.ExplainNotCopying() != "" { // a promotion ends the copy of offsets too (INV-B6)
+	// A promotion fences running copiers, so only the command that has made it can follow (INV-B6).
+	followsPromotion := c.FollowsPromotion && t.Partitions.Mirror.State == partition.Promoted
+	if c.Copies && !followsPromotion && t.ExplainNotCopying() != "" {
 		return GroupResult{Outcome: OutcomeConflict, Detail: t.ExplainNotCopying()}
 	}
 	id := GroupID{t.UID, c.Group}
@@ -237,10 +243,14 @@ func (v *View) TopicsWithGroups(yield func(*Topic) bool) {
 }
 
 // GroupsOf yields, in name order, the topic's groups that have the prefix and sort after the given
-// name.
+// name. It leaves out a mirror's reports, which must not count as a consumer.
 func (v *View) GroupsOf(topic storage.TopicUID, prefix, after string, yield func(string, *group.Group) bool) {
 	v.st.eachGroup(topic, max(prefix, after), func(e groupEntry) bool {
-		return after != "" && e.Name == after || strings.HasPrefix(e.Name, prefix) && yield(e.Name, e.group)
+		isReports := e.Name == mirror.ReportGroup && e.group.Copied
+		if isReports || (after != "" && e.Name == after) {
+			return true
+		}
+		return strings.HasPrefix(e.Name, prefix) && yield(e.Name, e.group)
 	})
 }
 
@@ -263,6 +273,8 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 			Offsets:    g.Offsets.ToProto(),
 			Replaced:   g.Replaced.ToProto(),
 			Owner:      uint64(g.Owner),
+
+			FollowsPromotion: g.FollowsPromotion,
 		}
 		if !g.Member.IsZero() {
 			out.Member = g.Member[:]
@@ -294,6 +306,7 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
 				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
 		}
+		out.FollowsPromotion = g.GetFollowsPromotion()
 		if len(g.GetMember()) > 0 {
 			out.Member = group.MemberID(d.id(g.GetMember()))
 		}

@@ -69,8 +69,8 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
 	isMirror := c.Mirror.IsReadOnly()
-	if isMirror && !c.ReuseOffsets && s.floorOf(c.Name) > slices.Min(c.Bases) {
-		return reject(OutcomeConflict, "a deleted topic with this name has used the source's offsets, so a consumer "+
+	if isMirror && !c.ReuseOffsets && s.floorOf(c.Name) > 0 {
+		return reject(OutcomeConflict, "a deleted topic with this name has used Kafka offsets, so a consumer "+
 			"that has kept one could skip records: if there is no such consumer, run the copier with --reuse-offsets")
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Settings: c.Settings,

@@ -93,8 +93,10 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 		rolls.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, rollTimeout)
 			defer cancel()
-			if _, _, err := s.Broker.Checkpoint(ctx, t, r); err != nil {
-				return err
+			if !r.Partition.Copied { // a mirror has no producers, and no offset to spare
+				if _, _, err := s.Broker.Checkpoint(ctx, t, r); err != nil {
+					return err
+				}
 			}
 			now, err := s.readTopic(ctx, t.Name, t.UID)
 			if err != nil || now.Head(r.ID) == nil {

@@ -927,9 +927,12 @@ type CopyGroupsRequest struct {
 	// The topic's UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// Up to 1,000 groups. Offsets that are stored already cause no write.
-	Groups        []*CopiedGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Groups []*CopiedGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Accept a promoted mirror too. Until the promotion, a delayed call of a running copier can store
+	// older offsets, so the caller of PromoteMirror copies them once more.
+	AfterPromotion bool `protobuf:"varint,4,opt,name=after_promotion,json=afterPromotion,proto3" json:"after_promotion,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CopyGroupsRequest) Reset() {
@@ -981,6 +984,13 @@ func (x *CopyGroupsRequest) GetGroups() []*CopiedGroup {
 		return x.Groups
 	}
 	return nil
+}
+
+func (x *CopyGroupsRequest) GetAfterPromotion() bool {
+	if x != nil {
+		return x.AfterPromotion
+	}
+	return false
 }
 
 type CopyGroupsResponse struct {
@@ -1418,11 +1428,12 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"W\n" +
 	"\vCopiedGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
-	"\aoffsets\x18\x02 \x03(\v2\x18.malachi.v1.CopiedOffsetR\aoffsets\"l\n" +
+	"\aoffsets\x18\x02 \x03(\v2\x18.malachi.v1.CopiedOffsetR\aoffsets\"\x95\x01\n" +
 	"\x11CopyGroupsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +
-	"\x06groups\x18\x03 \x03(\v2\x17.malachi.v1.CopiedGroupR\x06groups\"\xad\x01\n" +
+	"\x06groups\x18\x03 \x03(\v2\x17.malachi.v1.CopiedGroupR\x06groups\x12'\n" +
+	"\x0fafter_promotion\x18\x04 \x01(\bR\x0eafterPromotion\"\xad\x01\n" +
 	"\x12CopyGroupsResponse\x12B\n" +
 	"\x06errors\x18\x01 \x03(\v2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n" +
 	"\vErrorsEntry\x12\x10\n" +

@@ -1621,9 +1621,11 @@ type GroupChange struct {
 	// The user that the group's growth counts against; from level 18.
 	Owner uint64 `protobuf:"fixed64,16,opt,name=owner,proto3" json:"owner,omitempty"`
 	// The offsets of a STORE come from the source of a mirror; from level 21.
-	Copies        bool `protobuf:"varint,17,opt,name=copies,proto3" json:"copies,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Copies bool `protobuf:"varint,17,opt,name=copies,proto3" json:"copies,omitempty"`
+	// Allows `copies` in a promoted mirror.
+	FollowsPromotion bool `protobuf:"varint,18,opt,name=follows_promotion,json=followsPromotion,proto3" json:"follows_promotion,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GroupChange) Reset() {
@@ -1771,6 +1773,13 @@ func (x *GroupChange) GetOwner() uint64 {
 func (x *GroupChange) GetCopies() bool {
 	if x != nil {
 		return x.Copies
+	}
+	return false
+}
+
+func (x *GroupChange) GetFollowsPromotion() bool {
+	if x != nil {
+		return x.FollowsPromotion
 	}
 	return false
 }
@@ -7646,7 +7655,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05nonce\x18\a \x01(\x06R\x05nonce\x12\x16\n" +
 	"\x06bucket\x18\b \x01(\tR\x06bucket\"J\n" +
 	"\fChangeGroups\x12:\n" +
-	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xe4\x04\n" +
+	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\x91\x05\n" +
 	"\vGroupChange\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -7669,7 +7678,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\aoffsets\x18\x0e \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\x12<\n" +
 	"\breplaced\x18\x0f \x03(\v2 .malachi.internal.v1.KafkaOffsetR\breplaced\x12\x14\n" +
 	"\x05owner\x18\x10 \x01(\x06R\x05owner\x12\x16\n" +
-	"\x06copies\x18\x11 \x01(\bR\x06copies\"s\n" +
+	"\x06copies\x18\x11 \x01(\bR\x06copies\x12+\n" +
+	"\x11follows_promotion\x18\x12 \x01(\bR\x10followsPromotion\"s\n" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
