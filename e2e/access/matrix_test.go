@@ -40,6 +40,10 @@ var allowed = map[string]string{
 	"ListSegments PreviewPolicy GetStorageMap":       "manage view operate",
 	"CreateTopic UpdateTopic DeleteTopic TrimTopic":  "manage",
 	"CompactTopic EraseKey":                          "manage",
+	"CreateMirror AddMirrorPartitions PromoteMirror": "manage",
+	"CopyGroups ReportMirror":                        "manage",
+	"CopyBatches":                                    "", // it needs both write and manage
+	"ListMirrors":                                    "write read consume other-group manage view operate token",
 	"GetCompaction":                                  "manage view operate",
 	"SplitRange MergeRanges FlushTopic RollTopic":    "manage operate",
 	"FlushMetadata":                                  "manage other-tenant operate",
