@@ -154,6 +154,7 @@ func metricsPage(t *testing.T) string {
 	if err := m.Observe(telemetry.Gauges{
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
+		Mirrors:          func() []telemetry.MirrorLag { return []telemetry.MirrorLag{{Topic: "t"}} },
 		Transactions:     func() telemetry.Transactions { return telemetry.Transactions{Used: true} },
 		Resources: func() telemetry.Resources {
 			one := map[string]uint64{"a": 0}
