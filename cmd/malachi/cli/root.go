@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/export"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/mirror"
 	"github.com/malachilog/malachi/cmd/malachi/internal/records"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
@@ -33,7 +34,7 @@ type Deps struct {
 	Streams Streams
 	// Transport carries the requests to the API. Default: that of the SDK.
 	Transport http.RoundTripper
-	// Machine serves cluster init, cluster recover and export. Its Logger is not used.
+	// Machine serves cluster init, cluster recover, export and mirror. Its Logger is not used.
 	Machine broker.Deps
 }
 
@@ -93,6 +94,7 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(records.Commands(std)...)
 	root.AddCommand(export.New(std, deps.Machine.Buckets), subjects.New(std))
+	root.AddCommand(mirror.New(std, deps.Machine.WithDefaults().Network))
 	root.AddCommand(admin.Commands(std, deps.Machine.WithDefaults())...)
 	root.AddCommand(more...)
 	root.InitDefaultCompletionCmd()

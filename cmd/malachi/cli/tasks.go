@@ -10,7 +10,7 @@ import (
 // tasks are the headings of the main help, with their commands. A test fails if a command has none.
 var tasks = []struct{ title, commands string }{
 	{"Get started", "dev profile"},
-	{"Work with topics and records", "topic produce consume get history search copy export schema"},
+	{"Work with topics and records", "topic produce consume get history search copy mirror export schema"},
 	{"Follow consumers and transactions", "group transaction"},
 	{"Control storage and backups", "policy tiering restore sweep"},
 	{"Control access", "user key password acl token access login logout whoami"},

@@ -1,0 +1,218 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/mirror/copier"
+)
+
+const (
+	allGroupsInterval = time.Minute
+	// startsInterval is long, because each trim writes a manifest.
+	startsInterval = 5 * time.Minute
+	maxCallGroups  = 1000
+)
+
+func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Commits, error) {
+	if len(c.groups) == 0 || len(topics) == 0 {
+		return source.Commits{}, nil
+	}
+	isWanted := map[string]bool{}
+	for _, name := range topics {
+		isWanted[name] = true
+	}
+	return c.source.ReadCommits(ctx, c.groups.matches, func(name string) bool { return isWanted[name] })
+}
+
+// copyGroups returns the error of each group that the brokers have refused.
+func (c *clusters) copyGroups(
+	ctx context.Context, topic, uid string, groups map[string][]group.Offset,
+) (map[string]*v1.ProduceError, error) {
+	refused, names := map[string]*v1.ProduceError{}, slices.Sorted(maps.Keys(groups))
+	for len(names) > 0 {
+		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid}
+		for size := 0; len(names) > 0 && size < maxCallBytes/2 && len(req.Groups) < maxCallGroups; names = names[1:] {
+			g := &v1.CopiedGroup{Group: names[0]}
+			for _, o := range groups[names[0]] {
+				g.Offsets = append(g.Offsets,
+					&v1.CopiedOffset{Partition: o.Partition, Offset: o.Next, Metadata: []byte(o.Metadata)})
+				size += len(o.Metadata) + 32
+			}
+			req.Groups = append(req.Groups, g)
+		}
+		res, err := session.Invoke(ctx, c.here, session.CallTimeout, "copy groups", c.here.Mirrors().CopyGroups, req)
+		if err != nil {
+			return nil, err
+		}
+		maps.Copy(refused, res.GetErrors())
+	}
+	return refused, nil
+}
+
+// readOffsetsHere returns a group's offsets in this cluster, by partition.
+func (c *clusters) readOffsetsHere(ctx context.Context, topic, name string) (map[int32]int64, error) {
+	described, err := session.Invoke(ctx, c.here, session.CallTimeout, "describe group", c.here.Groups().DescribeGroup,
+		&v1.DescribeGroupRequest{Topic: topic, Group: name})
+	if err != nil && findReason(err) != v1.Reason_GROUP_NOT_FOUND {
+		return nil, err
+	}
+	offsets := map[int32]int64{}
+	for _, p := range described.GetPositions() {
+		if p.KafkaOffset != nil {
+			offsets[p.GetKafkaPartition()] = p.GetKafkaOffset()
+		}
+	}
+	return offsets, nil
+}
+
+// trim moves log starts. It reports a refusal once, since deletion protection is meant to cause it.
+func (c *clusters) trim(ctx context.Context, topic, uid string, starts map[int32]int64) error {
+	if len(starts) == 0 {
+		return nil
+	}
+	_, err := session.Invoke(ctx, c.here, layoutTimeout, "trim topic", c.here.Admin().TrimTopic,
+		&v1.TrimTopicRequest{Topic: topic, Uid: uid, BeforeKafkaOffsets: starts, BucketOptional: true})
+	if code := exit.Code(err); code == exit.Conflict || code == exit.Denied {
+		c.log.tell("topic "+topic+" keeps records that the source has deleted", exit.Message(err))
+		return nil
+	}
+	return err
+}
+
+func (r *runner) followGroups(ctx context.Context) {
+	stored, allAt, startsAt := source.Commits{}, time.Now(), time.Now()
+	await(ctx, nil, 2*refreshPause)
+	for ctx.Err() == nil {
+		if time.Since(allAt) >= allGroupsInterval {
+			stored, allAt = source.Commits{}, time.Now()
+		}
+		r.log.warn(ctx, "some groups are not copied yet", r.copyGroupsOnce(ctx, stored))
+		if time.Since(startsAt) >= startsInterval {
+			startsAt = time.Now()
+			r.copyStartsOnce(ctx)
+		}
+		await(ctx, nil, interval)
+	}
+}
+
+// copyGroupsOnce copies the commits that differ from stored, which it updates.
+func (r *runner) copyGroupsOnce(ctx context.Context, stored source.Commits) error {
+	var topics []*topic
+	var names []string
+	r.view(func() {
+		topics = slices.DeleteFunc(r.listTopics(), func(t *topic) bool { return !t.hasSource })
+	})
+	for _, t := range topics {
+		names = append(names, t.name)
+		if stored[t.uid] == nil {
+			stored[t.uid] = map[string][]group.Offset{}
+		}
+	}
+	commits, failure := r.readCommits(ctx, names)
+	if len(commits) == 0 {
+		return failure
+	}
+	// Commits name their topic, which may have been replaced since the last look.
+	cluster, err := r.source.Describe(ctx, nil)
+	if err != nil {
+		return err
+	}
+	errs := make([]error, len(topics))
+	each.Run(len(topics), concurrency, func(i int) {
+		if t := topics[i]; isSource(cluster, t.name, t.origin) {
+			errs[i] = r.copyChangedGroups(ctx, t, commits[t.name], stored[t.uid])
+		}
+	})
+	return cmp.Or(failure, cmp.Or(errs...))
+}
+
+func isSource(cluster *source.Cluster, name string, origin *v1.TopicMirror) bool {
+	identity, isKnown := cluster.Identify(name)
+	return isKnown && copier.Identify(origin, identity, 0) == copier.Running
+}
+
+func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, stored map[string][]group.Offset) error {
+	changed := map[string][]group.Offset{}
+	r.view(func() {
+		for name, offsets := range commits {
+			offsets = slices.DeleteFunc(offsets, func(o group.Offset) bool {
+				isCopied := o.Partition >= 0 && int(o.Partition) < len(t.partitions)
+				return !isCopied || t.partitions[o.Partition].machine.HasLostRecords()
+			})
+			if len(offsets) > 0 && !slices.Equal(offsets, stored[name]) {
+				changed[name] = offsets
+			}
+		}
+	})
+	refused, err := r.copyGroups(ctx, t.name, t.uid, changed)
+	if err != nil {
+		return err
+	}
+	for name, offsets := range changed {
+		subject := fmt.Sprintf("group %s is not copied in topic %s", name, t.name)
+		switch refusal := refused[name]; {
+		case refusal == nil:
+			stored[name] = offsets
+		case hasMoved(refusal):
+			r.log.tell(subject, refusal.GetMessage())
+		default:
+			err = errors.New(subject + ": " + refusal.GetMessage())
+		}
+	}
+	return err
+}
+
+// hasMoved reports whether a group was refused because its consumers use this cluster.
+func hasMoved(refusal *v1.ProduceError) bool {
+	reason := refusal.GetDetail().GetReason()
+	return reason == v1.Reason_CONFLICT || reason == v1.Reason_GROUP_HAS_MEMBERS
+}
+
+func (r *runner) copyStartsOnce(ctx context.Context) {
+	var parts []*part
+	var partitions []source.Partition
+	r.view(func() {
+		for _, p := range r.listParts() {
+			if p.at.Leader != source.NoLeader {
+				parts, partitions = append(parts, p), append(partitions, p.at)
+			}
+		}
+	})
+	bounds := r.source.ReadBounds(ctx, partitions)
+	// Offsets are listed by name, so the topics' IDs are checked afterwards.
+	cluster, err := r.source.Describe(ctx, nil)
+	if err != nil {
+		r.log.warn(ctx, "log starts are not copied yet", err)
+		return
+	}
+	starts := map[*topic]map[int32]int64{}
+	r.view(func() {
+		for i, p := range parts {
+			isHigher := bounds[i].Err == nil && bounds[i].Start > p.start
+			if !isHigher || !p.machine.CanTrim(bounds[i].Start) || !isSource(cluster, p.topic, p.owner.origin) {
+				continue
+			}
+			if starts[p.owner] == nil {
+				starts[p.owner] = map[int32]int64{}
+			}
+			starts[p.owner][p.number] = bounds[i].Start
+		}
+	})
+	topics := slices.Collect(maps.Keys(starts))
+	each.Run(len(topics), concurrency, func(i int) {
+		t := topics[i]
+		r.log.warn(ctx, "the log starts of topic "+t.name+" are not copied yet", r.trim(ctx, t.name, t.uid, starts[t]))
+	})
+}

@@ -1,0 +1,125 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// parseLimit returns the highest number for -1, which means no limit.
+func parseLimit(text string) (_ int64, ok bool) {
+	n, err := strconv.ParseInt(text, 10, 64)
+	if n < 0 {
+		n = math.MaxInt64
+	}
+	return n, err == nil
+}
+
+// findCompaction returns whether a topic is compacted, and how long it keeps tombstones.
+func findCompaction(settings source.Configs) (isCompacted bool, window storage.Time) {
+	millis, ok := parseLimit(settings.Values[override.NameTombstones])
+	if !ok {
+		millis = (24 * time.Hour).Milliseconds() // Kafka's default
+	}
+	const unit = int64(time.Millisecond)
+	return strings.Contains(settings.Values[override.NameCleanup], "compact"),
+		storage.Time(min(millis, math.MaxInt64/unit) * unit)
+}
+
+// chooseOverrides returns the settings of a new mirror. It has no size limit, because its bytes
+// differ from the source's.
+func chooseOverrides(settings source.Configs) map[string]string {
+	names := []string{override.NameMillis, override.NameCleanup, override.NameMessageBytes}
+	if isCompacted, _ := findCompaction(settings); isCompacted {
+		names = append(names, override.NameTombstones, override.NameCompactionLag)
+	}
+	chosen := map[string]string{override.NameBytes: "-1"}
+	for _, name := range names {
+		if value := settings.Values[name]; value != "" {
+			chosen[name] = value
+		}
+	}
+	// Kafka takes every negative retention, and an empty cleanup policy, to keep all records.
+	cleanup, hasCleanup := settings.Values[override.NameCleanup]
+	if strings.HasPrefix(chosen[override.NameMillis], "-") || (hasCleanup && cleanup == "") {
+		chosen[override.NameMillis] = "-1"
+	}
+	return chosen
+}
+
+// compareOverrides returns the source's settings that only keep or allow more than the mirror's,
+// and describes the other differences.
+func compareOverrides(wanted, current map[string]string) (raised map[string]string, others []string) {
+	raised = map[string]string{}
+	for _, name := range slices.Sorted(maps.Keys(wanted)) {
+		want, isNumber := parseLimit(wanted[name])
+		have, hasNumber := parseLimit(current[name])
+		isSameSet := slices.Equal(slices.Sorted(strings.SplitSeq(wanted[name], ",")),
+			slices.Sorted(strings.SplitSeq(current[name], ",")))
+		mayRise := name == override.NameMillis || name == override.NameMessageBytes
+		switch {
+		case isSameSet, name == override.NameBytes:
+		case mayRise && isNumber && hasNumber && want > have:
+			raised[name] = wanted[name]
+		default:
+			others = append(others, name+"="+wanted[name])
+		}
+	}
+	return raised, others
+}
+
+// followSettings takes newly read settings. It keeps the last ones if they could not be read.
+func (r *runner) followSettings(ctx context.Context, t *topic, read source.Configs) {
+	subject := "settings of topic " + t.name
+	if read.Err != nil {
+		r.log.warn(ctx, subject, read.Err)
+		if errors.Is(read.Err, source.ErrDenied) {
+			t.settings.Err = read.Err
+		}
+		return
+	}
+	isUnchanged := t.settings.Err == nil && maps.Equal(t.settings.Values, read.Values)
+	t.settings = read
+	if isUnchanged {
+		return
+	}
+	described, err := session.Invoke(ctx, r.here, session.CallTimeout, "describe topic", r.here.Admin().DescribeTopic,
+		&v1.DescribeTopicRequest{Name: t.name})
+	raised, others := compareOverrides(chooseOverrides(read), described.GetTopic().GetOverrides())
+	if err == nil && len(raised) > 0 {
+		_, err = session.Invoke(ctx, r.here, session.CallTimeout, "update topic", r.here.Admin().UpdateTopic,
+			&v1.UpdateTopicRequest{Name: t.name, Uid: t.uid, Overrides: raised})
+	}
+	if err != nil {
+		r.log.warn(ctx, subject, err)
+		t.settings.Err = err // the next round tries again
+		return
+	}
+	if len(raised) > 0 {
+		r.log.tell(subject, "copied "+formatSettings(raised))
+	}
+	if len(others) > 0 {
+		r.log.tell(subject, fmt.Sprintf("the source's differ, and are not copied: to apply them, run "+
+			"`malachi topic override %s %s`", t.name, strings.Join(others, " ")))
+	}
+}
+
+func formatSettings(settings map[string]string) string {
+	var words []string
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		words = append(words, name+"="+settings[name])
+	}
+	return strings.Join(words, " ")
+}

@@ -1,0 +1,19 @@
+package mirror
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestStatusShowsLagAndStops(t *testing.T) {
+	s := topicStatus{Topic: "t", Partitions: []partitionStatus{
+		{End: new(int64(3)), SourceEnd: new(int64(10)), Stop: "GAP", StopText: "why"},
+	}}
+	s.sumLag()
+	for format, want := range map[string]string{"table": "t/0 has stopped (GAP): why", "json": `"7"`} {
+		var out strings.Builder
+		if err := showStatus(&out, format, []topicStatus{s}); err != nil || !strings.Contains(out.String(), want) {
+			t.Errorf("%s: %q, %v", format, out.String(), err)
+		}
+	}
+}
