@@ -80,7 +80,8 @@ func (c *Client) Fetch(ctx context.Context, positions []Position, limits Limits)
 				continue
 			}
 			pages[i] = Page{
-				Bounds:        copier.Bounds{Start: p.LogStartOffset, Stable: p.LastStableOffset, High: p.HighWatermark},
+				Bounds: copier.Bounds{Start: p.LogStartOffset, Stable: p.LastStableOffset,
+					High: p.HighWatermark},
 				IsReconnected: isReconnected, Err: explain("fetch", kerr.ErrorForCode(p.ErrorCode)),
 				batches: p.RecordBatches, aborted: p.AbortedTransactions,
 			}

@@ -21,7 +21,8 @@ type Commits map[string]map[string][]group.Offset
 // error, it still returns the groups that it could read. It never selects mirror.ReportGroup.
 func (c *Client) ReadCommits(ctx context.Context, selectsGroup, selectsTopic func(string) bool) (Commits, error) {
 	names, failure := c.listGroups(ctx)
-	names = slices.DeleteFunc(names, func(name string) bool { return name == mirror.ReportGroup || !selectsGroup(name) })
+	names = slices.DeleteFunc(names,
+		func(name string) bool { return name == mirror.ReportGroup || !selectsGroup(name) })
 	out := Commits{}
 	for some := range slices.Chunk(names, groupsPerRequest) {
 		req := kmsg.NewPtrOffsetFetchRequest()

@@ -54,12 +54,14 @@ func TestConversionKeepsCommittedRecordsAtTheirOffsets(t *testing.T) {
 	page := Page{aborted: []kmsg.FetchResponseTopicPartitionAbortedTransaction{{ProducerID: 7}}}
 	page.batches = appendBatch(appendBatch(nil, 0, flagTransactional, 1), 1, flagTransactional|flagControl, 1)
 	page.batches = appendBatch(appendBatch(appendBatch(page.batches, 2, flagTransactional, 1), 3, 0, -5), far, 0, 1)
-	if c := NewConverters().Convert(&page, 0, copier.Step{Check: copier.NoMark}, 0); c.Refusal == nil || c.Fetched.End != 3 {
+	if c := NewConverters().Convert(&page, 0, copier.Step{Check: copier.NoMark},
+		0); c.Refusal == nil || c.Fetched.End != 3 {
 		t.Errorf("the record with an invalid time is not refused: %+v", c.Fetched)
 	}
 	var offsets []int64
 	var end int64
-	for _, b := range NewConverters().Convert(&page, 0, copier.Step{Check: copier.NoMark, Skips: []int64{3}}, 0).Batches {
+	for _, b := range NewConverters().Convert(&page, 0, copier.Step{Check: copier.NoMark, Skips: []int64{3}},
+		0).Batches {
 		h, err := batch.CheckCopied(b.Data, 0)
 		if err != nil || int64(h.Base) != end {
 			t.Fatalf("batch at %d, want %d: %v", h.Base, end, err)

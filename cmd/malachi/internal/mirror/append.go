@@ -114,7 +114,8 @@ func (r *runner) send(ctx context.Context, chunks []*chunk, isRetry bool) {
 			indexes[t] = int32(len(req.Topics))
 			req.Topics, req.Uids = append(req.Topics, t.name), append(req.Uids, t.uid)
 		}
-		req.Batches = append(req.Batches, &v1.CopiedBatch{TopicIndex: indexes[t], Partition: c.part.number, Batch: c.Data})
+		req.Batches = append(req.Batches, &v1.CopiedBatch{TopicIndex: indexes[t], Partition: c.part.number,
+			Batch: c.Data})
 	}
 	res, err := session.Invoke(ctx, r.here, session.CallTimeout, "copy batches", r.here.Mirrors().CopyBatches, req)
 	if ctx.Err() != nil {

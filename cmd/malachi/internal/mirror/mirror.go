@@ -135,7 +135,9 @@ func (c *clusters) close() {
 }
 
 // describeSource waits for an unreachable source, for at most patience unless that is 0.
-func (c *clusters) describeSource(ctx context.Context, names []string, patience time.Duration) (*source.Cluster, error) {
+func (c *clusters) describeSource(
+	ctx context.Context, names []string, patience time.Duration,
+) (*source.Cluster, error) {
 	for began := time.Now(); ; {
 		found, err := c.source.Describe(ctx, names)
 		switch {

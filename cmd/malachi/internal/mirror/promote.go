@@ -225,7 +225,8 @@ func (p *promoter) observe(
 			at, end := place{m.GetTopic(), int32(i)}, int64(-1) // even an empty partition must be added
 			if i < len(m.GetPartitions()) {
 				if m.GetPartitions()[i].EndOffset == nil {
-					return "", 0, fmt.Errorf("the primary of partition %s does not respond: %w", at, storage.ErrUnavailable)
+					return "", 0, fmt.Errorf("the primary of partition %s does not respond: %w", at,
+						storage.ErrUnavailable)
 				}
 				end = m.GetPartitions()[i].GetEndOffset()
 			}
@@ -268,7 +269,8 @@ func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {
 		switch p.GetReport().GetStop() {
 		case v1.MirrorReport_DIVERGED, v1.MirrorReport_SOURCE_BEHIND, v1.MirrorReport_GAP,
 			v1.MirrorReport_TOMBSTONES_MISSED, v1.MirrorReport_RECORD_REFUSED:
-			return refuse("partition %s/%d has stopped: %s", m.GetTopic(), p.GetPartition(), p.GetReport().GetStopText())
+			return refuse("partition %s/%d has stopped: %s", m.GetTopic(), p.GetPartition(),
+				p.GetReport().GetStopText())
 		}
 	}
 	return checkIdentity(cluster, m)
@@ -280,7 +282,8 @@ func (p *promoter) checkLastRecords(ctx context.Context) error {
 	for _, m := range p.listPending() {
 		for i, from := range p.cluster.Topics[m.GetTopic()].Partitions {
 			listed := m.GetPartitions()[i]
-			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[from.Topic][i].Start), To: listed.GetEndOffset()}
+			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[from.Topic][i].Start),
+				To: listed.GetEndOffset()}
 			checks = append(checks, func() error { return p.checkLastRecord(ctx, from, span) })
 		}
 	}
@@ -297,7 +300,8 @@ func (p *promoter) checkLastRecord(ctx context.Context, from source.Partition, s
 	}
 	theirs, _, err := p.listSource(ctx, from, last.Offset, minFetchBytes)
 	if len(theirs) > 0 && theirs[0].Offset == last.Offset && !theirs[0].Matches(last) {
-		return refuse("partition %s: %s", at, mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_DIVERGED, last.Offset))
+		return refuse("partition %s: %s", at, mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_DIVERGED,
+			last.Offset))
 	}
 	return err
 }
@@ -370,7 +374,8 @@ func (p *promoter) promote(ctx context.Context) ([][]int64, error) {
 	each.Run(len(p.mirrors), 4*concurrency, func(i int) {
 		m := p.mirrors[i]
 		res, err := session.Invoke(ctx, p.here, layoutTimeout, "promote "+m.GetTopic(), p.here.Mirrors().PromoteMirror,
-			&v1.PromoteMirrorRequest{Topic: m.GetTopic(), Uid: m.GetUid(), SourceLost: p.source == nil && !isPromoted(m)})
+			&v1.PromoteMirrorRequest{Topic: m.GetTopic(), Uid: m.GetUid(),
+				SourceLost: p.source == nil && !isPromoted(m)})
 		ends[i], errs[i] = res.GetCopiedEndOffsets(), err
 	})
 	done := 0
@@ -390,7 +395,8 @@ func (p *promoter) promote(ctx context.Context) ([][]int64, error) {
 // checkEnds is needed because nothing can fence the source's producers.
 func (p *promoter) checkEnds(ctx context.Context, ends [][]int64) error {
 	if err := p.readSource(ctx, p.mirrors); err != nil {
-		return fmt.Errorf("promoted, but the source's ends are not checked: repeat the command: %w: %w", err, exit.ErrPartly)
+		return fmt.Errorf("promoted, but the source's ends are not checked: repeat the command: %w: %w", err,
+			exit.ErrPartly)
 	}
 	moved := 0
 	for i, m := range p.mirrors {
@@ -407,7 +413,8 @@ func (p *promoter) checkEnds(ctx context.Context, ends [][]int64) error {
 			}
 			if b.High != end {
 				moved++
-				terminal.Say(p.std.Err, "malachi: partition %s/%d was copied up to offset %d, but its source now ends at %d",
+				terminal.Say(p.std.Err,
+					"malachi: partition %s/%d was copied up to offset %d, but its source now ends at %d",
 					m.GetTopic(), number, end, b.High)
 			}
 		}

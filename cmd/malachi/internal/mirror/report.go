@@ -86,7 +86,8 @@ func (r *runner) report(ctx context.Context, isFinal bool) {
 				StopOffset: report.StopOffset, Lag: durationpb.New(measureLag(report.CaughtUp)),
 			})
 		}
-		_, err := session.Invoke(ctx, r.here, session.CallTimeout, "report progress", r.here.Mirrors().ReportMirror, req)
+		_, err := session.Invoke(ctx, r.here, session.CallTimeout, "report progress", r.here.Mirrors().ReportMirror,
+			req)
 		if reason := findReason(err); reason == v1.Reason_CONFLICT || reason == v1.Reason_TOPIC_NOT_FOUND {
 			r.requestRefresh() // it says why the topic is no longer copied
 			return

@@ -235,7 +235,8 @@ func (c *clusters) compareTopic(
 		p.Compared = &comparedStatus{result.equal, result.removed, result.unverified, result.different, nil}
 		if result.different > 0 {
 			p.Compared.FirstDifference = &result.first
-			errs[i] = fmt.Errorf("partition %s differs from its source at offset %d: %w", at, result.first, exit.ErrCheck)
+			errs[i] = fmt.Errorf("partition %s differs from its source at offset %d: %w", at, result.first,
+				exit.ErrCheck)
 		} else if *p.End > b.High {
 			errs[i] = fmt.Errorf("partition %s ends past its source: %w", at, exit.ErrCheck)
 		}
@@ -273,7 +274,8 @@ func showStatus(w io.Writer, format string, all []topicStatus) error {
 		for _, p := range t.Partitions {
 			if p.Stop != "" {
 				stopped++
-				notes = append(notes, fmt.Sprintf("%s/%d has stopped (%s): %s", t.Topic, p.Partition, p.Stop, p.StopText))
+				notes = append(notes, fmt.Sprintf("%s/%d has stopped (%s): %s", t.Topic, p.Partition, p.Stop,
+					p.StopText))
 			}
 		}
 		rows = append(rows, []any{t.Topic, strings.ToLower(t.State), len(t.Partitions), stopped, formatOffset(t.Lag),
@@ -305,7 +307,8 @@ func (t topicStatus) listNotes() (notes []string) {
 			sum.Equal, sum.Removed = sum.Equal+c.Equal, sum.Removed+c.Removed
 			sum.Unverified, sum.Different = sum.Unverified+c.Unverified, sum.Different+c.Different
 			if c.FirstDifference != nil {
-				notes = append(notes, fmt.Sprintf("%s/%d first differs at offset %d", t.Topic, p.Partition, *c.FirstDifference))
+				notes = append(notes, fmt.Sprintf("%s/%d first differs at offset %d", t.Topic, p.Partition,
+					*c.FirstDifference))
 			}
 		}
 	}
