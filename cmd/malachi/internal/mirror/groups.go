@@ -38,11 +38,11 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 
 // copyGroups returns the error of each group that the brokers have refused.
 func (c *clusters) copyGroups(
-	ctx context.Context, topic, uid string, groups map[string][]group.Offset,
+	ctx context.Context, topic, uid string, groups map[string][]group.Offset, isAfterPromotion bool,
 ) (map[string]*v1.ProduceError, error) {
 	refused, names := map[string]*v1.ProduceError{}, slices.Sorted(maps.Keys(groups))
 	for len(names) > 0 {
-		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid}
+		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid, AfterPromotion: isAfterPromotion}
 		for size := 0; len(names) > 0 && size < maxCallBytes/2 && len(req.Groups) < maxCallGroups; names = names[1:] {
 			g := &v1.CopiedGroup{Group: names[0]}
 			for _, o := range groups[names[0]] {
@@ -156,7 +156,7 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 			}
 		}
 	})
-	refused, err := r.copyGroups(ctx, t.name, t.uid, changed)
+	refused, err := r.copyGroups(ctx, t.name, t.uid, changed, false)
 	if err != nil {
 		return err
 	}

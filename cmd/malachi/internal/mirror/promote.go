@@ -121,7 +121,14 @@ func (p *promoter) run(ctx context.Context, names []string) (err error) {
 		return err
 	}
 	p.showSizeLimits(ctx)
-	return p.checkEnds(ctx, ends)
+	if err := p.checkEnds(ctx, ends); err != nil {
+		return err
+	}
+	if err := p.copyGroupsAgain(ctx, ends); err != nil {
+		return fmt.Errorf("promoted, but the last group offsets are not copied: repeat the command: %w: %w", err,
+			exit.ErrPartly)
+	}
+	return nil
 }
 
 // listPending returns the mirrors that are not promoted yet.
@@ -330,7 +337,7 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 func (p *promoter) copyGroupsOf(
 	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset,
 ) (notes []string, _ error) {
-	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups)
+	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, false)
 	if err != nil {
 		return nil, err
 	}
@@ -350,6 +357,38 @@ func (p *promoter) copyGroupsOf(
 		}
 	}
 	return notes, nil
+}
+
+// copyGroupsAgain follows the promotion, because until then a delayed call of a running copier can
+// store older offsets. The source has not grown, so its offsets still mean the same records here.
+func (p *promoter) copyGroupsAgain(ctx context.Context, ends [][]int64) error {
+	var mirrors []*v1.Mirror
+	for i, m := range p.mirrors {
+		// A topic that was promoted and written to earlier is left alone: its groups may have been
+		// deleted on purpose.
+		isUnwritten := slices.EqualFunc(m.GetPartitions(), ends[i], func(listed *v1.MirrorPartition, end int64) bool {
+			return listed.GetEndOffset() == end
+		})
+		if isUnwritten && checkIdentity(p.cluster, m) == nil {
+			mirrors = append(mirrors, m)
+		}
+	}
+	commits, err := p.readCommits(ctx, listNames(mirrors))
+	if err != nil {
+		return err
+	}
+	errs := make([]error, len(mirrors))
+	each.Run(len(mirrors), concurrency, func(i int) {
+		topic := mirrors[i].GetTopic()
+		refused, err := p.copyGroups(ctx, topic, mirrors[i].GetUid(), commits[topic], true)
+		for _, name := range slices.Sorted(maps.Keys(refused)) {
+			if !hasMoved(refused[name]) && refused[name].GetDetail().GetRetryDelay() != nil {
+				err = errors.Join(err, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
+			}
+		}
+		errs[i] = err
+	})
+	return cmp.Or(errs...)
 }
 
 func (p *promoter) copyLastStarts(ctx context.Context) error {
