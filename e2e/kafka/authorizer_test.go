@@ -321,22 +321,22 @@ func (c *cluster) probeTenants(tenants []tenant) []map[string]string {
 }
 
 // startAuthorizingKafka returns a Kafka broker with its standard authorizer, and these users.
-func startAuthorizingKafka(t *testing.T, java []string, tenants []tenant) *cluster {
+func startAuthorizingKafka(t *testing.T, tenants []tenant) *cluster {
 	login := `org.apache.kafka.common.security.plain.PlainLoginModule\trequired`
 	for _, u := range append([]tenant{{name: "admin"}}, tenants...) {
 		key, _ := newKey(u.name)
 		login += fmt.Sprintf(`\tuser_%s=%q`, u.name, key)
 	}
 	key, _ := newKey("admin")
-	return startApacheKafkaWith(t, java, fmt.Sprintf(`
+	settings := fmt.Sprintf(`
 		listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
 		inter.broker.listener.name=PLAINTEXT sasl.enabled.mechanisms=PLAIN sasl.mechanism.inter.broker.protocol=PLAIN
 		listener.name.plaintext.plain.sasl.jaas.config=%s\tusername="admin"\tpassword=%q;
 		authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
-		super.users=User:admin;User:ANONYMOUS auto.create.topics.enable=false log.index.size.max.bytes=65536
-		transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1
-		transaction.state.log.num.partitions=1`, login, key),
-		kgo.SASL(plain.Auth{User: "admin", Pass: key}.AsMechanism()))
+		super.users=User:admin;User:ANONYMOUS auto.create.topics.enable=false log.index.size.max.bytes=65536`,
+		login, key)
+	admin := kgo.SASL(plain.Auth{User: "admin", Pass: key}.AsMechanism())
+	return apacheKafka{settings: settings, login: []kgo.Opt{admin}}.start(t)
 }
 
 // isKnownToBeStricter reports whether the manual says that Malachi denies a call that Kafka allows.
@@ -366,14 +366,15 @@ func generateFilter(random *rand.Rand, u tenant) kmsg.DeleteACLsRequestFilter {
 
 func TestACLsAllowAndDenyAsInApacheKafka(t *testing.T) {
 	inv.Covers(t, "INV-O12")
-	java, random := findJava(t, "kafka"), rand.New(rand.NewPCG(testseed.For(t), 0))
+	findTool(t, "kafka") // skips the test before it starts any broker
+	random := rand.New(rand.NewPCG(testseed.For(t), 0))
 	ours, tenants := startEnforcing(t), make([]tenant, comparedUsers)
 	for i := range tenants {
 		tenants[i] = generateTenant(random, i)
 		ours.addUser(&v1.User{Name: tenants[i].name})
 	}
 	got := ours.probeTenants(tenants)
-	theirs := startAuthorizingKafka(t, java, tenants)
+	theirs := startAuthorizingKafka(t, tenants)
 	want := theirs.probeTenants(tenants)
 
 	seen, count := map[string]map[string]bool{}, 0

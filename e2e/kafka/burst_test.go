@@ -248,16 +248,11 @@ func (b *bystanders) replaySlowly(ctx context.Context) {
 // memory that no budget counts, against the minimum in docs/sizing.md.
 func (b *bystanders) watchMemory(ctx context.Context) {
 	limitsMiB := map[string]int{"requests": 384, "responses": 512, "resident": 2e9 >> 20}
-	residentPeak := regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
 	for _, broker := range b.Brokers {
 		peaksMiB := map[string]int{}
 		b.t.Cleanup(func() { b.t.Logf("the peaks of broker %d, in MiB: %v", broker.Number, peaksMiB) })
 		b.repeat(ctx, fmt.Sprint("the memory of broker ", broker.Number), func() error {
-			status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", broker.Process.Cmd.Process.Pid))
-			if found := residentPeak.FindSubmatch(status); found != nil {
-				kibibytes, _ := strconv.Atoi(string(found[1]))
-				peaksMiB["resident"] = kibibytes >> 10
-			}
+			peaksMiB["resident"] = max(peaksMiB["resident"], readResidentPeakMiB(broker.Process.Cmd.Process))
 			text, err := scrape(ctx, broker)
 			for name, limit := range limitsMiB {
 				reserved := findSample(text, `admission_reserved_bytes{budget="`+name)
@@ -269,4 +264,15 @@ func (b *bystanders) watchMemory(ctx context.Context) {
 			return err
 		})
 	}
+}
+
+// readResidentPeakMiB returns 0 on other systems than Linux.
+func readResidentPeakMiB(p *os.Process) int {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.Pid))
+	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
+	if found == nil {
+		return 0
+	}
+	kibibytes, _ := strconv.Atoi(string(found[1]))
+	return kibibytes >> 10
 }

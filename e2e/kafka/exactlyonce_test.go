@@ -44,17 +44,24 @@ func startPipeline(t *testing.T, partitions, backlog int, outputs ...string) *pi
 	}
 	p.send(spread("in", 0, backlog, partitions)...)
 	p.sent.Store(int64(backlog))
-	k, stop := p.connect(kgo.RecordPartitioner(kgo.ManualPartitioner())), make(chan struct{})
+	p.writeSteadily(p.cluster)
+	return p
+}
+
+// writeSteadily continues the input in a cluster, until stopInput is called.
+func (p *pipeline) writeSteadily(c *cluster) {
+	t := p.t
+	k, stop := c.connect(kgo.RecordPartitioner(kgo.ManualPartitioner())), make(chan struct{})
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		const step = 10
-		for next := backlog; ; next += step {
+		for next := int(p.sent.Load()); ; next += step {
 			select {
 			case <-stop:
 				return
 			case <-time.After(100 * time.Millisecond):
 			}
-			err := k.ProduceSync(t.Context(), spread("in", next, next+step, partitions)...).FirstErr()
+			err := k.ProduceSync(t.Context(), spread("in", next, next+step, p.partitions)...).FirstErr()
 			if err != nil && t.Context().Err() == nil {
 				t.Error("writing the input:", err)
 			}
@@ -66,7 +73,6 @@ func startPipeline(t *testing.T, partitions, backlog int, outputs ...string) *pi
 		writer.Wait()
 	})
 	t.Cleanup(p.stopInput)
-	return p
 }
 
 // count returns the number of records of each output and key. It reads with the native API, which

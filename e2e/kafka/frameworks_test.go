@@ -215,41 +215,29 @@ func putJSON(t *testing.T, url string, body []byte) error {
 	return nil
 }
 
-// startApacheKafka returns a cluster of one Kafka broker. Only its Kafka methods work.
-func startApacheKafka(t *testing.T, java []string) *cluster { return startApacheKafkaWith(t, java, "") }
-
-// startApacheKafkaWith takes more settings, and the options with which a client signs in.
-func startApacheKafkaWith(t *testing.T, java []string, settings string, login ...kgo.Opt) *cluster {
-	ports := testport.Reserve(t, 2)
-	config := writeProperties(t, settings, "log.dirs="+t.TempDir(), "controller.quorum.voters=1@"+ports[1],
-		"listeners=PLAINTEXT://"+ports[0]+",CONTROLLER://"+ports[1], `
-		node.id=1 process.roles=broker,controller controller.listener.names=CONTROLLER
-		offsets.topic.replication.factor=1 offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0`)
-	launch(t, java, "kafka.tools.StorageTool", "format", "-t", "bWlncmF0aW9uLXNvdXJjZQ", "-c", config).finish(t)
-	c := &cluster{t: t, seeds: ports[:1]}
-	k := c.connect(login...)
-	launch(t, java, "kafka.Kafka", config).await(t, "Kafka is ready", func() error { return k.Ping(t.Context()) })
-	return c
-}
-
-// The test follows the migration guide, and uses its configuration.
-func TestMirrorMakerMigratesTopicsAndGroups(t *testing.T) {
-	java, kafka := findJava(t, "kafka-mirror"), findJava(t, "kafka")
-	c, servers := startKillable(t)
-	source := startApacheKafka(t, kafka)
-	a, _ := source.connectAdmin()
-	check(t, a.create("orders", 3, "retention.ms=86400000", "segment.bytes=10000000"))
+// launchMirrorMaker copies the topic "orders" with the configuration of the migration guide.
+func (c *cluster) launchMirrorMaker(java []string, source *cluster) *program {
 	guide, err := os.ReadFile("../../docs/kafka-migration.md")
-	check(t, err)
+	check(c.t, err)
 	_, config, _ := strings.Cut(string(guide), "```properties")
 	config, _, _ = strings.Cut(config, "```")
+	servers := strings.Join(c.seeds, ",")
 	config = strings.NewReplacer("kafka1:9092", source.seeds[0], "broker1:9092", servers).Replace(config)
 	if !strings.Contains(config, source.seeds[0]) || !strings.Contains(config, servers) {
-		t.Fatal("the guide has other addresses")
+		c.t.Fatal("the guide has other addresses")
 	}
-	mirror := launch(t, java, "org.apache.kafka.connect.mirror.MirrorMaker",
-		writeProperties(t, config, "plugin.discovery=service_load",
+	return launch(c.t, java, "org.apache.kafka.connect.mirror.MirrorMaker",
+		writeProperties(c.t, config, "plugin.discovery=service_load",
 			"malachi.offset.storage.partitions=1 malachi.status.storage.partitions=1"), "--clusters", "malachi")
+}
+
+func TestMirrorMakerMigratesTopicsAndGroups(t *testing.T) {
+	java := findJava(t, "kafka-mirror")
+	c, _ := startKillable(t)
+	source := apacheKafka{}.start(t)
+	a, _ := source.connectAdmin()
+	check(t, a.create("orders", 3, "retention.ms=86400000", "segment.bytes=10000000"))
+	mirror := c.launchMirrorMaker(java, source)
 	group := []kgo.Opt{kgo.ConsumerGroup("billing"), kgo.ConsumeTopics("orders")}
 	consumer, sent := source.connect(group...), 0
 	c.killEach(func() {

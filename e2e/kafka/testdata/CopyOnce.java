@@ -10,11 +10,13 @@ import org.apache.flink.connector.kafka.sink.KafkaRecordSerializationSchema;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
 import org.apache.flink.connector.kafka.sink.TransactionNamingStrategy;
 import org.apache.flink.connector.kafka.source.KafkaSource;
+import org.apache.flink.core.execution.SavepointFormatType;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 
 /**
  * A Flink job that copies the topic "in" exactly once, to a topic for each naming strategy. It resumes at the latest
- * checkpoint in a directory, and exits at its first failure.
+ * checkpoint or savepoint in a directory, and exits at its first failure. A third argument names a file whose creation
+ * stops the job with a savepoint.
  */
 public class CopyOnce {
   static final int KEYS = 50;
@@ -63,6 +65,17 @@ public class CopyOnce {
               .build())
           .build());
     }
-    job.execute();
+    if (args.length == 2) {
+      job.execute();
+      return;
+    }
+    var running = job.executeAsync();
+    while (!Files.exists(Path.of(args[2]))) {
+      if (running.getJobExecutionResult().isDone()) {
+        running.getJobExecutionResult().get(); // throws the job's failure
+      }
+      Thread.sleep(200);
+    }
+    running.stopWithSavepoint(false, checkpoints.toUri().toString(), SavepointFormatType.CANONICAL).get();
   }
 }
