@@ -1,12 +1,14 @@
 package source
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"runtime"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/klauspost/compress/zstd"
 	"github.com/twmb/franz-go/pkg/kbin"
 
 	"github.com/malachilog/malachi/services/rpc/decompress"
@@ -73,6 +75,8 @@ type converter struct {
 	pool    *Converters
 	buffer  []byte
 	builder batch.SparseBuilder
+	built   []byte        // for the builder's output
+	wide    *zstd.Decoder // for decodeWide; nil until it is needed
 }
 
 // forEachRecord visits the records of a batch while visit returns true. Each is valid only during
@@ -116,7 +120,10 @@ func (pool *Converters) Convert(page *Page, partition int32, step copier.Step, n
 	c := <-pool.idle // it is held only for CPU work
 	defer func() { pool.idle <- c }()
 	c.builder.Reset()
-	w := &writer{Converted: out, builder: &c.builder, partition: partition, step: step, base: step.From}
+	w := &writer{
+		Converted: out, builder: &c.builder, built: c.built, partition: partition, step: step, base: step.From,
+		maxBytes: maxGrowth*page.Bytes() + spareBytes,
+	}
 	page.forEachBatch(func(b *kafkaBatch) bool {
 		if b.end <= w.Fetched.End {
 			return true
@@ -125,15 +132,16 @@ func (pool *Converters) Convert(page *Page, partition int32, step copier.Step, n
 		if err != nil && b.end > step.From {
 			w.refuse(copier.Span{From: max(b.FirstOffset, w.Fetched.End, step.From), To: b.end}, err)
 		}
-		if w.Refusal != nil {
+		if w.Refusal != nil || w.isCut {
 			return false
 		}
 		w.Fetched.End = b.end
-		return w.bytes+w.builder.Bytes()/storedShare(w.codec) <= maxGrowth*page.Bytes()+spareBytes
+		return w.bytes+w.builder.Bytes()/storedShare(w.codec) <= w.maxBytes
 	})
 	w.flush(w.Fetched.End)
+	c.built = w.built
 	if w.hasLarge {
-		c.builder = batch.SparseBuilder{} // frees its buffers
+		c.builder, c.built = batch.SparseBuilder{}, nil // frees the buffers
 	}
 	return w.Converted
 }
@@ -150,13 +158,16 @@ func storedShare(codec batch.Codec) int {
 type writer struct {
 	Converted
 	builder   *batch.SparseBuilder
+	built     []byte
 	partition int32
 	step      copier.Step
+	maxBytes  int
 
 	base     int64 // of the open batch
 	codec    batch.Codec
 	bytes    int
 	hasLarge bool
+	isCut    bool // the conversion has ended within a Kafka batch
 }
 
 // add reports whether the conversion goes on.
@@ -177,10 +188,12 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 	}
 	w.Records++
 	w.Fetched.End = r.offset + 1
-	if isLast { // a digest of every record would slow the copy; an earlier mark is valid too
+	// One Kafka batch alone can exceed the limit by far. The next fetch returns it again.
+	w.isCut = !isLast && w.bytes > w.maxBytes
+	if isLast || w.isCut { // a digest of every record would slow the copy; an earlier mark is valid too
 		w.Fetched.Last = MarkRecord(&r.Record, r.offset, r.millis)
 	}
-	return true
+	return !w.isCut
 }
 
 func (w *writer) store(r *record, from *kafkaBatch) error {
@@ -223,13 +236,15 @@ func (w *writer) flush(end int64) {
 	for w.base < end {
 		next := w.base + min(end-w.base, batch.MaxSpan)
 		plain := w.builder.Bytes()
-		data, err := w.builder.Build(nil, batch.SparseOptions{
+		built, err := w.builder.Build(w.built[:0], batch.SparseOptions{
 			Base: storage.Offset(w.base), End: storage.End(next), Codec: w.codec,
 		})
 		if err != nil {
 			panic(fmt.Sprintf("source: the span %d to %d of checked records is invalid: %v", w.base, next, err))
 		}
-		w.Batches, w.bytes = append(w.Batches, Batch{data, plain}), w.bytes+len(data)
+		// Build needs room for the uncompressed records, which a waiting batch must not keep.
+		w.Batches = append(w.Batches, Batch{bytes.Clone(built), plain})
+		w.built, w.bytes = built, w.bytes+len(built)
 		w.builder.Reset()
 		w.base, w.codec = next, batch.CodecNone
 	}
@@ -255,7 +270,7 @@ func DescribeRecord(r *batch.Record, offset, millis int64) Entry {
 	return Entry{MarkRecord(r, offset, millis), xxhash.Sum64(r.Key), r.Tombstone}
 }
 
-// maxEntries ends List early, at the end of a batch.
+// maxEntries ends List early.
 const maxEntries = 1 << 16
 
 // List returns the committed records of a page from an offset on, and the offset at which to go on.
@@ -265,21 +280,28 @@ func (pool *Converters) List(page *Page, from int64) (entries []Entry, next int6
 	defer func() { pool.idle <- c }()
 	next = from
 	page.forEachBatch(func(b *kafkaBatch) bool {
-		before := len(entries)
+		if b.end <= next {
+			return true
+		}
+		before, end := len(entries), b.end
 		err := c.forEachRecord(b, 0, func(r *record, _ bool) bool {
 			if r.offset >= from {
 				entries = append(entries, DescribeRecord(&r.Record, r.offset, r.millis))
 			}
-			return true
+			if len(entries) == maxEntries {
+				end = r.offset + 1
+			}
+			return len(entries) < maxEntries
 		})
 		if err != nil {
 			entries = entries[:before]
 			if next == from {
-				failure = fmt.Errorf("the source's batch at offset %d cannot be read: %w", b.FirstOffset, err)
+				failure = fmt.Errorf("the source's batch at offset %d cannot be read: %w",
+					max(b.FirstOffset, from), err)
 			}
 			return false
 		}
-		next = max(next, b.end)
+		next = end
 		return len(entries) < maxEntries
 	})
 	return entries, next, failure

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/klauspost/compress/s2"
+	"github.com/klauspost/compress/zstd"
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -42,7 +43,9 @@ const (
 	// maxPlainBytes bounds the records of one Kafka batch after decompression.
 	maxPlainBytes = 64 << 20
 	// keptBytes is the size of a converter's own buffer. Only one larger buffer exists at a time.
-	keptBytes     = 2 << 20
+	keptBytes = 2 << 20
+	// maxZstdWindow is the window of the highest compression level.
+	maxZstdWindow = 128 << 20
 	nanosPerMilli = 1_000_000
 	// The Java client wraps Snappy blocks in the framing of the xerial library.
 	xerialMagic, xerialHeaderBytes = "\x82SNAPPY\x00", 16
@@ -83,7 +86,9 @@ func (p *Page) forEachBatch(visit func(*kafkaBatch) bool) {
 		isControl := b.Attributes&flagControl != 0
 		isAborted := b.Attributes&flagTransactional != 0 && isAborting[b.ProducerID]
 		b.isUnused = b.err == nil && (isControl || isAborted || b.NumRecords == 0)
-		if b.err == nil && isControl && isAbortMarker(b.Records) {
+		// A damaged marker can be skipped. It still ends the transaction, or the producer's next
+		// one would count as aborted too.
+		if isControl && (b.err != nil || isAbortMarker(b.Records)) {
 			delete(isAborting, b.ProducerID)
 		}
 		if !visit(&b) {
@@ -96,7 +101,11 @@ func parseBatch(data []byte, size int) (b kafkaBatch) {
 	first := int64(binary.BigEndian.Uint64(data))
 	switch {
 	case data[offMagic] != 2:
+		// If such a message is compressed, its offset is that of its last record. The first is
+		// unknown, so the batch claims all offsets that no earlier one has.
 		b.err = errors.New("it has a message format from before Kafka 0.11, which is not supported")
+		b.end = first + 1
+		return b
 	case b.ReadFrom(data[:size]) != nil || b.LastOffsetDelta < 0 || b.NumRecords < 0:
 		b.err, b.LastOffsetDelta = errMalformed, 0
 	case crc32.Checksum(data[offAttributes:size], castagnoli) != uint32(b.CRC):
@@ -149,7 +158,11 @@ func (c *converter) measure(codec int16, data, out []byte) (size int64, _ error)
 	}
 	if codec != codecSnappy {
 		names := [...]string{codecGzip: decompress.Gzip, codecLZ4: decompress.LZ4, codecZstd: decompress.Zstd}
-		return c.pool.decoders.Measure(names[codec], data, out, maxPlainBytes)
+		size, err := c.pool.decoders.Measure(names[codec], data, out, maxPlainBytes)
+		if errors.Is(err, zstd.ErrWindowSizeExceeded) || errors.Is(err, zstd.ErrDecoderSizeExceeded) {
+			return c.decodeWide(data, out)
+		}
+		return size, err
 	}
 	decodeBlock := func(block []byte) error {
 		n, err := s2.DecodedLen(block)
@@ -169,6 +182,23 @@ func (c *converter) measure(codec int16, data, out []byte) (size int64, _ error)
 		err = decodeBlock(in.Bytes())
 	}
 	return size, err
+}
+
+// decodeWide is measure for the zstd levels from 20, whose windows are too large for the pool's
+// decoders. It uses out as the window, so it can only guess the size of data that does not fit.
+func (c *converter) decodeWide(data, out []byte) (size int64, err error) {
+	if c.wide == nil { // without a stream it starts no goroutine, and needs no Close
+		c.wide, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
+			zstd.WithDecoderMaxMemory(maxZstdWindow), zstd.WithDecodeAllCapLimit(true))
+		if err != nil {
+			return 0, err
+		}
+	}
+	plain, err := c.wide.DecodeAll(data, out[:0:len(out)])
+	if errors.Is(err, zstd.ErrDecoderSizeExceeded) {
+		return max(maxPlainBytes, int64(len(out))+1), nil
+	}
+	return int64(copy(out, plain)), err
 }
 
 // record is a record of a Kafka batch. It aliases the batch's memory.

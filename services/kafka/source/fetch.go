@@ -2,6 +2,7 @@ package source
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -47,15 +48,11 @@ func (fetchByName) MaxVersion() int16 { return lastFetchByName }
 // Fetch reads committed records from the leader that the positions share, and returns a page for
 // each. The broker fills its response in the order of the positions.
 func (c *Client) Fetch(ctx context.Context, positions []Position, limits Limits) []Page {
-	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	leader := positions[0].Leader
 	before := c.connections.count(leader)
-	raw, err := c.kafka.Broker(int(leader)).Request(ctx, buildFetch(positions, limits))
-	res, _ := raw.(*kmsg.FetchResponse)
-	if err == nil {
-		err = kerr.ErrorForCode(res.ErrorCode)
-	}
+	res, err := c.requestFetch(ctx, positions, limits)
 	pages := make([]Page, len(positions))
 	if err != nil {
 		err = explain("fetch", err)
@@ -91,6 +88,24 @@ func (c *Client) Fetch(ctx context.Context, positions []Position, limits Limits)
 		}
 	}
 	return pages
+}
+
+// requestFetch repeats a request that exceeds a quota, to which Kafka responds without topics. The
+// Kafka client first waits for as long as the broker has asked.
+func (c *Client) requestFetch(ctx context.Context, positions []Position, limits Limits) (*kmsg.FetchResponse, error) {
+	for isThrottled := false; ; isThrottled = true {
+		raw, err := c.kafka.Broker(int(positions[0].Leader)).Request(ctx, buildFetch(positions, limits))
+		if err != nil && isThrottled {
+			return nil, fmt.Errorf("wait for the user's quota (raise it, or lower --rate): %w", err)
+		}
+		if err != nil {
+			return nil, err
+		}
+		res := raw.(*kmsg.FetchResponse)
+		if res.ErrorCode != 0 || res.ThrottleMillis <= 0 || len(res.Topics) > 0 {
+			return res, kerr.ErrorForCode(res.ErrorCode)
+		}
+	}
 }
 
 func buildFetch(positions []Position, limits Limits) kmsg.Request {

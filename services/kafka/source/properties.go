@@ -27,6 +27,7 @@ type property struct {
 // decodeText accepts UTF-8, UTF-16 and, as Java does, ISO 8859-1.
 func decodeText(b []byte) (string, error) {
 	var err error
+	b = bytes.TrimPrefix(b, []byte("\ufeff"))
 	switch {
 	case bytes.HasPrefix(b, []byte("\xff\xfe")), len(b) > 1 && b[0] != 0 && b[1] == 0:
 		b, err = unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewDecoder().Bytes(b)
@@ -55,7 +56,9 @@ func parseProperties(data []byte) (map[string]property, error) {
 			continue
 		}
 		var joined strings.Builder
-		for isContinued(line) {
+		// librdkafka has no continuation lines, so its values can end with a backslash.
+		firstName, _, _ := splitProperty(line)
+		for !isLibrdkafkaName(firstName) && isContinued(line) {
 			joined.WriteString(line[:len(line)-1])
 			line = ""
 			if i+1 < len(lines) {
@@ -159,10 +162,15 @@ func cutJAASWord(s string) (word, rest string, ok bool) {
 			if s[i] == s[0] {
 				return string(out), s[i+1:], true
 			}
-			if s[i] == '\\' && i+1 < len(s) {
+			char := s[i]
+			if char == '\\' && i+1 < len(s) {
 				i++
+				char = s[i]
+				if at := strings.IndexByte("abfnrtv", char); at >= 0 {
+					char = "\a\b\f\n\r\t\v"[at]
+				}
 			}
-			out = append(out, s[i])
+			out = append(out, char)
 		}
 		return "", "", false
 	}

@@ -28,6 +28,8 @@ import (
 const (
 	dialTimeout    = 10 * time.Second
 	requestTimeout = 15 * time.Second
+	// fetchTimeout allows for a slow link, and for records in the source's tiered storage.
+	fetchTimeout = 30 * time.Second
 	// idleTimeout is long, because each new connection makes the copier compare records.
 	idleTimeout = 5 * time.Minute
 	// lastOffsetFetchByName is the last version of OffsetFetch whose responses name their topics.
@@ -73,7 +75,8 @@ func New(s *Settings, dial machine.DialFunc) (*Client, error) {
 	options := []kgo.Opt{
 		kgo.SeedBrokers(s.Servers...), kgo.ClientID(s.clientID), kgo.Dialer(s.secure(dial)),
 		kgo.MaxVersions(versions), kgo.WithHooks(c.connections), kgo.DisableClientMetrics(),
-		kgo.ConnIdleTimeout(idleTimeout), kgo.RequestRetries(2), // callers repeat requests, and say so
+		kgo.ConnIdleTimeout(idleTimeout), kgo.RequestTimeoutOverhead(fetchTimeout),
+		kgo.RequestRetries(2), // callers repeat requests, and say so
 	}
 	if s.sasl != nil {
 		options = append(options, kgo.SASL(s.sasl))

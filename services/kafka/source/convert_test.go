@@ -1,0 +1,165 @@
+package source
+
+import (
+	"bytes"
+	"encoding/binary"
+	"hash/crc32"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/s2"
+	"github.com/klauspost/compress/snappy/xerial"
+	"github.com/klauspost/compress/zstd"
+	"github.com/pierrec/lz4/v4"
+	"github.com/twmb/franz-go/pkg/kbin"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/mirror/copier"
+)
+
+// encodeRecords returns n records with the same value, and without keys.
+func encodeRecords(n int32, value []byte) (out []byte) {
+	for delta := range n {
+		body := kbin.AppendVarint(kbin.AppendVarint([]byte{0, 0}, delta), -1)
+		out = kbin.AppendVarintBytes(out, append(kbin.AppendVarintBytes(body, value), 0))
+	}
+	return out
+}
+
+// newPage returns a page with a batch of n records at offset 0.
+func newPage(codec int16, n int32, records []byte) *Page {
+	b := (&kmsg.RecordBatch{
+		Magic: 2, Attributes: codec, LastOffsetDelta: n - 1, NumRecords: n, Records: records,
+	}).AppendTo(nil)
+	binary.BigEndian.PutUint32(b[offLength:], uint32(len(b)-lengthEnd))
+	binary.BigEndian.PutUint32(b[offMagic+1:], crc32.Checksum(b[offAttributes:], castagnoli))
+	return &Page{batches: b}
+}
+
+func compressStream(t *testing.T, codec int16, plain []byte) []byte {
+	var out bytes.Buffer
+	var w io.WriteCloser
+	switch codec {
+	case codecGzip:
+		w = gzip.NewWriter(&out)
+	case codecLZ4:
+		w = lz4.NewWriter(&out)
+	default:
+		w, _ = zstd.NewWriter(&out, zstd.WithEncoderConcurrency(1)) // the option is valid
+	}
+	if _, err := w.Write(plain); err != nil {
+		t.Fatal(err)
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	return out.Bytes()
+}
+
+// frameWide returns an uncompressed zstd frame that declares a window of 128 MiB, as level 22 does.
+func frameWide(plain []byte) []byte {
+	out := []byte("\x28\xb5\x2f\xfd\x00\x88")
+	for block := range slices.Chunk(plain, 64<<10) {
+		header := binary.LittleEndian.AppendUint32(nil, uint32(len(block))<<3)[:3]
+		out = append(append(out, header...), block...)
+	}
+	return append(out, 1, 0, 0) // an empty last block
+}
+
+// convertAll converts a page as often as a copier would fetch it, and checks its n records.
+func convertAll(t *testing.T, page *Page, n int32, value []byte) {
+	pool, next := NewConverters(), int64(0)
+	for next < int64(n) {
+		c := pool.Convert(page, 0, copier.Step{From: next, Check: copier.NoMark}, 0)
+		if c.Refusal != nil || c.Fetched.End <= next {
+			t.Fatalf("the conversion stays at offset %d: %v", next, c.Refusal)
+		}
+		memory := 0
+		for _, b := range c.Batches {
+			memory += cap(b.Data)
+			var d batch.Decoder
+			if _, err := d.Open(b.Data); err != nil {
+				t.Fatal(err)
+			}
+			for r := new(batch.Record); d.Next(r); next++ {
+				if int64(d.Offset()) != next || !bytes.Equal(r.Value, value) {
+					t.Fatalf("the record at offset %d is not the source's at %d", d.Offset(), next)
+				}
+			}
+		}
+		if next != c.Fetched.End || c.Fetched.Last.Offset != next-1 {
+			t.Fatalf("the records end at %d, but the result is %+v", next, c.Fetched)
+		}
+		if limit := maxGrowth*page.Bytes() + 3*targetBytes; memory > limit {
+			t.Fatalf("a page of %d bytes needs %d", page.Bytes(), memory)
+		}
+	}
+}
+
+func TestEveryCodecIsConverted(t *testing.T) {
+	value := bytes.Repeat([]byte("value "), 1000)
+	for _, n := range []int32{3, 1000} { // the second exceeds a converter's own buffer
+		plain := encodeRecords(n, value)
+		for name, page := range map[string]*Page{
+			"none":      newPage(codecNone, n, plain),
+			"gzip":      newPage(codecGzip, n, compressStream(t, codecGzip, plain)),
+			"snappy":    newPage(codecSnappy, n, s2.EncodeSnappy(nil, plain)),
+			"xerial":    newPage(codecSnappy, n, xerial.Encode(nil, plain)),
+			"lz4":       newPage(codecLZ4, n, compressStream(t, codecLZ4, plain)),
+			"zstd":      newPage(codecZstd, n, compressStream(t, codecZstd, plain)),
+			"wide zstd": newPage(codecZstd, n, frameWide(plain)),
+		} {
+			t.Run(name, func(t *testing.T) { convertAll(t, page, n, value) })
+		}
+	}
+}
+
+func TestBatchThatCompressesWorseHereIsConvertedInParts(t *testing.T) {
+	// The source stores the value once, whereas each sparse batch has room for only one.
+	value := make([]byte, 300<<10)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(value) // it cannot fail
+	convertAll(t, newPage(codecZstd, 30, compressStream(t, codecZstd, encodeRecords(30, value))), 30, value)
+}
+
+func TestUnreadableBatchesAreRefusedAtTheirStart(t *testing.T) {
+	// An old compressed message has the offset of its last record.
+	old := append(kbin.AppendInt32(kbin.AppendInt64(nil, 9), 6), 0, 0, 0, 0, 1, codecGzip)
+	bomb := compressStream(t, codecZstd, make([]byte, maxPlainBytes+1))
+	for want, page := range map[string]*Page{
+		"before Kafka 0.11":      {batches: old},
+		"exceeds 64 MiB":         newPage(codecZstd, 1, bomb),
+		"after decompression":    newPage(codecSnappy, 1, binary.AppendUvarint(nil, 1<<30)),
+		"cannot be decompressed": newPage(codecGzip, 1, []byte("this is not gzip")),
+	} {
+		c := NewConverters().Convert(page, 0, copier.Step{Check: copier.NoMark}, 0)
+		if c.Refusal == nil || !strings.Contains(c.Refusal.Error(), want) || c.Fetched.End != 0 {
+			t.Errorf("%s: the conversion ends at %d: %v", want, c.Fetched.End, c.Refusal)
+		}
+	}
+}
+
+func TestTruncatedBatchIsLeftForTheNextFetch(t *testing.T) {
+	whole := appendBatch(appendBatch(nil, 0, 0, 1), 1, 0, 1)
+	for size := len(whole) / 2; size < len(whole); size++ {
+		c := NewConverters().Convert(&Page{batches: whole[:size]}, 0, copier.Step{Check: copier.NoMark}, 0)
+		if c.Refusal != nil || c.Records != 1 || c.Fetched.End != 1 {
+			t.Errorf("%d bytes: %d records up to %d: %v", size, c.Records, c.Fetched.End, c.Refusal)
+		}
+	}
+}
+
+func TestListContinuesWithinABatch(t *testing.T) {
+	const n = maxEntries + 5
+	pool, page := NewConverters(), newPage(codecNone, n, encodeRecords(n, nil))
+	for from, want := range map[int64]int64{0: maxEntries, maxEntries: n} {
+		entries, next, err := pool.List(page, from)
+		if err != nil || next != want || int64(len(entries)) != want-from {
+			t.Errorf("from %d: %d entries up to %d: %v", from, len(entries), next, err)
+		}
+	}
+}
