@@ -1,8 +1,11 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/client"
@@ -83,31 +86,158 @@ func (c *clusters) listSource(
 	return nil, 0, fmt.Errorf("the source returns nothing at offset %d: %w", from, storage.ErrUnavailable)
 }
 
-// comparison matches the records of both sides, which it gets in the order of their offsets.
-type comparison struct {
-	isCompacted bool
-	// isWhole means that no later record exists that could have replaced a compared one.
-	isWhole bool
-
-	equal, removed, different int64
-	first                     int64 // the lowest offset that differs
-	// unmatched has, by key, a record that only one side has, until a later one explains that.
-	unmatched  map[uint64]int64
-	unverified int64
+// sides reads one partition of a mirror and of its source.
+type sides interface {
+	// listTheirs returns the source's next records, and the offset after them.
+	listTheirs(ctx context.Context, from int64) (entries []source.Entry, next int64, _ error)
+	scanOurs(ctx context.Context, span copier.Span, visit func(source.Entry)) error
+	// readExtent returns the higher of the two log starts, and the source's high watermark.
+	readExtent(ctx context.Context) (copier.Span, error)
 }
 
-func (c *comparison) differ(offset int64) {
-	if c.different == 0 || offset < c.first {
-		c.first = offset
+// partitionSides implements sides.
+type partitionSides struct {
+	clusters *clusters
+	at       source.Partition
+}
+
+func (s partitionSides) listTheirs(ctx context.Context, from int64) ([]source.Entry, int64, error) {
+	return s.clusters.listSource(ctx, s.at, from, comparePageBytes)
+}
+
+func (s partitionSides) scanOurs(ctx context.Context, span copier.Span, visit func(source.Entry)) error {
+	return s.clusters.scanMirror(ctx, place{s.at.Topic, s.at.Number}, span, visit)
+}
+
+func (s partitionSides) readExtent(ctx context.Context) (copier.Span, error) {
+	theirs := s.clusters.source.ReadBounds(ctx, []source.Partition{s.at})[0]
+	if theirs.Err != nil {
+		return copier.Span{}, theirs.Err
 	}
-	c.different++
+	found, err := s.clusters.findMirrors(ctx, []string{s.at.Topic})
+	if err != nil {
+		return copier.Span{}, err
+	}
+	ours := found[0].GetPartitions()
+	if int(s.at.Number) >= len(ours) {
+		return copier.Span{}, fmt.Errorf("the mirror has been replaced: compare again: %w", storage.ErrConflict)
+	}
+	return copier.Span{From: max(theirs.Start, ours[s.at.Number].GetStartOffset()), To: theirs.High}, nil
+}
+
+// tally counts the records of a comparison.
+type tally struct {
+	equal, removed, unverified, different int64
+	first                                 int64 // the lowest offset that differs
+}
+
+func (t *tally) differ(offset int64) {
+	if t.different == 0 || offset < t.first {
+		t.first = offset
+	}
+	t.different++
+}
+
+// comparison matches the records of both sides, which it gets in the order of their offsets.
+type comparison struct {
+	tally
+	isCompacted bool
+	// only, unless it is nil, has the offsets to compare, in ascending order.
+	only []int64
+	// unmatched has, by key, a record that only one side has, until a later one explains that.
+	unmatched map[uint64]int64
+}
+
+// compare reads a span from both sides, which may delete and compact records meanwhile.
+func compare(ctx context.Context, both sides, span copier.Span, isCompacted bool) (tally, error) {
+	all := comparison{isCompacted: isCompacted, unmatched: map[uint64]int64{}}
+	if err := all.read(ctx, both, span); err != nil || len(all.unmatched) == 0 {
+		return all.tally, err
+	}
+	// The extent is read afterwards, because a record that was written during the comparison can
+	// have replaced a compared one too.
+	extent, err := both.readExtent(ctx)
+	if err != nil {
+		return all.tally, err
+	}
+	if extent.To > span.To {
+		all.unverified += int64(len(all.unmatched))
+		return all.tally, nil
+	}
+	// A tombstone that explained a record can have left both sides before it was read. The record
+	// has then left both sides too, so only those that one side still has are differences.
+	suspects := slices.Sorted(maps.Values(all.unmatched))
+	again := comparison{only: suspects}
+	err = again.read(ctx, both, copier.Span{From: max(suspects[0], extent.From), To: suspects[len(suspects)-1] + 1})
+	if err != nil {
+		return all.tally, err
+	}
+	if again.different > 0 && (all.different == 0 || again.first < all.first) {
+		all.first = again.first
+	}
+	all.different += again.different
+	all.equal += again.equal
+	all.removed += int64(len(suspects)) - again.different - again.equal
+	return all.tally, nil
+}
+
+// read compares a span, without the offsets that either side deletes before they are read.
+func (c *comparison) read(ctx context.Context, both sides, span copier.Span) error {
+	for !span.IsEmpty() {
+		before := c.tally
+		next, err := c.readPage(ctx, both, span)
+		// With compaction, a missing record is not a difference yet.
+		mayLackDeleted := !c.isCompacted && c.different > before.different
+		if err != nil || mayLackDeleted {
+			extent, extentErr := both.readExtent(ctx)
+			switch {
+			case extentErr == nil && extent.From > span.From:
+				next = extent.From
+				if !c.isCompacted {
+					c.tally = before
+				}
+			case err != nil || extentErr != nil:
+				return cmp.Or(err, extentErr)
+			}
+		}
+		span.From = next
+	}
+	return nil
+}
+
+// readPage compares the offsets of the source's next page, and returns the offset after them.
+func (c *comparison) readPage(ctx context.Context, both sides, span copier.Span) (int64, error) {
+	theirs, next, err := both.listTheirs(ctx, span.From)
+	if err != nil {
+		return 0, err
+	}
+	span.To = min(span.To, next)
+	takeBefore := func(offset int64) {
+		for ; len(theirs) > 0 && theirs[0].Offset < offset; theirs = theirs[1:] {
+			c.add(&theirs[0], nil)
+		}
+	}
+	err = both.scanOurs(ctx, span, func(ours source.Entry) {
+		takeBefore(ours.Offset)
+		if len(theirs) == 0 || theirs[0].Offset != ours.Offset {
+			c.add(nil, &ours)
+			return
+		}
+		c.add(&theirs[0], &ours)
+		theirs = theirs[1:]
+	})
+	if err != nil {
+		return 0, err
+	}
+	takeBefore(span.To)
+	return span.To, nil
 }
 
 // add takes the records of one offset. One of them may be nil.
 func (c *comparison) add(theirs, ours *source.Entry) {
-	e := theirs
-	if e == nil {
-		e = ours
+	e := cmp.Or(theirs, ours)
+	if _, isListed := slices.BinarySearch(c.only, e.Offset); c.only != nil && !isListed {
+		return
 	}
 	if _, isReplaced := c.unmatched[e.Key]; isReplaced {
 		delete(c.unmatched, e.Key)
@@ -124,52 +254,6 @@ func (c *comparison) add(theirs, ours *source.Entry) {
 	case len(c.unmatched) >= maxUnmatchedKeys:
 		c.unverified++
 	default:
-		if c.unmatched == nil {
-			c.unmatched = map[uint64]int64{}
-		}
 		c.unmatched[e.Key] = e.Offset
 	}
-}
-
-// finish judges the records that no later one has explained.
-func (c *comparison) finish() {
-	for _, offset := range c.unmatched {
-		if c.isWhole {
-			c.differ(offset)
-		} else {
-			c.unverified++
-		}
-	}
-	c.unmatched = nil
-}
-
-// compare reads a span from both sides.
-func (c *clusters) compare(ctx context.Context, p source.Partition, span copier.Span, result *comparison) error {
-	for !span.IsEmpty() {
-		theirs, next, err := c.listSource(ctx, p, span.From, comparePageBytes)
-		if err != nil {
-			return err
-		}
-		window := copier.Span{From: span.From, To: min(next, span.To)}
-		takeBefore := func(offset int64) {
-			for ; len(theirs) > 0 && theirs[0].Offset < offset; theirs = theirs[1:] {
-				result.add(&theirs[0], nil)
-			}
-		}
-		err = c.scanMirror(ctx, place{p.Topic, p.Number}, window, func(ours source.Entry) {
-			takeBefore(ours.Offset)
-			if len(theirs) == 0 || theirs[0].Offset != ours.Offset {
-				result.add(nil, &ours)
-				return
-			}
-			result.add(&theirs[0], &ours)
-			theirs = theirs[1:]
-		})
-		if err != nil {
-			return err
-		}
-		takeBefore(window.To)
-		span.From = window.To
-	}
-	return nil
 }

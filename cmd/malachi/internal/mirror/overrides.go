@@ -53,8 +53,12 @@ func chooseOverrides(settings source.Configs) map[string]string {
 	}
 	// Kafka takes every negative retention, and an empty cleanup policy, to keep all records.
 	cleanup, hasCleanup := settings.Values[override.NameCleanup]
-	if strings.HasPrefix(chosen[override.NameMillis], "-") || (hasCleanup && cleanup == "") {
+	hasEmptyCleanup := hasCleanup && cleanup == ""
+	if hasEmptyCleanup || strings.HasPrefix(chosen[override.NameMillis], "-") {
 		chosen[override.NameMillis] = "-1"
+	}
+	if hasEmptyCleanup { // the mirror would otherwise inherit its policy's compaction
+		chosen[override.NameCleanup] = "delete"
 	}
 	return chosen
 }

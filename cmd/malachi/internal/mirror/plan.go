@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/kafka/source"
@@ -19,7 +20,7 @@ import (
 
 // showPlan prints what a run would do.
 func (c *clusters) showPlan(ctx context.Context, w io.Writer, selected patterns) error {
-	cluster, err := c.describeSource(ctx, nil, 0)
+	cluster, err := c.describeSource(ctx, nil, session.CallTimeout)
 	if err != nil {
 		return err
 	}

@@ -225,13 +225,12 @@ func (c *clusters) compareTopic(
 			errs[i] = cmp.Or(b.Err, fmt.Errorf("partition %s is not compared: its primary does not respond", at))
 			return
 		}
-		result := comparison{isCompacted: isCompacted, isWhole: *p.End == b.High}
 		span := copier.Span{From: max(p.Start, b.Start), To: min(*p.End, b.Stable)}
-		if err := c.compare(ctx, partitions[i], span, &result); err != nil {
+		result, err := compare(ctx, partitionSides{c, partitions[i]}, span, isCompacted)
+		if err != nil {
 			errs[i] = fmt.Errorf("compare partition %s: %w", at, err)
 			return
 		}
-		result.finish()
 		p.Compared = &comparedStatus{result.equal, result.removed, result.unverified, result.different, nil}
 		if result.different > 0 {
 			p.Compared.FirstDifference = &result.first
@@ -241,6 +240,10 @@ func (c *clusters) compareTopic(
 			errs[i] = fmt.Errorf("partition %s ends past its source: %w", at, exit.ErrCheck)
 		}
 	})
+	// A difference decides the exit code, even if another partition could not be read.
+	if i := slices.IndexFunc(errs, func(err error) bool { return errors.Is(err, exit.ErrCheck) }); i >= 0 {
+		return errs[i]
+	}
 	return cmp.Or(errs...)
 }
 
