@@ -46,9 +46,10 @@ type Machine struct {
 	// round makes the results of earlier steps stale.
 	round uint64
 
-	hasEnd, hasLast, hasBounds, isVerified bool
-	hasStarted                             bool // the stored report has been adopted
-	hasChecked                             bool // the source has shown whether copying can go on
+	hasEnd, hasLast, hasBounds bool // end, last and bounds are current
+	isVerified                 bool // the source still has the last record, as far as it can tell
+	hasStarted                 bool // the stored report has been adopted
+	hasChecked                 bool // the source has shown whether copying can go on
 
 	end     int64 // committed in the mirror
 	next    int64 // after the pending spans
@@ -56,7 +57,7 @@ type Machine struct {
 	last    Mark // the last record before next
 	bounds  Bounds
 
-	acceptsGap    bool
+	acceptsGap    bool  // until the first fetch with a result
 	acceptedStart int64 // offsets below it may be missing
 
 	caughtUp       storage.Time
@@ -82,7 +83,7 @@ func (m *Machine) Next() Step {
 		step.Action = Wait
 	case !m.hasLast:
 		step.Action = ReadLast
-	case !m.hasBounds || m.isHalted():
+	case !m.hasBounds || m.IsHalted():
 		step.Action = ReadBounds
 	case m.pending >= maxPending:
 		step.Action = Wait
@@ -95,8 +96,8 @@ func (m *Machine) Next() Step {
 	return step
 }
 
-// isHalted reports whether no fetch can end the stop.
-func (m *Machine) isHalted() bool {
+// IsHalted reports whether the partition has a stop that no fetch can end.
+func (m *Machine) IsHalted() bool {
 	switch m.stop {
 	case v1.MirrorReport_DIVERGED, v1.MirrorReport_GAP, v1.MirrorReport_TOMBSTONES_MISSED,
 		v1.MirrorReport_RECORD_REFUSED:
@@ -107,13 +108,18 @@ func (m *Machine) isHalted() bool {
 	return false
 }
 
-// HasLostRecords reports whether the source's offsets no longer mean the mirror's records.
-func (m *Machine) HasLostRecords() bool {
+// hasLostRecords reports whether the source's offsets no longer mean the mirror's records.
+func (m *Machine) hasLostRecords() bool {
 	return m.stop == v1.MirrorReport_DIVERGED || m.stop == v1.MirrorReport_SOURCE_BEHIND
 }
 
+// CanCopyGroups reports whether the offsets of the source's groups mean the same records here. That
+// is unknown until the source has been checked.
+func (m *Machine) CanCopyGroups() bool { return m.hasChecked && !m.hasLostRecords() }
+
 func (m *Machine) halt(stop v1.MirrorReport_Stop, offset int64) {
-	m.stop, m.stopOffset, m.hasChecked = stop, offset, true
+	m.stop, m.stopOffset = stop, offset
+	m.hasChecked = true
 }
 
 // SetSource takes what the source's metadata says about the partition.
@@ -142,14 +148,16 @@ func (m *Machine) Deny() {
 // Restart must follow every failed append, whatever its outcome. The caller drops the other spans.
 func (m *Machine) Restart() {
 	m.Suspect()
-	m.hasEnd, m.hasLast, m.pending = false, false, 0
+	m.hasEnd, m.hasLast = false, false
+	m.pending = 0
 }
 
 // SetEnd takes the mirror's state. It may also be called without a ReadEnd step, and then notices
 // another copier's progress.
 func (m *Machine) SetEnd(s Stored) {
 	if !m.hasStarted {
-		m.hasStarted, m.caughtUp = true, s.Report.CaughtUp
+		m.hasStarted = true
+		m.caughtUp = s.Report.CaughtUp
 		// An added partition starts at 0, whereas its source may have deleted records already.
 		m.acceptsGap = m.acceptsGap || (s.End == 0 && !s.IsReported)
 		if s.Report.Stop == v1.MirrorReport_SOURCE_BEHIND {
@@ -165,9 +173,10 @@ func (m *Machine) SetEnd(s Stored) {
 		return
 	}
 	m.Restart()
-	m.hasEnd, m.end, m.next = true, s.End, s.End
+	m.hasEnd = true
+	m.end, m.next = s.End, s.End
 	m.caughtUp = max(m.caughtUp, s.Report.CaughtUp)
-	if !m.HasLostRecords() { // any other cause is found again if it remains
+	if !m.hasLostRecords() { // any other cause is found again if it remains
 		m.stop, m.stopOffset = Running, 0
 	}
 }
@@ -189,25 +198,29 @@ func (m *Machine) SetBounds(step Step, b Bounds) Span {
 	if step.round != m.round {
 		return Span{}
 	}
-	m.bounds, m.hasBounds = b, true
+	m.bounds = b
+	m.hasBounds = true
 	if m.acceptsGap {
 		m.acceptedStart = max(m.acceptedStart, b.Start)
 	}
+	// Only a record that the source had lost, and has not deleted since, can show that it is back.
 	cannotCompare := m.last.Offset < max(b.Start, m.stopOffset)
 	switch {
-	case m.stop == v1.MirrorReport_DIVERGED:
+	case m.stop == v1.MirrorReport_DIVERGED: // it is final
 	case b.High < m.next:
 		lowest := b.High
 		if m.stop == v1.MirrorReport_SOURCE_BEHIND {
 			lowest = min(lowest, m.stopOffset)
 		}
 		m.halt(v1.MirrorReport_SOURCE_BEHIND, lowest)
+		m.isVerified = false
 	case m.stop == v1.MirrorReport_SOURCE_BEHIND && cannotCompare:
 		// The source has grown again, and no record can show that it has regained what it lost.
 		m.halt(v1.MirrorReport_DIVERGED, m.stopOffset)
 	case b.Start > max(m.next, m.acceptedStart):
 		m.halt(v1.MirrorReport_GAP, b.Start)
 	case b.Start > m.next:
+		// The gap is accepted, and the source has no copied record left to compare.
 		m.isVerified = true
 		return m.extend(b.Start)
 	case m.last.Offset < b.Start:
@@ -224,6 +237,7 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 	}
 	// A new leader's high watermark can lag for a moment, so only ReadBounds stops a partition.
 	isOutside := f.Bounds.High < m.next || f.Bounds.Start > step.Offset()
+	// The source may have restarted, and lost records, before it accepted a new connection.
 	isUnchecked := f.IsReconnected && step.Check == NoMark && m.last.Offset >= max(f.Bounds.Start, 0)
 	if isOutside || isUnchecked {
 		m.Suspect()
@@ -306,7 +320,8 @@ func (m *Machine) Appended(span Span) {
 func (m *Machine) noteProgress() {
 	for _, t := range []*target{&m.oldest, &m.newest} {
 		if *t != (target{}) && m.end >= t.offset {
-			m.caughtUp, m.hasCaughtUp = max(m.caughtUp, t.at), true
+			m.caughtUp = max(m.caughtUp, t.at)
+			m.hasCaughtUp = true
 			*t = target{}
 		}
 	}
@@ -319,7 +334,8 @@ func (m *Machine) noteProgress() {
 // the source has been checked, so that a restart does not hide a stop.
 func (m *Machine) Report() (_ mirror.Report, ok bool) {
 	r := mirror.Report{SourceEnd: m.bounds.High, CaughtUp: m.caughtUp, Stop: m.stop, StopOffset: m.stopOffset}
-	if m.source.Stop != Running && m.stop != v1.MirrorReport_DIVERGED {
+	// Only the stored report tells the next copier of a loss, so no other stop may replace it.
+	if m.source.Stop != Running && !m.hasLostRecords() {
 		r.Stop, r.StopOffset = m.source.Stop, 0
 	}
 	return r, m.hasStarted && (m.hasChecked || m.source.Stop != Running)

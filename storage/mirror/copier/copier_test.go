@@ -160,6 +160,35 @@ func TestLagBeyondTheTombstoneRetentionStops(t *testing.T) {
 	}
 }
 
+func TestGroupsAreCopiedOnlyFromACheckedSource(t *testing.T) {
+	for _, high := range []int64{4, 5} {
+		m, bounds := start(), Bounds{0, high, high}
+		m.SetEnd(Stored{End: 5, IsReported: true})
+		m.SetLast(m.Next(), NoMark)
+		if m.CanCopyGroups() {
+			t.Fatal("groups are copied before the source is checked")
+		}
+		m.SetBounds(m.Next(), bounds)
+		if step := m.Next(); step.Action == Fetch {
+			m.SetFetched(step, Fetched{Bounds: bounds, End: 5, Last: NoMark})
+		}
+		if got := m.CanCopyGroups(); got != (high == 5) {
+			t.Errorf("the source ends at %d: CanCopyGroups is %v", high, got)
+		}
+	}
+}
+
+func TestAnotherStopDoesNotHideALoss(t *testing.T) {
+	m := start()
+	m.SetEnd(Stored{End: 5, IsReported: true})
+	m.SetLast(m.Next(), NoMark)
+	m.SetBounds(m.Next(), Bounds{0, 3, 3})
+	m.SetSource(Source{IsKnown: true, Stop: v1.MirrorReport_SOURCE_DENIED})
+	if r, _ := m.Report(); r.Stop != v1.MirrorReport_SOURCE_BEHIND || r.StopOffset != 3 {
+		t.Errorf("the report is %+v", r)
+	}
+}
+
 func TestPromotionWaitsForEqualEndsThatStandStill(t *testing.T) {
 	var p Promotion
 	for _, c := range []struct {

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
@@ -21,7 +22,7 @@ const (
 	minPartitionBytes            = 1 << 20
 	// A fetch waits briefly if it leaves out partitions that will soon be ready.
 	longWait, shortWait = 500 * time.Millisecond, 20 * time.Millisecond
-	// minRound separates fetches of under smallFetch bytes, so that a trickle costs little CPU time.
+	// minRound separates fetches of under smallFetch bytes, so that a trickle costs little CPU.
 	minRound, smallFetch = 50 * time.Millisecond, 256 << 10
 )
 
@@ -56,36 +57,48 @@ func (r *runner) readLeader(ctx context.Context, leader int32) {
 
 // planRound needs the mutex. A stale step is harmless, because its machine ignores the result.
 func (r *runner) planRound(leader int32) (work round) {
-	at, wait := time.Now(), longWait
-	mayFetch := r.queuedBytes < maxQueuedBytes && !at.Before(r.readAfter)
-	for _, t := range r.topics {
-		for _, p := range t.partitions {
-			if p.at.Leader != leader || at.Before(p.notBefore) {
-				continue
-			}
-			switch step := p.machine.Next(); {
-			case step.Action == copier.ReadBounds:
-				work.bounds, wait = append(work.bounds, task{p, p.at, step}), shortWait
-			case step.Action == copier.Fetch && mayFetch:
-				work.fetches = append(work.fetches, task{p, p.at, step})
-			case p.isAppending || p.isReading:
-				wait = shortWait
-			}
+	began := time.Now()
+	wait := longWait
+	mayFetch := r.queue.bytes < maxQueuedBytes && !began.Before(r.readAfter)
+	for _, p := range r.byLeader[leader] {
+		hasLeft := p.at.Leader != leader || p.owner.isDropped
+		if hasLeft || began.Before(p.notBefore) {
+			continue
+		}
+		step := p.machine.Next()
+		switch {
+		case step.Action == copier.ReadBounds:
+			work.bounds = append(work.bounds, task{p, p.at, step})
+			wait = shortWait
+		case step.Action == copier.Fetch && mayFetch:
+			work.fetches = append(work.fetches, task{p, p.at, step})
+		case p.isAppending || p.isReading:
+			wait = shortWait
 		}
 	}
-	// Those that have waited longest come first, where even a batch above the limits is returned.
+	// The partitions that have waited longest come first, where even a batch above the limits is
+	// returned.
 	slices.SortFunc(work.fetches, func(a, b task) int {
 		return cmp.Or(cmp.Compare(a.part.served, b.part.served), cmp.Compare(a.part.topic, b.part.topic),
 			cmp.Compare(a.part.number, b.part.number))
 	})
-	size := min(fetchBudget/max(r.fetchers, 1), maxFetchBytes)
-	if r.flags.rate > 0 {
-		size = int(min(uint64(size), r.flags.rate/uint64(4*max(r.fetchers, 1))))
-	}
-	size = max(size, minFetchBytes)
-	share := min(max(size/max(len(work.fetches), 2), minPartitionBytes), size)
-	work.limits = source.Limits{Bytes: size, PartitionBytes: share, Wait: wait}
+	work.limits = chooseLimits(len(r.byLeader), len(work.fetches), r.flags.rate)
+	work.limits.Wait = wait
 	return work
+}
+
+// chooseLimits returns the sizes of one leader's fetch. A rate of 0 means no limit.
+func chooseLimits(leaders, partitions int, rate uint64) source.Limits {
+	budget := uint64(fetchBudget)
+	if rate > 0 {
+		budget = min(budget, rate/4) // a quarter of a second, so that the load is even
+	}
+	size := int(budget) / max(leaders, 1)
+	size = min(max(size, minFetchBytes), maxFetchBytes)
+	// Even a single partition gets only half, because it can have two spans in the queue.
+	share := size / max(partitions, 2)
+	share = min(max(share, minPartitionBytes), size)
+	return source.Limits{Bytes: size, PartitionBytes: share}
 }
 
 func (r *runner) readBounds(ctx context.Context, tasks []task) {
@@ -102,12 +115,13 @@ func (r *runner) readBounds(ctx context.Context, tasks []task) {
 				failure = cmp.Or(failure, r.failRead(t.part, err))
 				continue
 			}
-			if span := t.part.machine.SetBounds(t.step, results[i].Bounds); !span.IsEmpty() {
+			span := t.part.machine.SetBounds(t.step, results[i].Bounds)
+			if !span.IsEmpty() {
 				r.enqueue(t.part, span, source.BuildUnused(span), 0)
 				notes = append(notes, fmt.Sprintf("partition %s: the source has deleted the offsets %d to %d, "+
 					"so the copy continues without them", t.part.place, span.From, span.To-1))
 			}
-			if t.part.machine.Next().Action == copier.ReadBounds { // it has stopped
+			if t.part.machine.IsHalted() {
 				t.part.notBefore = time.Now().Add(interval)
 			}
 		}
@@ -131,26 +145,20 @@ func (r *runner) failRead(p *part, err error) error {
 	}
 	p.machine.Suspect()
 	p.notBefore = time.Now().Add(refreshPause)
-	r.requestRefresh()
+	r.refresh.raise()
 	return fmt.Errorf("partition %s: %w", p.place, err)
 }
 
 func (r *runner) fetch(ctx context.Context, work round) {
-	tasks, positions := work.fetches, make([]source.Position, len(work.fetches))
+	tasks := work.fetches
+	positions := make([]source.Position, len(tasks))
 	for i, t := range tasks {
 		positions[i] = source.Position{Partition: t.at, Offset: t.step.Offset()}
 	}
-	began, sent := time.Now(), now()
+	began := time.Now()
 	pages := r.source.Fetch(ctx, positions, work.limits)
-	converted, size := make([]source.Converted, len(pages)), 0
-	each.Run(source.MaxConverters, source.MaxConverters, func(worker int) {
-		for i := worker; i < len(pages); i += source.MaxConverters {
-			if pages[i].Err == nil {
-				converted[i] = r.converters.Convert(&pages[i], tasks[i].at.Number, tasks[i].step, sent)
-				converted[i].Fetched.Sent = sent
-			}
-		}
-	})
+	converted := r.convert(pages, tasks, storage.Time(began.UnixNano()))
+	size := 0
 	var failure error
 	var notes []string
 	r.update(func() {
@@ -163,17 +171,37 @@ func (r *runner) fetch(ctx context.Context, work round) {
 			}
 			notes = append(notes, r.takeFetched(t, converted[i])...)
 		}
-		if r.flags.rate > 0 {
-			if r.readAfter.Before(began) {
-				r.readAfter = began
-			}
-			r.readAfter = r.readAfter.Add(time.Duration(float64(size) / float64(r.flags.rate) * float64(time.Second)))
-		}
+		r.chargeRate(began, size)
 	})
 	r.tellResults(ctx, tasks[0].at.Leader, failure, notes)
 	if size < smallFetch {
 		await(ctx, nil, minRound-time.Since(began))
 	}
+}
+
+// convert returns the result of each page without an error.
+func (r *runner) convert(pages []source.Page, tasks []task, sent storage.Time) []source.Converted {
+	converted := make([]source.Converted, len(pages))
+	each.Run(len(pages), source.MaxConverters, func(i int) {
+		if pages[i].Err == nil {
+			converted[i] = r.converters.Convert(&pages[i], tasks[i].at.Number, tasks[i].step, sent)
+			converted[i].Fetched.Sent = sent
+		}
+	})
+	return converted
+}
+
+// chargeRate delays the next fetches by the time that --rate allows for a fetch's bytes. It needs
+// the mutex.
+func (r *runner) chargeRate(began time.Time, bytes int) {
+	if r.flags.rate == 0 {
+		return
+	}
+	if r.readAfter.Before(began) { // idle time is not saved up
+		r.readAfter = began
+	}
+	seconds := float64(bytes) / float64(r.flags.rate)
+	r.readAfter = r.readAfter.Add(time.Duration(seconds * float64(time.Second)))
 }
 
 // takeFetched needs the mutex. It returns messages.
@@ -182,7 +210,8 @@ func (r *runner) takeFetched(t task, c source.Converted) (notes []string) {
 	if c.Fetched.End > t.step.Offset() {
 		p.served = r.turn
 	}
-	if span := p.machine.SetFetched(t.step, c.Fetched); !span.IsEmpty() {
+	span := p.machine.SetFetched(t.step, c.Fetched)
+	if !span.IsEmpty() {
 		r.enqueue(p, span, c.Batches, c.Records)
 		for _, left := range c.Skipped {
 			notes = append(notes, fmt.Sprintf("partition %s: --skip leaves out the offsets %d to %d",

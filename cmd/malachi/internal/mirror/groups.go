@@ -9,7 +9,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
@@ -19,10 +18,12 @@ import (
 )
 
 const (
+	// allGroupsInterval is how often unchanged offsets are sent too. Another copier may have stored
+	// older ones, or a user may have deleted them.
 	allGroupsInterval = time.Minute
-	// startsInterval is long, because each trim writes a manifest.
-	startsInterval = 5 * time.Minute
-	maxCallGroups  = 1000
+	maxCallGroups     = 1000
+	// offsetBytes exceeds the size of a CopiedOffset without its metadata.
+	offsetBytes = 32
 )
 
 func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Commits, error) {
@@ -40,17 +41,21 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 func (c *clusters) copyGroups(
 	ctx context.Context, topic, uid string, groups map[string][]group.Offset, isAfterPromotion bool,
 ) (map[string]*v1.ProduceError, error) {
-	refused, names := map[string]*v1.ProduceError{}, slices.Sorted(maps.Keys(groups))
+	refused := map[string]*v1.ProduceError{}
+	names := slices.Sorted(maps.Keys(groups))
 	for len(names) > 0 {
 		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid, AfterPromotion: isAfterPromotion}
-		for size := 0; len(names) > 0 && size < maxCallBytes/2 && len(req.Groups) < maxCallGroups; names = names[1:] {
+		size := 0
+		// The last group can exceed the size, so half of it is left free.
+		for len(names) > 0 && size < maxCallBytes/2 && len(req.Groups) < maxCallGroups {
 			g := &v1.CopiedGroup{Group: names[0]}
 			for _, o := range groups[names[0]] {
 				g.Offsets = append(g.Offsets,
 					&v1.CopiedOffset{Partition: o.Partition, Offset: o.Next, Metadata: []byte(o.Metadata)})
-				size += len(o.Metadata) + 32
+				size += len(o.Metadata) + offsetBytes
 			}
 			req.Groups = append(req.Groups, g)
+			names = names[1:]
 		}
 		res, err := session.Invoke(ctx, c.here, session.CallTimeout, "copy groups", c.here.Mirrors().CopyGroups, req)
 		if err != nil {
@@ -77,26 +82,16 @@ func (c *clusters) readOffsetsHere(ctx context.Context, topic, name string) (map
 	return offsets, nil
 }
 
-// trim moves log starts. It reports a refusal once, since deletion protection is meant to cause it.
-func (c *clusters) trim(ctx context.Context, topic, uid string, starts map[int32]int64) error {
-	if len(starts) == 0 {
-		return nil
-	}
-	_, err := session.Invoke(ctx, c.here, layoutTimeout, "trim topic", c.here.Admin().TrimTopic,
-		&v1.TrimTopicRequest{Topic: topic, Uid: uid, BeforeKafkaOffsets: starts, BucketOptional: true})
-	if code := exit.Code(err); code == exit.Conflict || code == exit.Denied {
-		c.log.tell("topic "+topic+" keeps records that the source has deleted", exit.Message(err))
-		return nil
-	}
-	return err
-}
-
+// followGroups copies group offsets, and after them the log starts, so that a trim does not pass a
+// group that has read the deleted records in the source.
 func (r *runner) followGroups(ctx context.Context) {
-	stored, allAt, startsAt := source.Commits{}, time.Now(), time.Now()
-	await(ctx, nil, 2*refreshPause)
+	stored := source.Commits{}
+	allAt, startsAt := time.Now(), time.Now()
+	await(ctx, nil, 2*refreshPause) // for the first topics
 	for ctx.Err() == nil {
 		if time.Since(allAt) >= allGroupsInterval {
-			stored, allAt = source.Commits{}, time.Now()
+			clear(stored)
+			allAt = time.Now()
 		}
 		r.log.warn(ctx, "some groups are not copied yet", r.copyGroupsOnce(ctx, stored))
 		if time.Since(startsAt) >= startsInterval {
@@ -107,20 +102,19 @@ func (r *runner) followGroups(ctx context.Context) {
 	}
 }
 
-// copyGroupsOnce copies the commits that differ from stored, which it updates.
+// copyGroupsOnce copies the commits that differ from stored, which it updates. The keys of
+// stored are the UIDs of topics.
 func (r *runner) copyGroupsOnce(ctx context.Context, stored source.Commits) error {
 	var topics []*topic
-	var names []string
 	r.view(func() {
 		topics = slices.DeleteFunc(r.listTopics(), func(t *topic) bool { return !t.hasSource })
 	})
 	for _, t := range topics {
-		names = append(names, t.name)
 		if stored[t.uid] == nil {
 			stored[t.uid] = map[string][]group.Offset{}
 		}
 	}
-	commits, failure := r.readCommits(ctx, names)
+	commits, failure := r.readCommits(ctx, nameTopics(topics))
 	if len(commits) == 0 {
 		return failure
 	}
@@ -131,7 +125,8 @@ func (r *runner) copyGroupsOnce(ctx context.Context, stored source.Commits) erro
 	}
 	errs := make([]error, len(topics))
 	each.Run(len(topics), concurrency, func(i int) {
-		if t := topics[i]; isSource(cluster, t.name, t.origin) {
+		t := topics[i]
+		if isSource(cluster, t.name, t.origin) {
 			errs[i] = r.copyChangedGroups(ctx, t, commits[t.name], stored[t.uid])
 		}
 	})
@@ -149,7 +144,7 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 		for name, offsets := range commits {
 			offsets = slices.DeleteFunc(offsets, func(o group.Offset) bool {
 				isCopied := o.Partition >= 0 && int(o.Partition) < len(t.partitions)
-				return !isCopied || t.partitions[o.Partition].machine.HasLostRecords()
+				return !isCopied || !t.partitions[o.Partition].machine.CanCopyGroups()
 			})
 			if len(offsets) > 0 && !slices.Equal(offsets, stored[name]) {
 				changed[name] = offsets
@@ -162,7 +157,8 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 	}
 	for name, offsets := range changed {
 		subject := fmt.Sprintf("group %s is not copied in topic %s", name, t.name)
-		switch refusal := refused[name]; {
+		refusal := refused[name]
+		switch {
 		case refusal == nil:
 			stored[name] = offsets
 		case hasMoved(refusal):
@@ -178,41 +174,4 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 func hasMoved(refusal *v1.ProduceError) bool {
 	reason := refusal.GetDetail().GetReason()
 	return reason == v1.Reason_CONFLICT || reason == v1.Reason_GROUP_HAS_MEMBERS
-}
-
-func (r *runner) copyStartsOnce(ctx context.Context) {
-	var parts []*part
-	var partitions []source.Partition
-	r.view(func() {
-		for _, p := range r.listParts() {
-			if p.at.Leader != source.NoLeader {
-				parts, partitions = append(parts, p), append(partitions, p.at)
-			}
-		}
-	})
-	bounds := r.source.ReadBounds(ctx, partitions)
-	// Offsets are listed by name, so the topics' IDs are checked afterwards.
-	cluster, err := r.source.Describe(ctx, nil)
-	if err != nil {
-		r.log.warn(ctx, "log starts are not copied yet", err)
-		return
-	}
-	starts := map[*topic]map[int32]int64{}
-	r.view(func() {
-		for i, p := range parts {
-			isHigher := bounds[i].Err == nil && bounds[i].Start > p.start
-			if !isHigher || !p.machine.CanTrim(bounds[i].Start) || !isSource(cluster, p.topic, p.owner.origin) {
-				continue
-			}
-			if starts[p.owner] == nil {
-				starts[p.owner] = map[int32]int64{}
-			}
-			starts[p.owner][p.number] = bounds[i].Start
-		}
-	})
-	topics := slices.Collect(maps.Keys(starts))
-	each.Run(len(topics), concurrency, func(i int) {
-		t := topics[i]
-		r.log.warn(ctx, "the log starts of topic "+t.name+" are not copied yet", r.trim(ctx, t.name, t.uid, starts[t]))
-	})
 }

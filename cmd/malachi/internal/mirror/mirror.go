@@ -1,11 +1,16 @@
 // Package mirror implements `malachi mirror`, which copies Kafka topics with their offsets. It
 // keeps no local state. Package copier makes the decisions, and package source reads Kafka.
 //
-//   - run.go starts the loops, which share one mutex and end with the command's context.
-//   - follow.go and overrides.go follow topics and their settings, and plan.go previews that.
-//   - fetch.go and append.go move the records.
-//   - groups.go copies group offsets and log starts, and report.go reports the progress.
-//   - status.go, compare.go and promote.go are the other commands.
+//   - run.go starts the loops of a copier. They share the state in runner.go under one mutex, and
+//     end with the command's context.
+//   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and plan.go
+//     previews that.
+//   - fetch.go, queue.go and append.go move the records, and last.go finds where to compare them.
+//   - groups.go and starts.go copy group offsets and log starts.
+//   - report.go and metrics.go report the progress.
+//   - promote.go promotes mirrors, ready.go waits until it may, and handover.go copies the last
+//     group offsets and log starts.
+//   - status.go and compare.go show and compare mirrors.
 package mirror
 
 import (
@@ -55,8 +60,11 @@ type patterns []*regexp.Regexp
 
 func parsePatterns(list string) (all patterns) {
 	for word := range strings.SplitSeq(strings.ToValidUTF8(list, "\ufffd"), ",") {
-		if word = strings.TrimSpace(word); word != "" {
-			all = append(all, regexp.MustCompile("(?s)^"+strings.ReplaceAll(regexp.QuoteMeta(word), `\*`, ".*")+"$"))
+		word = strings.TrimSpace(word)
+		if word != "" {
+			// Valid UTF-8 always compiles once it is quoted.
+			expression := strings.ReplaceAll(regexp.QuoteMeta(word), `\*`, ".*")
+			all = append(all, regexp.MustCompile("(?s)^"+expression+"$"))
 		}
 	}
 	return all
@@ -138,7 +146,8 @@ func (c *clusters) close() {
 func (c *clusters) describeSource(
 	ctx context.Context, names []string, patience time.Duration,
 ) (*source.Cluster, error) {
-	for began := time.Now(); ; {
+	began := time.Now()
+	for {
 		found, err := c.source.Describe(ctx, names)
 		switch {
 		case ctx.Err() != nil:
@@ -156,14 +165,17 @@ func (c *clusters) describeSource(
 // listMirrors returns all mirrors, or the one with a name.
 func (c *clusters) listMirrors(ctx context.Context, topic string) (all []*v1.Mirror, _ error) {
 	req := &v1.ListMirrorsRequest{Topic: topic, Page: &v1.PageRequest{}}
-	for more := true; more; more = req.GetPage().GetPageToken() != "" {
+	for {
 		page, err := session.Invoke(ctx, c.here, session.CallTimeout, "list mirrors", c.here.Mirrors().ListMirrors, req)
 		if err != nil {
 			return nil, err
 		}
-		all, req.Page.PageToken = append(all, page.GetMirrors()...), page.GetNextPageToken()
+		all = append(all, page.GetMirrors()...)
+		if page.GetNextPageToken() == "" {
+			return all, nil
+		}
+		req.Page.PageToken = page.GetNextPageToken()
 	}
-	return all, nil
 }
 
 // findMirrors returns the named mirrors, or all if there is no name.
@@ -233,7 +245,12 @@ func (n *notices) tell(subject, text string) {
 
 // warn prints an error of an operation that is repeated, at most once a minute.
 func (n *notices) warn(ctx context.Context, subject string, err error) {
-	if err != nil && ctx.Err() == nil && n.swap("warn "+subject, time.Now().Truncate(time.Minute).String()) {
+	if err == nil || ctx.Err() != nil {
+		return
+	}
+	minute := time.Now().Truncate(time.Minute).String()
+	isFirst := n.swap("warn "+subject, minute)
+	if isFirst {
 		terminal.Say(n.w, "malachi: %s: %s", subject, exit.Message(err))
 	}
 }

@@ -3,12 +3,9 @@ package mirror
 import (
 	"context"
 	"fmt"
-	"maps"
 	"os"
 	"runtime/debug"
-	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,21 +13,14 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
-const (
-	// interval is the time between two looks at topics, groups and reports.
-	interval = 5 * time.Second
-	// memoryLimit leaves room below 256 MiB for what the Go runtime does not count.
-	memoryLimit = 192 << 20
-)
+// memoryLimit leaves room below 256 MiB for what the Go runtime does not count.
+const memoryLimit = 192 << 20
 
 type runFlags struct {
 	sourceFlags
@@ -93,7 +83,8 @@ func parseSkips(words []string) (map[place][]int64, error) {
 }
 
 func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network machine.Network) error {
-	ctx, selected := cmd.Context(), parsePatterns(f.topics)
+	ctx := cmd.Context()
+	selected := parsePatterns(f.topics)
 	if f.from == "" || len(selected) == 0 {
 		return exit.Usage("name the source with --from FILE, and its topics with --topics, such as --topics 'orders*'")
 	}
@@ -113,153 +104,48 @@ func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network mach
 	if os.Getenv("GOMEMLIMIT") == "" && c.here.Config().HTTPClient == nil {
 		defer debug.SetMemoryLimit(debug.SetMemoryLimit(memoryLimit))
 	}
-	r := &runner{
-		clusters: c, flags: f, selected: selected, skips: skips, refresh: make(chan struct{}, 1),
-		changed: make(chan struct{}), topics: map[string]*topic{}, skipped: map[string]bool{},
-		leaders: map[int32]bool{}, seen: map[string]bool{},
-	}
+	r := newRunner(c, f, skips)
 	err = r.run(ctx, network)
-	if ctx.Err() != nil && !f.exitAtEnd {
+	switch {
+	case ctx.Err() != nil && f.exitAtEnd:
+		return fmt.Errorf("stopped before the end: run the command again to continue: %w", exit.ErrInterrupted)
+	case ctx.Err() != nil:
 		return nil // a signal is how a copier is meant to end
+	case err != nil:
+		return err
 	}
-	if ctx.Err() != nil {
-		terminal.Say(std.Err, "malachi: stopped before the end: run the command again to continue")
-		return nil
-	}
-	return err
+	// The loops have ended, so no older group offsets or reports can follow the last ones.
+	return r.finish(ctx)
 }
 
-// runner is a running copier.
-type runner struct {
-	*clusters
-	flags    runFlags
-	selected patterns
-	skips    map[place][]int64
-	loops    each.Group
-	refresh  chan struct{} // asks for the source's metadata
-
-	// Only the loop that follows topics uses these.
-	initial    map[string]bool // the source's topics at startup
-	seen       map[string]bool // the names that have had a mirror
-	leaders    map[int32]bool  // those with a fetch loop
-	settingsAt time.Time
-
-	mu          sync.Mutex    // guards the rest, with all topics and partitions
-	changed     chan struct{} // closed by update
-	topics      map[string]*topic
-	skipped     map[string]bool // the topics that are not copied, and whether that is a failure
-	hasAll      bool            // every selected topic is in topics or skipped
-	fetchers    int
-	queue       []*chunk // fetched, and not being appended
-	queuedBytes int      // including those being appended
-	calls       int      // of CopyBatches
-	retries     int      // those calls that have partitions with failed appends
-	turn        uint64
-	readAfter   time.Time // for --rate
-	records     uint64
-	bytes       uint64
-}
-
-// topic is a mirror that is being copied.
-type topic struct {
-	name, uid  string
-	origin     *v1.TopicMirror
-	partitions []*part
-	settings   source.Configs
-	hasSource  bool // the source has the same topic
-	isDropped  bool
-}
-
-// part is a partition that is being copied.
-type part struct {
-	place
-	owner   *topic
-	machine *copier.Machine
-	at      source.Partition
-
-	isReading   bool
-	isAppending bool
-	notBefore   time.Time // of the next read
-	served      uint64    // the turn of its last progress
-	failures    int       // of appends in a row
-	start       int64     // the mirror's log start
-	reported    mirror.Report
-	reportedAt  time.Time
-}
-
-// update changes the shared state, and wakes the loops. change must do no I/O.
-func (r *runner) update(change func()) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	change()
-	close(r.changed)
-	r.changed = make(chan struct{})
-}
-
-// view is update for a function that gives the other loops no work. It returns a channel that the
-// next update closes.
-func (r *runner) view(read func()) <-chan struct{} {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	read()
-	return r.changed
-}
-
-// await returns at a signal, after a time, or when ctx ends.
-func await(ctx context.Context, signal <-chan struct{}, most time.Duration) {
-	timer := time.NewTimer(most)
-	defer timer.Stop()
-	select {
-	case <-signal:
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-}
-
-// listTopics needs the mutex.
-func (r *runner) listTopics() []*topic {
-	return slices.SortedFunc(maps.Values(r.topics), func(a, b *topic) int { return strings.Compare(a.name, b.name) })
-}
-
-// listParts needs the mutex.
-func (r *runner) listParts() (all []*part) {
-	for _, t := range r.listTopics() {
-		all = append(all, t.partitions...)
-	}
-	return all
-}
-
-func (r *runner) run(parent context.Context, network machine.Network) error {
-	ctx, cancel := context.WithCancel(parent)
-	defer r.loops.Wait()
-	defer cancel()
-	start := func(loop func(context.Context)) {
-		r.loops.Go(func() {
-			defer cancel() // also after a panic
-			loop(ctx)
-		})
-	}
+// run returns nil when ctx ends, or at the end of --exit-at-end. Its goroutines have then ended.
+func (r *runner) run(ctx context.Context, network machine.Network) error {
+	ctx, cancel := context.WithCancel(ctx)
+	r.jobs, ctx = each.WithContext(ctx)
+	defer func() {
+		cancel()
+		_ = r.jobs.Wait() // no job returns an error, but this raises a job's panic
+	}()
+	// This comes first, so that /livez responds while the copier waits for a cluster.
 	if r.flags.metrics != "" {
-		listener, err := network.Listen(ctx, r.flags.metrics)
+		listener, err := listenForMetrics(ctx, network, r.flags.metrics)
 		if err != nil {
-			return exit.Usage("--metrics: %w", err)
+			return err
 		}
-		start(func(ctx context.Context) { r.serveMetrics(ctx, listener) })
+		r.spawn(func() { r.serveMetrics(ctx, listener) })
 	}
 	if err := r.begin(ctx); err != nil {
 		return err
 	}
-	start(func(ctx context.Context) { r.followTopics(ctx, start) })
-	start(r.appendChunks)
-	start(r.readMirrors)
-	start(r.sendReports)
-	start(r.followGroups)
-	for ctx.Err() == nil {
-		if r.flags.exitAtEnd && r.isSettled() {
-			cancel()
-			r.loops.Wait() // so that no older group offsets or reports follow the last ones
-			return r.finish(parent)
-		}
+	for _, loop := range []func(context.Context){
+		r.changeLayouts, r.followTopics, r.readLastRecords, r.appendChunks, r.sendReports, r.followGroups,
+	} {
+		r.spawn(func() { loop(ctx) })
+	}
+	if !r.flags.exitAtEnd {
+		<-ctx.Done()
+	}
+	for ctx.Err() == nil && !r.isSettled() {
 		await(ctx, nil, 200*time.Millisecond)
 	}
 	return nil
@@ -272,7 +158,7 @@ func (r *runner) begin(ctx context.Context) error {
 		if err == nil {
 			break
 		}
-		if !isTemporary(err) {
+		if !isTemporary(err) || ctx.Err() != nil {
 			return err
 		}
 		r.log.warn(ctx, "waiting for the brokers", err)
@@ -282,7 +168,6 @@ func (r *runner) begin(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.initial = map[string]bool{}
 	for name := range cluster.Topics {
 		r.initial[name] = true
 	}
@@ -292,11 +177,16 @@ func (r *runner) begin(ctx context.Context) error {
 	return nil
 }
 
-func (r *runner) isSettled() (is bool) {
-	r.view(func() {
-		is = r.hasAll && !slices.ContainsFunc(r.listParts(), func(p *part) bool { return !p.machine.IsSettled() })
-	})
-	return is
+// isSettled reports whether every selected partition has caught up or stopped.
+func (r *runner) isSettled() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for p := range r.allParts() {
+		if !p.machine.IsSettled() {
+			return false
+		}
+	}
+	return r.hasAll
 }
 
 // finish ends --exit-at-end.

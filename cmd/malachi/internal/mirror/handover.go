@@ -1,0 +1,118 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage/group"
+)
+
+// copyLastGroups copies the groups before the promotion, and asks before it leaves any out.
+func (p *promoter) copyLastGroups(ctx context.Context) error {
+	pending := p.listPending()
+	commits, err := p.readCommits(ctx, listNames(pending))
+	if err != nil {
+		return err
+	}
+	left := make([][]string, len(pending))
+	errs := make([]error, len(pending))
+	each.Run(len(pending), concurrency, func(i int) {
+		left[i], errs[i] = p.copyGroupsOf(ctx, pending[i], commits[pending[i].GetTopic()])
+	})
+	if err := cmp.Or(errs...); err != nil {
+		return err
+	}
+	notes := slices.Concat(left...)
+	for _, note := range notes {
+		terminal.Say(p.std.Err, "malachi: %s", note)
+	}
+	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
+}
+
+// copyGroupsOf describes each group that keeps other offsets than it has in the source.
+func (p *promoter) copyGroupsOf(
+	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset,
+) (notes []string, _ error) {
+	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, false)
+	if err != nil {
+		return nil, err
+	}
+	for _, name := range slices.Sorted(maps.Keys(refused)) {
+		here, err := p.readOffsetsHere(ctx, m.GetTopic(), name)
+		// A group that cannot be described here counts as different.
+		isUnreadable := exit.Code(err) == exit.Denied || exit.Code(err) == exit.WrongUsage
+		if err != nil && !isUnreadable {
+			return nil, err
+		}
+		differs := func(o group.Offset) bool {
+			offset, ok := here[o.Partition]
+			// A group that has moved is expected to be ahead here.
+			return !ok || offset < o.Next || (offset > o.Next && !slices.Contains(m.GetMovedGroups(), name))
+		}
+		if slices.ContainsFunc(groups[name], differs) {
+			notes = append(notes, fmt.Sprintf("group %s has other offsets in the source of topic %s, which cannot be "+
+				"copied: %s", name, m.GetTopic(), refused[name].GetMessage()))
+		}
+	}
+	return notes, nil
+}
+
+// copyGroupsAgain follows the promotion, because until then a delayed call of a running copier can
+// store older offsets. It takes the mirrors whose sources have not grown, so that the commits still
+// mean the same records here.
+func (p *promoter) copyGroupsAgain(
+	ctx context.Context, mirrors []*v1.Mirror, ends copiedEnds, commits source.Commits,
+) error {
+	errs := make([]error, len(mirrors))
+	each.Run(len(mirrors), concurrency, func(i int) {
+		m := mirrors[i]
+		// A topic that was promoted and written to earlier is left alone: its groups may have been
+		// deleted on purpose.
+		if isPromoted(m) && !endsAt(m, ends[m.GetTopic()]) {
+			return
+		}
+		refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), commits[m.GetTopic()], true)
+		for _, name := range slices.Sorted(maps.Keys(refused)) {
+			// copyLastGroups has asked about the refusals that last.
+			isTransient := !hasMoved(refused[name]) && refused[name].GetDetail().GetRetryDelay() != nil
+			if isTransient {
+				err = errors.Join(err, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
+			}
+		}
+		errs[i] = err
+	})
+	return cmp.Or(errs...)
+}
+
+func endsAt(m *v1.Mirror, ends []int64) bool {
+	return slices.EqualFunc(m.GetPartitions(), ends, func(listed *v1.MirrorPartition, end int64) bool {
+		return listed.GetEndOffset() == end
+	})
+}
+
+func (p *promoter) copyLastStarts(ctx context.Context) error {
+	pending := p.listPending()
+	errs := make([]error, len(pending))
+	each.Run(len(pending), concurrency, func(i int) {
+		m := pending[i]
+		starts := map[int32]int64{}
+		for number, listed := range m.GetPartitions() { // each ends where its source does
+			start := p.bounds[m.GetTopic()][number].Start
+			if start > listed.GetStartOffset() {
+				starts[int32(number)] = start
+			}
+		}
+		errs[i] = p.trim(ctx, m.GetTopic(), m.GetUid(), starts)
+	})
+	return cmp.Or(errs...)
+}

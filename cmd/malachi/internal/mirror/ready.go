@@ -1,0 +1,224 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/mirror"
+	"github.com/malachilog/malachi/storage/mirror/copier"
+)
+
+// promotePatience is how long a promotion waits while the copy gets no closer to the source's end.
+const promotePatience = 30 * time.Second
+
+// prepare checks all mirrors before the first is promoted, so that transactions stay whole.
+func (p *promoter) prepare(ctx context.Context) error {
+	if len(p.listPending()) == 0 {
+		return nil
+	}
+	watches := map[place]*copier.Promotion{}
+	if err := p.awaitEnds(ctx, watches); err != nil {
+		return err
+	}
+	if err := p.checkLastRecords(ctx); err != nil {
+		return err
+	}
+	if err := p.copyLastGroups(ctx); err != nil {
+		return err
+	}
+	if err := p.copyLastStarts(ctx); err != nil {
+		return err
+	}
+	return p.awaitEnds(ctx, watches) // a confirmation can take any time
+}
+
+// readSource reads the bounds of the mirrors' sources.
+func (p *promoter) readSource(ctx context.Context, mirrors []*v1.Mirror) (err error) {
+	p.cluster, err = p.describeSource(ctx, listNames(mirrors), promotePatience)
+	if err != nil {
+		return err
+	}
+	var partitions []source.Partition
+	for _, m := range mirrors {
+		partitions = append(partitions, p.cluster.Topics[m.GetTopic()].Partitions...)
+	}
+	p.bounds = map[string][]source.Bounds{}
+	for i, b := range p.source.ReadBounds(ctx, partitions) {
+		topic := partitions[i].Topic
+		p.bounds[topic] = append(p.bounds[topic], b)
+		err = cmp.Or(err, b.Err)
+	}
+	return err
+}
+
+// awaitEnds waits until every partition is ready, for as long as the total lag keeps shrinking.
+func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Promotion) error {
+	leastLag := int64(math.MaxInt64)
+	progressAt := time.Now()
+	for {
+		obstacle, lag, err := p.observe(ctx, watches)
+		switch {
+		case ctx.Err() != nil:
+			return exit.ErrInterrupted
+		case err == nil && obstacle == "":
+			return nil
+		case err != nil && (!isTemporary(err) || time.Since(progressAt) > promotePatience):
+			return err
+		case err != nil:
+			p.log.warn(ctx, "waiting", err)
+		case lag < leastLag:
+			leastLag = lag
+			progressAt = time.Now()
+		case time.Since(progressAt) > promotePatience:
+			return refuse("%s", obstacle)
+		}
+		if obstacle != "" {
+			p.log.tell("waiting", obstacle)
+		}
+		await(ctx, nil, retryPause)
+	}
+}
+
+// relist reads the state of the mirrors again.
+func (p *promoter) relist(ctx context.Context) error {
+	listed, err := p.listMirrors(ctx, "")
+	if err != nil {
+		return err
+	}
+	byUID := map[string]*v1.Mirror{}
+	for _, m := range listed {
+		byUID[m.GetUid()] = m
+	}
+	for i, m := range p.mirrors {
+		current := byUID[m.GetUid()]
+		if current == nil {
+			return fmt.Errorf("topic %s has been deleted: %w", m.GetTopic(), exit.ErrNothingHere)
+		}
+		p.mirrors[i] = current
+	}
+	return nil
+}
+
+// observe reads both sides. It returns the worst reason to wait, and the sum of the lags.
+func (p *promoter) observe(
+	ctx context.Context, watches map[place]*copier.Promotion,
+) (obstacle string, lag int64, _ error) {
+	// The mirrors come first, so that one can be ahead only if its source has lost records.
+	if err := p.relist(ctx); err != nil {
+		return "", 0, err
+	}
+	pending := p.listPending()
+	began := now()
+	if err := p.readSource(ctx, pending); err != nil {
+		return "", 0, err
+	}
+	ended := now()
+	worst := copier.Ready
+	for _, m := range pending {
+		if err := checkPromotable(p.cluster, m); err != nil {
+			return "", 0, err
+		}
+		for i, b := range p.bounds[m.GetTopic()] {
+			at := place{m.GetTopic(), int32(i)}
+			end, err := findListedEnd(m, at)
+			if err != nil {
+				return "", 0, err
+			}
+			if watches[at] == nil {
+				watches[at] = &copier.Promotion{}
+			}
+			verdict := watches[at].Observe(began, ended, end, b.Bounds)
+			if verdict == copier.Ahead {
+				return "", 0, refuse("partition %s: %s", at,
+					mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_SOURCE_BEHIND, b.High))
+			}
+			lag += b.High - end
+			if verdict > worst {
+				worst = verdict
+				obstacle = explainVerdict(verdict, at)
+			}
+		}
+	}
+	return obstacle, lag, nil
+}
+
+// findListedEnd returns -1 for a partition that the mirror lacks, so that it lags even behind an
+// empty source.
+func findListedEnd(m *v1.Mirror, at place) (int64, error) {
+	if int(at.number) >= len(m.GetPartitions()) {
+		return -1, nil
+	}
+	listed := m.GetPartitions()[at.number]
+	if listed.EndOffset == nil {
+		return 0, fmt.Errorf("the primary of partition %s does not respond: %w", at, storage.ErrUnavailable)
+	}
+	return listed.GetEndOffset(), nil
+}
+
+func explainVerdict(v copier.Verdict, at place) string {
+	switch v {
+	case copier.Moving:
+		return fmt.Sprintf("the source of partition %s is still growing: stop its producers", at)
+	case copier.InTransaction:
+		return fmt.Sprintf("the source of partition %s has an open transaction: end it, or let it time out", at)
+	case copier.Lagging:
+		return fmt.Sprintf("partition %s is behind its source: keep `malachi mirror run` running", at)
+	}
+	return "the source's ends must stand still for five seconds"
+}
+
+func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {
+	if m.GetOrigin().GetState() != v1.TopicMirror_COPYING {
+		return refuse("a restore, a recovery or a loss has interrupted mirror %s, so only --source-lost can "+
+			"promote it", m.GetTopic())
+	}
+	for _, p := range m.GetPartitions() {
+		// The command sees the causes of the other stops for itself.
+		switch p.GetReport().GetStop() {
+		case v1.MirrorReport_DIVERGED, v1.MirrorReport_SOURCE_BEHIND, v1.MirrorReport_GAP,
+			v1.MirrorReport_TOMBSTONES_MISSED, v1.MirrorReport_RECORD_REFUSED:
+			return refuse("partition %s/%d has stopped: %s", m.GetTopic(), p.GetPartition(),
+				p.GetReport().GetStopText())
+		}
+	}
+	return checkIdentity(cluster, m)
+}
+
+// checkLastRecords finds a source that was truncated and has grown to the same end again.
+func (p *promoter) checkLastRecords(ctx context.Context) error {
+	var checks []func() error
+	for _, m := range p.listPending() {
+		for i, from := range p.cluster.Topics[m.GetTopic()].Partitions {
+			listed := m.GetPartitions()[i]
+			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[from.Topic][i].Start),
+				To: listed.GetEndOffset()}
+			checks = append(checks, func() error { return p.checkLastRecord(ctx, from, span) })
+		}
+	}
+	errs := make([]error, len(checks))
+	each.Run(len(checks), 2*concurrency, func(i int) { errs[i] = checks[i]() })
+	return cmp.Or(errs...)
+}
+
+func (p *promoter) checkLastRecord(ctx context.Context, from source.Partition, span copier.Span) error {
+	at := place{from.Topic, from.Number}
+	last, err := p.findLast(ctx, at, span)
+	if err != nil || last == copier.NoMark {
+		return err
+	}
+	theirs, _, err := p.listSource(ctx, from, last.Offset, minFetchBytes)
+	sourceHasIt := len(theirs) > 0 && theirs[0].Offset == last.Offset // unless it has compacted it
+	if sourceHasIt && !theirs[0].Matches(last) {
+		return refuse("partition %s: %s", at, mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_DIVERGED,
+			last.Offset))
+	}
+	return err
+}
