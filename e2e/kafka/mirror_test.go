@@ -39,11 +39,12 @@ func (c *cluster) launchCopier(properties string, flags ...string) *program {
 
 // findMirror returns nil if the topic has never been a mirror.
 func (c *cluster) findMirror(topic string) *v1.Mirror {
-	found := testcluster.Call(c.t, c.native.Mirrors().ListMirrors, &v1.ListMirrorsRequest{Topic: topic}).GetMirrors()
-	if len(found) == 0 {
-		return nil
+	for _, m := range testcluster.Call(c.t, c.native.Mirrors().ListMirrors, &v1.ListMirrorsRequest{}).GetMirrors() {
+		if m.GetTopic() == topic {
+			return m
+		}
 	}
-	return found[0]
+	return nil
 }
 
 // awaitCopy waits until a mirror has these end offsets.

@@ -97,6 +97,25 @@ func TestMirrorStopsAtRecordsThatTheSourceHasDeleted(t *testing.T) {
 	s.wantCopyOf(s.source, "t", 2)
 }
 
+// The new topic starts at the mirror's end, so only its ID shows that it is another one.
+func TestMirrorGetsNoRecordOfItsSourcesSuccessor(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	t.Parallel()
+	s, _ := startStandby(t)
+	copier := s.launchCopier(s.properties)
+	s.source.send(spread("t", 100, 200, 2)...)
+	s.awaitCopy(copier, "t", s.source.inspect().listOffsets("t", 2, latest))
+	a, _ := s.source.connectAdmin()
+	check(t, a.remove("t"))
+	check(t, a.create("t", 2))
+	s.source.send(spread("t", 0, 100, 2)...)
+	copier.await(t, "the partition stops", func() error {
+		stop := s.findMirror("t").GetPartitions()[0].GetReport().GetStop()
+		return wantSubstring(stop.String(), "SOURCE_REPLACED")
+	})
+	s.wantNumbered("t", 200)
+}
+
 func wantSubstring(text, want string) error {
 	if !strings.Contains(text, want) {
 		return fmt.Errorf("%q lacks %q", text, want)

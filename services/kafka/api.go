@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage/mirror"
 	"github.com/malachilog/malachi/storage/transaction"
 )
 
@@ -233,13 +234,15 @@ const (
 	java library = iota + 1
 	librdkafka
 	franzGo
+	// copier fills a mirror. It uses franz-go's codecs, and checks topic IDs itself.
+	copier
 	// nameless asks in the first version, as kafka-go's Reader does.
 	nameless
 )
 
 // adoptsTopicIDs reports whether the library follows a topic name to its next ID. franz-go does
 // not.
-func (l library) adoptsTopicIDs() bool { return l == java || l == librdkafka }
+func (l library) adoptsTopicIDs() bool { return l == java || l == librdkafka || l == copier }
 
 func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 	switch name := req.ClientSoftwareName; {
@@ -249,6 +252,8 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 		return librdkafka
 	case name == "kgo":
 		return franzGo
+	case name == mirror.SoftwareName:
+		return copier
 	case req.Version == 0:
 		return nameless
 	}

@@ -16,7 +16,8 @@ const zstdFetchVersion = 10
 // rely on a native library for zstd, so they get that only if the topic's owner asks for it.
 func chooseCodecs(l library, version int16, topic override.Declared) (_ records.Codecs, compresses bool) {
 	declared := topic.Find(override.NameCompression)
-	isKnown := l == java || l == librdkafka || l == franzGo
-	hasZstd := l == franzGo || (isKnown && declared == "zstd")
+	hasAllCodecs := l == franzGo || l == copier
+	isKnown := l == java || l == librdkafka || hasAllCodecs
+	hasZstd := hasAllCodecs || (isKnown && declared == "zstd")
 	return records.Codecs{LZ4: isKnown, Zstd: hasZstd && version >= zstdFetchVersion}, declared != "uncompressed"
 }

@@ -18,6 +18,10 @@ import (
 // of groups leave it out.
 const ReportGroup = "__malachi_mirror"
 
+// SoftwareName identifies a copier to its source. A Malachi source then never substitutes a new
+// topic for a deleted one of the same name.
+const SoftwareName = "malachi-mirror"
+
 const nanosPerMilli = 1_000_000
 
 // Report is what a copier knows of one partition of the source.

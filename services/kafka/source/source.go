@@ -23,6 +23,7 @@ import (
 
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/mirror"
 )
 
 const (
@@ -76,6 +77,7 @@ func New(s *Settings, dial machine.DialFunc) (*Client, error) {
 		kgo.SeedBrokers(s.Servers...), kgo.ClientID(s.clientID), kgo.Dialer(s.secure(dial)),
 		kgo.MaxVersions(versions), kgo.WithHooks(c.connections), kgo.DisableClientMetrics(),
 		kgo.ConnIdleTimeout(idleTimeout), kgo.RequestTimeoutOverhead(fetchTimeout),
+		kgo.SoftwareNameAndVersion(mirror.SoftwareName, "1"),
 		kgo.RequestRetries(2), // callers repeat requests, and say so
 	}
 	if s.sasl != nil {

@@ -26,7 +26,8 @@ const Running = v1.MirrorReport_STOP_UNSPECIFIED
 
 // Config is what the operator allows.
 type Config struct {
-	// AcceptGap accepts the missing records and tombstones that are found before the first span.
+	// AcceptGap continues past records that the source deletes before they are copied. It also
+	// accepts the missing tombstones that are found before the first span.
 	AcceptGap bool
 	// Skips are the offsets of records or batches to leave out if they cannot be stored.
 	Skips []int64
@@ -200,7 +201,7 @@ func (m *Machine) SetBounds(step Step, b Bounds) Span {
 	}
 	m.bounds = b
 	m.hasBounds = true
-	if m.acceptsGap {
+	if m.cfg.AcceptGap || m.acceptsGap {
 		m.acceptedStart = max(m.acceptedStart, b.Start)
 	}
 	// Only a record that the source had lost, and has not deleted since, can show that it is back.

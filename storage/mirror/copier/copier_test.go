@@ -204,3 +204,20 @@ func TestPromotionWaitsForEqualEndsThatStandStill(t *testing.T) {
 		}
 	}
 }
+
+func TestLaterGapIsCrossedOnlyWithConsent(t *testing.T) {
+	for _, accepts := range []bool{false, true} {
+		m := New(Config{AcceptGap: accepts})
+		m.SetSource(Source{IsKnown: true})
+		m.SetEnd(Stored{End: 1, IsReported: true})
+		m.SetLast(m.Next(), NoMark)
+		m.SetBounds(m.Next(), Bounds{0, 5, 5})
+		m.Appended(m.SetFetched(m.Next(), Fetched{Bounds: Bounds{0, 5, 5}, End: 5, Found: NoMark, Last: NoMark}))
+		m.Suspect()
+		span := m.SetBounds(m.Next(), Bounds{8, 9, 9})
+		r, _ := m.Report()
+		if (span == Span{5, 8}) != accepts || (r.Stop == Running) != accepts {
+			t.Errorf("AcceptGap %v: span %v, stop %v", accepts, span, r.Stop)
+		}
+	}
+}

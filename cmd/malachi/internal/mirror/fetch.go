@@ -20,6 +20,9 @@ const (
 	fetchBudget, maxQueuedBytes  = 24 << 20, 32 << 20
 	minFetchBytes, maxFetchBytes = 64 << 10, 8 << 20
 	minPartitionBytes            = 1 << 20
+	// A source returns its first batch whatever the limit is. Only this many leaders with such
+	// batches are read at a time, so that memory does not grow with the size of the source.
+	maxOversizedFetches = 4
 	// A fetch waits briefly if it leaves out partitions that will soon be ready.
 	longWait, shortWait = 500 * time.Millisecond, 20 * time.Millisecond
 	// minRound separates fetches of under smallFetch bytes, so that a trickle costs little CPU.
@@ -41,16 +44,29 @@ type round struct {
 
 // readLeader reads the partitions of one source broker, so that no other can delay them.
 func (r *runner) readLeader(ctx context.Context, leader int32) {
-	for ctx.Err() == nil {
+	mayBeOversized := true // until a fetch has shown the size of its batches
+	readRound := func() (idleUntil <-chan struct{}) {
+		if mayBeOversized {
+			r.oversized <- struct{}{} // each holder's requests end with ctx
+			defer func() { <-r.oversized }()
+		}
 		var work round
 		changed := r.view(func() { work = r.planRound(leader) })
+		if len(work.bounds) == 0 && len(work.fetches) == 0 {
+			return changed
+		}
 		if len(work.bounds) > 0 {
 			r.readBounds(ctx, work.bounds)
 		}
 		if len(work.fetches) > 0 {
-			r.fetch(ctx, work)
-		} else if len(work.bounds) == 0 {
-			await(ctx, changed, 100*time.Millisecond)
+			mayBeOversized = r.fetch(ctx, work) > work.limits.Bytes
+		}
+		return nil
+	}
+	for ctx.Err() == nil {
+		idleUntil := readRound()
+		if idleUntil != nil {
+			await(ctx, idleUntil, 100*time.Millisecond)
 		}
 	}
 }
@@ -149,7 +165,8 @@ func (r *runner) failRead(p *part, err error) error {
 	return fmt.Errorf("partition %s: %w", p.place, err)
 }
 
-func (r *runner) fetch(ctx context.Context, work round) {
+// fetch returns the bytes that it has read.
+func (r *runner) fetch(ctx context.Context, work round) int {
 	tasks := work.fetches
 	positions := make([]source.Position, len(tasks))
 	for i, t := range tasks {
@@ -177,6 +194,7 @@ func (r *runner) fetch(ctx context.Context, work round) {
 	if size < smallFetch {
 		await(ctx, nil, minRound-time.Since(began))
 	}
+	return size
 }
 
 // convert returns the result of each page without an error.

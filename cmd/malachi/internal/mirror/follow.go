@@ -181,7 +181,7 @@ func (r *runner) takeEnds(t *topic, m *v1.Mirror) {
 	for i, listed := range m.GetPartitions() {
 		if i == len(t.partitions) {
 			at := place{t.name, int32(i)}
-			cfg := copier.Config{Skips: r.skips[at], AcceptGap: r.initial[t.name] && r.acceptGap.matches(t.name)}
+			cfg := copier.Config{Skips: r.skips[at], AcceptGap: r.acceptGap.matches(t.name)}
 			t.partitions = append(t.partitions,
 				&part{place: at, owner: t, machine: copier.New(cfg), at: source.Partition{Leader: source.NoLeader}})
 		}

@@ -54,7 +54,7 @@ In a pattern, * matches any text. Internal topics are never copied.`,
 	fl.BoolVar(&f.plan, "plan", false, "show what would be copied, and change nothing")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "exit when every partition has caught up or stopped")
 	fl.StringVar(&f.acceptGap, "accept-gap", "",
-		"`PATTERNS` of topics that continue without the records or tombstones that are missing at startup")
+		"`PATTERNS` of topics that continue without the records that the source deletes before they are copied")
 	fl.StringArrayVar(&f.skips, "skip", nil, "leave out `TOPIC/PARTITION@OFFSET` if it cannot be stored (repeatable)")
 	fl.BoolVar(&f.reuseOffsets, "reuse-offsets", false, "at startup, create mirrors under the names of deleted topics")
 	return cmd

@@ -30,6 +30,8 @@ type runner struct {
 	refresh signal          // wakes followTopics
 	listed  signal          // wakes readLastRecords
 	layouts chan layoutWork // unbuffered, from followTopics to changeLayouts
+	// oversized has a token for each running fetch that is expected to exceed its limit.
+	oversized chan struct{}
 
 	// Only followTopics uses these.
 	hasLoop    map[int32]bool // by source broker
@@ -56,6 +58,7 @@ func newRunner(c *clusters, f runFlags, skips map[place][]int64) *runner {
 		refresh: make(signal, 1), listed: make(signal, 1), layouts: make(chan layoutWork), changed: make(chan struct{}),
 		initial: map[string]bool{}, hasLoop: map[int32]bool{}, topics: map[string]*topic{},
 		skipped: map[string]bool{}, isTaken: map[string]bool{}, retryAt: map[string]time.Time{},
+		oversized: make(chan struct{}, maxOversizedFetches),
 	}
 }
 

@@ -522,7 +522,8 @@ func (x *CreateMirrorResponse) GetMirror() *Mirror {
 
 type ListMirrorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If set, list only this topic. The list is empty if the topic has never been a mirror.
+	// If set, list only this topic. The list is empty if the topic has never been a mirror, and the
+	// call fails with TOPIC_NOT_FOUND if there is no such topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// A page also ends after 4,096 partitions.
 	Page          *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`

@@ -438,7 +438,8 @@ class ListMirrorsRequest(Message[_ListMirrorsRequestFields]):
 
     Attributes:
         topic:
-            If set, list only this topic. The list is empty if the topic has never been a mirror.
+            If set, list only this topic. The list is empty if the topic has never been a mirror, and the
+            call fails with TOPIC_NOT_FOUND if there is no such topic.
 
             ```proto
             string topic = 1;

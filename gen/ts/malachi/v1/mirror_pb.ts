@@ -351,7 +351,8 @@ export const CreateMirrorResponseSchema: GenMessage<CreateMirrorResponse> = /*@_
  */
 export type ListMirrorsRequest = Message<"malachi.v1.ListMirrorsRequest"> & {
   /**
-   * If set, list only this topic. The list is empty if the topic has never been a mirror.
+   * If set, list only this topic. The list is empty if the topic has never been a mirror, and the
+   * call fails with TOPIC_NOT_FOUND if there is no such topic.
    *
    * @generated from field: string topic = 1;
    */
