@@ -47,8 +47,7 @@ func (s *Service) FlushMetadata(ctx context.Context) error {
 	if err := s.Manifests.Flush(ctx); err != nil {
 		return err
 	}
-	s.Backup.RecordFlush(ctx)
-	return nil
+	return s.Backup.RecordFlush(ctx)
 }
 
 // erasureBackupTimeout is how long the start of an erasure waits for the bucket.
@@ -214,7 +213,7 @@ func (s *Service) verifyFlushed(
 		err = s.Manifests.WriteCluster(ctx, s.Topics.Policy(t).Bucket)
 	}
 	if err == nil {
-		s.Backup.RecordTopicFlush(ctx, t)
+		err = s.Backup.RecordTopicFlush(ctx, t)
 	}
 	if err == nil && pageErr != nil {
 		err = fmt.Errorf("flush topic %s: %w; the rest is flushed", t.Name, pageErr)

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 func TestLaggingCopyShowsAFirstTransaction(t *testing.T) {
@@ -62,6 +63,25 @@ func TestOwnCopyOfAFlushedTopicHasNoRisks(t *testing.T) {
 		})
 		f.requireExit(copyAs("unflushed"), exitPartly, "may be torn")
 	})
+}
+
+func TestFlushThatTimesOutBeforeItsWatermarkFails(t *testing.T) {
+	const exitUnavailable = 6
+	for name, directory := range map[string]string{"topic": "/f1/", "cluster": "/w1/"} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+				f.createTopic(topic, 1, "")
+				f.writeValue(topic, "plain", 1)
+				f.run("tiering", "flush")
+				f.Cluster.Bucket.Inject(memstore.Fault{
+					Kind: memstore.HangBefore, Op: memstore.Put, Prefix: f.Client.Cluster() + directory,
+				})
+				result := f.RunCommand(f.ctx, "tiering", "flush", "--timeout", "3s")
+				f.requireExit(result, exitUnavailable, "the watermark is not written yet")
+				f.run("tiering", "flush") // with enough time, a failed watermark is only logged
+			})
+		})
+	}
 }
 
 func TestRewindPastAMissingObjectNamesItsTopic(t *testing.T) {

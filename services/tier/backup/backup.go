@@ -277,24 +277,37 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 }
 
 // RecordFlush writes a watermark after a flush of all topics. A failure is only logged, so that a
-// stuck transaction cannot fail a flush. A restore then reports more risks.
-func (s *Service) RecordFlush(ctx context.Context) {
+// stuck transaction cannot fail a flush. A restore then reports more risks. The only error is
+// storage.ErrUnavailable, if ctx ends first.
+func (s *Service) RecordFlush(ctx context.Context) error {
 	if s.findAnyHome() == "" {
-		return
+		return nil
 	}
 	hasty, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
 	s.ReadComplete(hasty) // the newest key must not show an earlier time than the one before it
 	_, err := s.writeWatermark(hasty, false)
-	s.warn(ctx, err)
+	return s.reportFlushFailure(ctx, err)
 }
 
 // RecordTopicFlush records where a topic ends after its flush. A failure is only logged: consumers
-// of a restore then get a gap.
-func (s *Service) RecordTopicFlush(ctx context.Context, t *metadata.Topic) {
-	if url := s.findHome(t); url != "" {
-		s.warn(ctx, s.writeTopicWatermark(ctx, url, t.Name))
+// of a restore then get a gap. The only error is storage.ErrUnavailable, if ctx ends first.
+func (s *Service) RecordTopicFlush(ctx context.Context, t *metadata.Topic) error {
+	url := s.findHome(t)
+	if url == "" {
+		return nil
 	}
+	return s.reportFlushFailure(ctx, s.writeTopicWatermark(ctx, url, t.Name))
+}
+
+// reportFlushFailure logs why a flush has no watermark. If the caller's time has run out, it
+// returns an error instead: nothing may be wrong, and a repeated flush can write the watermark.
+func (s *Service) reportFlushFailure(ctx context.Context, err error) error {
+	if err != nil && ctx.Err() != nil {
+		return fmt.Errorf("the watermark is not written yet: %w: %w", storage.ErrUnavailable, ctx.Err())
+	}
+	s.warn(ctx, err)
+	return nil
 }
 
 func (s *Service) writeTopicWatermark(ctx context.Context, url, name string) error {
