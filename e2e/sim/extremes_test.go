@@ -69,6 +69,11 @@ func (r *run) produceMaximal(s step) string {
 // and lowers the limit again. The stored records must outlast that.
 func (r *run) storeLargeRecords(s step) string {
 	const limit = maxRecordBytes + 128<<10
+	if r.limits["bucket.cache-bytes"] > 0 && r.limits["bucket.chunk-bytes"] > 0 {
+		// The chunks of a record evict each other, so each can need a request of its own. In
+		// production, a record has at most nine chunks. Here it would have up to a thousand.
+		return "the chunks and the cache of the bucket are too small"
+	}
 	r.heal(nil) // a broker that is cut off learns of a lower limit late
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{Compaction: new(true), KeyIndex: new(r.isOneIn(2))})
 	defer remove()
