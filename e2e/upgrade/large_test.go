@@ -2,6 +2,7 @@ package upgrade
 
 import (
 	"errors"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -137,6 +138,13 @@ func TestRestoreOfLargeRecordsNeedsTheirLevel(t *testing.T) {
 	}
 	if why := findObstacle(); !strings.Contains(why, "level 21") {
 		t.Errorf("at the released level, the plan says %q", why)
+	}
+	watermarks, err := filepath.Glob(filepath.Join(source.Dir, "bucket", "*", "w1"))
+	if err != nil || len(watermarks) != 1 || os.RemoveAll(watermarks[0]) != nil {
+		t.Fatalf("cannot remove the watermarks %q: %v", watermarks, err)
+	}
+	if why := findObstacle(); !strings.Contains(why, "level 21") {
+		t.Errorf("without watermarks, the plan says %q", why)
 	}
 	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelLargeRecords)})
 	testwait.Until(t, "the topic can be restored", func() bool { return findObstacle() == "" })

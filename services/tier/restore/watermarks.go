@@ -60,6 +60,9 @@ type history struct {
 	newest *watermark.Watermark
 	// chosen is the watermark of Options.CompleteTime, or nil.
 	chosen *watermark.Watermark
+	// needsLevel means that the source has reached watermark.Level. It is only exact if this
+	// cluster has not.
+	needsLevel bool
 	// isCopy means that this cluster copies one of its own topics.
 	isCopy bool
 }
@@ -74,6 +77,15 @@ func (s *Service) readHistory(
 	if h.refs, err = manifest.ListWatermarks(ctx, h.bucket, cluster, listedWatermarks); err != nil {
 		return nil, err
 	}
+	h.needsLevel = len(h.refs) > 0
+	if !h.needsLevel && s.topics.CachedState().Level < watermark.Level {
+		// The source may have been lost before its first watermark, or this is a copy that lags.
+		source, err := s.readPolicies(ctx, url, cluster)
+		if err != nil && !isUnusable(err) {
+			return nil, err
+		}
+		h.needsLevel = err == nil && source.state.Level >= watermark.Level
+	}
 	acceptAny := func(*watermark.Watermark) bool { return true }
 	h.newest, err = h.findNewest(ctx, storage.Never, acceptAny)
 	if err == nil && want.CompleteTime != nil {
@@ -87,7 +99,7 @@ func (s *Service) readHistory(
 // watermarks also writes segments and large records that older versions cannot read, and no
 // manifest says which topics have them. h may be nil.
 func (h *history) findLevel() storage.Level {
-	if h == nil || len(h.refs) == 0 {
+	if h == nil || !h.needsLevel {
 		return 0
 	}
 	return watermark.Level
