@@ -188,11 +188,14 @@ func flushTopics(
 	return done, failed, err
 }
 
+// flushCallTimeout adds the time for which a broker tries to write the watermark of a flush.
+const flushCallTimeout = session.CallTimeout + 5*time.Second
+
 // flushTopic repeats FlushTopic, which returns periodically with the remaining work.
 func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, topic string) error {
 	req := &v1.FlushTopicRequest{Topic: topic}
 	return repeatFlush(ctx, std, func() error {
-		_, err := session.Ask(ctx, s, "flush topic "+topic, api.FlushTopic, req)
+		_, err := session.AskFor(ctx, s, flushCallTimeout, "flush topic "+topic, api.FlushTopic, req)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Metadata["cursor"] != "" {
 			req.Cursor = e.Metadata["cursor"] // do not wait for newer records
 		}
@@ -202,7 +205,8 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 
 func flushMetadata(ctx context.Context, s *session.Session, std terminal.Streams) error {
 	return repeatFlush(ctx, std, func() error {
-		_, err := session.Ask(ctx, s, "flush the deletions", api.FlushMetadata, &v1.FlushMetadataRequest{})
+		req := &v1.FlushMetadataRequest{}
+		_, err := session.AskFor(ctx, s, flushCallTimeout, "flush the deletions", api.FlushMetadata, req)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
 			terminal.Say(std.Err, "the broker is older than 0.5.0, so the bucket may still lack deletions of topics")
 			return nil
