@@ -154,6 +154,7 @@ func metricsPage(t *testing.T) string {
 	if err := m.Observe(telemetry.Gauges{
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
+		KafkaKeyless:     func() uint64 { return 0 },
 		Mirrors:          func() []telemetry.MirrorLag { return []telemetry.MirrorLag{{Topic: "t"}} },
 		Transactions:     func() telemetry.Transactions { return telemetry.Transactions{Used: true} },
 		Resources: func() telemetry.Resources {
@@ -195,6 +196,9 @@ func metricsPage(t *testing.T) string {
 	m.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	if err := m.Close(t.Context()); err != nil {
 		t.Error(err)
+	}
+	if !strings.Contains(w.Body.String(), "# HELP malachi_") {
+		t.Fatalf("no metric was collected; the Gauges above may lack a function:\n%s", w.Body)
 	}
 	var out bytes.Buffer
 	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, " +
