@@ -63,6 +63,7 @@ func (a adminClient) remove(name string) error {
 func (a adminClient) grow(name string, count int32) error {
 	res := a.call(&kmsg.CreatePartitionsRequest{
 		Topics: []kmsg.CreatePartitionsRequestTopic{{Topic: name, Count: count}}, ValidateOnly: a.dryRun,
+		TimeoutMillis: 60_000,
 	})
 	return kerr.ErrorForCode(res.(*kmsg.CreatePartitionsResponse).Topics[0].ErrorCode)
 }

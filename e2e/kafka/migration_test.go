@@ -86,10 +86,11 @@ func TestApplicationsMoveFromKafkaWithTheirOffsets(t *testing.T) {
 	p.awaitProgress("in the mirrors")
 	p.cluster.run(0, "mirror", "status", "--from", properties, "--compare")
 
-	p.stopInput()
+	// The job stops under load, so that its savepoint has transactions of the source.
 	check(t, os.WriteFile(stopFile, nil, 0o600))
 	p.instances[1].finish(t)
 	check(t, os.Remove(stopFile))
+	p.stopInput()
 	p.instances[0].kill() // which can leave a transaction open
 	running.process(source, "in", int(p.sent.Load()))
 	p.cluster.run(0, "mirror", "promote", "--all", "--from", properties, "--yes")

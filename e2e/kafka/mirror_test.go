@@ -211,7 +211,7 @@ func TestMirrorsOfKafkaKeepEveryOffsetThroughKills(t *testing.T) {
 	copier, inspector := c.launchCopier(properties), source.inspect()
 	awaitCopies := func() {
 		for topic, n := range partitions {
-			// Kafka writes a transaction's markers after it has responded, so its ends can still move.
+			// Kafka writes a transaction's markers after it responds, so its ends can still move.
 			source.readRecords(topic, n)
 			c.awaitCopy(copier, topic, inspector.listOffsets(topic, n, latest))
 		}

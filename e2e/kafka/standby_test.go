@@ -66,7 +66,7 @@ func TestConsumerThatWasAheadSkipsNothingAfterTheSourceIsLost(t *testing.T) {
 	t.Parallel()
 	s, group := startStandby(t)
 	lost := s.source.send(spread("t", 100, 200, 1)...)
-	s.source.Brokers[0].Kill()
+	s.source.Brokers[0].Stop()
 	ahead := s.connect(
 		kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{"t": {0: kgo.NewOffset().At(lost[99].Offset + 1)}}),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()),

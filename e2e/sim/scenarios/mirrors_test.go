@@ -42,7 +42,7 @@ func copied(offset int64, key, value string) *kgo.Record {
 	return r
 }
 
-// tryCopy sends a span of offsets, in as many batches as its length needs. The first has the records.
+// tryCopy sends a span of offsets, in as many batches as needed. The first has the records.
 func (m *mirrored) tryCopy(partition int32, from, to int64, records ...*kgo.Record) (refusal *v1.ProduceError) {
 	m.t.Helper()
 	var b batch.SparseBuilder
@@ -167,7 +167,7 @@ func TestMirrorSpansTheJumpOfARestoredSource(t *testing.T) {
 			_ = m.tryCopy(0, end, far) // a batch that waits for a seal fails those after it
 		}
 		m.copy(0, far, far+1, copied(far, "a", "2"))
-		if n := len(f.listSegments(topic)); n < 3 {
+		if n := len(f.listSegments(topic, v1.Segment_SEALED, v1.Segment_OPEN)); n < 3 {
 			f.t.Errorf("%d segments span 2^41 offsets", n)
 		}
 		m.requireCount(3)
