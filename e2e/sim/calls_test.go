@@ -18,7 +18,7 @@ import (
 
 // The times that the manual states. They include all retries, but not a stall.
 const (
-	// failoverTime is the longest stall after a broker has become unresponsive (operations.md).
+	// failoverTime is the longest stall after a broker has become unresponsive (measurements.md).
 	failoverTime = 14 * time.Second
 	// requestTimeout limits one attempt of the SDK, and deliveryTimeout all of them (producing.md).
 	requestTimeout  = 10 * time.Second

@@ -1,5 +1,5 @@
-// Package voters plans the membership of the cluster's Raft groups. It does no I/O: package
-// reconciler supplies the observations and applies the changes.
+// Package voters plans the membership of the cluster's Raft groups. It does no I/O: the reconciler
+// in package controlplane supplies the observations and applies the changes.
 //
 // Every broker runs a replica of every group. Three of them vote. With fewer than three brokers
 // only the oldest votes, since two voters tolerate no failure either. A replica cannot be demoted,

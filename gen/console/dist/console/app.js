@@ -18,13 +18,14 @@ probes at \`/livez\` and [\`/readyz\`](troubleshooting.md#readiness), and a heal
 ## Health
 
 \`malachi cluster status\`, \`malachi top\` and the [console](console.md) show the cluster's health,
-with a runbook for each cause. This needs neither Prometheus nor a metadata quorum. It is the view
-of the responding broker, so ask another if that one may be cut off.
+with a runbook for each cause. These checks need neither Prometheus nor a metadata quorum. They show
+what the responding broker sees, so ask another broker if the first may be cut off from the cluster.
 
-The cluster is *down* if no topic accepts writes, *degraded* if it has another problem, and
-*unknown* if a check is missing, as in a rolling upgrade. The checks follow the [alerts](#alerts),
-but most report a problem immediately. They do not cover compaction lag, staged bytes, mirrors or
-the access mode.
+The cluster is *down* if no topic accepts writes, and *degraded* if it has any other problem. Its
+health is *unknown* if the result of a check is missing, as in a rolling upgrade.
+
+The checks correspond to the [alerts](#alerts), but most of them report a problem immediately,
+whereas an alert waits. They do not cover compaction lag, staged bytes, mirrors or the access mode.
 
 ## Key metrics
 
@@ -51,8 +52,8 @@ asked for health, so the first scrape after a pause omits it.
 
 ## Prometheus and Grafana
 
-If the cluster enforces [access control](security.md), \`/metrics\` needs a key with the cluster role
-\`view\`, as does \`malachi top\`. The probes need none.
+If the cluster enforces [access control](security.md), \`/metrics\` and \`malachi top\` need a key with
+the cluster role \`view\`. The probes need no key.
 
 \`\`\`sh
 malachi user create prometheus --cluster view
@@ -80,9 +81,10 @@ and set \`secrets.metrics\` to its name:
 kubectl create secret generic malachi-metrics --from-literal=key="$(cat prometheus.key)"
 \`\`\`
 
-If one Prometheus scrapes several clusters, give the targets of each a \`malachi_cluster\` label, as
-in \`labels: {malachi_cluster: staging}\`. Otherwise a healthy cluster hides the outage of another.
-The chart sets the label to \`NAMESPACE/RELEASE\`. Alerts carry it, and dashboards select by it.
+If one Prometheus scrapes several clusters, give each cluster's targets a \`malachi_cluster\` label,
+as in \`labels: {malachi_cluster: staging}\`. Otherwise a healthy cluster hides the outage of another.
+The chart sets the label to \`NAMESPACE/RELEASE\`. Alerts carry the label, and the dashboards use it
+to select a cluster.
 
 Import the dashboards in [deploy/grafana](../deploy/grafana): overview, durability, tiered storage,
 consumer groups, transactions, mirrors, and broker.
@@ -92,7 +94,8 @@ consumer groups, transactions, mirrors, and broker.
 To export metrics, traces and logs over OTLP, set \`otlp_endpoint\` or \`OTEL_EXPORTER_OTLP_ENDPOINT\`,
 for example to \`http://collector:4318\`. The standard \`OTEL_\` variables for the protocol, headers,
 exporters, export interval, temporality, sampler and resource attributes apply too. In the Helm
-chart, put them under \`env\`, but put headers with a token into a secret, and name it in \`envFrom\`.
+chart, put these variables under \`env\`. If the headers contain a token, put their variable in a
+secret instead, and name the secret in \`envFrom\`.
 
 OTLP metric names use dots, as in \`malachi.disk.free\`. Go runtime and process metrics are available
 only at \`/metrics\`. An unreachable collector is logged once and does not block the broker.
@@ -104,8 +107,9 @@ add the spans \`produce TOPIC\`, \`quorum TOPIC\` and \`fetch TOPIC\`, and a con
 trace from the header. The spans inherit the record's \`tracestate\` header. Records without a
 \`traceparent\` are never traced, whatever the sampler.
 
-Brokers inspect only the first record of a batch, the first batch of a page, and at most 8 MiB of
-batches per second, so some spans are omitted under load.
+Brokers look for the header only in the first record of a batch, and only in the first batch of a
+fetched page. They inspect at most 8 MiB of batches per second, so some spans are omitted under
+load.
 
 ## Alerts
 
@@ -125,17 +129,18 @@ the brokers, and check their [readiness](troubleshooting.md#readiness).
 Prometheus cannot scrape the broker. Reads and writes continue while the other replicas form a
 quorum.
 
-Check the process and the last line of its log, or after a [crash](install.md#crashes) the first
-line of the stack traces. See [exit code 78](troubleshooting.md#exit-code-78) if it refuses to
-start, or [lost disk](disaster-recovery.md#lost-disk) if the machine is lost. If most brokers are
-lost, see [lost quorum](disaster-recovery.md#lost-quorum).
+Check the process and the last line of its log. After a [crash](install.md#crashes), read the first
+line of the stack traces instead. If the broker refuses to start, see
+[exit code 78](troubleshooting.md#exit-code-78). If the machine is lost, see
+[lost disk](disaster-recovery.md#lost-disk). If most brokers are lost, see
+[lost quorum](disaster-recovery.md#lost-quorum).
 
 ### MalachiBrokerMissing
 
-More brokers are offline than Prometheus reports as down. A broker has no scrape target, like a
-pending pod, or is cut off from the others.
+More brokers are offline than Prometheus reports as down. Either a broker has no scrape target, as
+when its pod is pending, or it is cut off from the other brokers.
 
-Find it with \`malachi broker list\`. Start it, repair its network, or decommission it.
+Find the broker with \`malachi broker list\`. Start it, repair its network, or decommission it.
 
 ### MalachiBrokerNotReady
 
@@ -180,7 +185,7 @@ Segments are under-replicated, so another disk failure could lose records. Repai
 [starts automatically](operations.md#automatic-healing) if enough brokers remain.
 
 Find the offline broker with \`malachi broker list\`, and restart or decommission it. Add a broker if
-there are fewer than the replication factor. \`malachi cluster status\` shows the progress.
+there are fewer brokers than the replication factor. \`malachi cluster status\` shows the progress.
 
 ### MalachiRedundancyLow
 
@@ -198,28 +203,29 @@ A [background job](reference/jobs.md) has panicked in the last 15 minutes, which
 Malachi. The broker keeps running, and retries the job with a backoff of up to a minute. If the
 status names a topic, the job continues for the other topics.
 
-Search the broker's log for \`panic in a background job\`, and report the bug with that line's stack.
-Check first that the line contains no private data. If the panics continue, the list of jobs says
+Search the broker's log for \`panic in a background job\`, check that the line contains no private
+data, and report the bug with the line's stack trace. If the panics continue, the list of jobs says
 what is delayed. If they began with an upgrade, consider a [downgrade](upgrading.md#downgrade).
 
 ### MalachiMemoryBudgetExhausted
 
 A [memory budget](reference/resources.md#memory-budgets) has refused calls, or delayed them for a
 second or more. \`malachi cluster status\` and the broker's log name the client or the topic that held
-the most.
+the most memory.
 
-For \`responses\`, many consumers are receiving their pages slowly. Spread them over more brokers. With
-access control, you can also give their user a [limit](security.md#rate-limits) of open calls.
+If the budget is \`responses\`, many consumers are receiving their pages slowly. Spread them over more
+brokers. With access control, you can also give their user a [limit](security.md#rate-limits) of
+open calls.
 
-For \`requests\`, producers send faster than the cluster stores, or upload large requests slowly.
-Check the write latency, and limit their write rate.
+If the budget is \`requests\`, producers send records faster than the cluster stores them, or upload
+large requests slowly. Check the write latency, and limit their write rate.
 
 ### MalachiConnectionsRefused
 
-A broker is at its [limit of client connections](reference/resources.md#connections), and none was
-idle. It refuses the CLI too, so run \`malachi cluster status\` with another broker as \`--server\`. The
-status and the broker's log name the IP address that held the most connections. Behind a proxy, that
-is the proxy's address.
+A broker is at its [limit of client connections](reference/resources.md#connections), and has no
+idle connection to close. The broker refuses the CLI too, so run \`malachi cluster status\` with
+another broker as \`--server\`. The status and the broker's log name the IP address that held the most
+connections. Behind a proxy, that is the proxy's address.
 
 Fix that client, or raise the limit of open files and restart the broker: \`LimitNOFILE\` in systemd,
 or \`--ulimit nofile\` in Docker. \`malachi doctor limits\` checks the limit of the shell that runs it,
@@ -258,18 +264,19 @@ evicted.
 
 ### MalachiBackupOld
 
-The time until which the bucket is [complete](disaster-recovery.md#backups-and-rpo) is over 75
-minutes old. You can lower the threshold to three times the interval that \`tiering status\` shows.
-Raise it if a policy has a \`tiering_delay\`, or a \`segment_max_age\` above an hour.
+The backup is more than 75 minutes old. Its age counts from the time until which the bucket is
+[complete](disaster-recovery.md#backups-and-rpo). You can lower the threshold to three times the
+backup interval that \`tiering status\` shows. Raise the threshold if a policy has a \`tiering_delay\`,
+or a \`segment_max_age\` above an hour.
 
-Run \`malachi tiering status\`. If uploads work, its row \`failing backup\` names a blocked range, a
-stuck commit or a wrong clock. Each holds back that time for the whole cluster, although other
-ranges are still uploaded.
+Run \`malachi tiering status\`. If uploads work, the row \`failing backup\` names the cause: a blocked
+range, a stuck commit or a wrong clock. Any of these causes makes the backup of the whole cluster
+count as old, although the other ranges are still uploaded.
 
 ### MalachiUploadBacklogGrows
 
 Segments are sealed faster than they are uploaded. They cannot be evicted, so the disks will fill.
-\`malachi cluster status\` says when.
+\`malachi cluster status\` says when they will be full.
 
 Run \`malachi tiering status\` to find errors or a pause. Otherwise the bucket, the network or the
 disks are too slow for the writes: add brokers, or write less.
@@ -285,7 +292,8 @@ For the outcome \`denied\`, check the credentials. For \`no_bucket\`, check the 
 
 ### MalachiObjectsMissing
 
-Objects have disappeared from the bucket. Those with a local copy are uploaded again automatically.
+Objects have disappeared from the bucket. Objects that still have a local copy are uploaded again
+automatically.
 
 Find their names in the broker logs; \`malachi tiering status\` lists missing
 [metadata pages](tiering.md#long-histories). Check the bucket's lifecycle rules, and restore the
@@ -297,8 +305,8 @@ A broker keeps failing to back up a topic's manifest, its consumer groups, the p
 or a [watermark](reference/recovery.md#watermarks). A restore would lack them, or use older
 versions. Writes and reads continue.
 
-\`malachi cluster status\` names one of the backups and its error. If the bucket refuses it, check the
-permissions for that key, and then run \`malachi tiering flush\`.
+\`malachi cluster status\` names one of the backups and its error. If the bucket refuses the upload,
+check the permissions for that object's key, and then run \`malachi tiering flush\`.
 
 ### MalachiCompactionFails
 
@@ -315,9 +323,9 @@ earlier transaction is unfinished.
 A topic has had enough new data for a compaction pass for more than a day, so it is larger than
 necessary. This is expected during the first pass over a large, old topic.
 
-Run \`malachi topic describe\` on the compacted topics, and look for more dirty than compacted bytes.
-A pass needs uploaded segments, so check that \`malachi tiering status\` shows no backlog or pause.
-Each broker runs one pass at a time, and slows it down while producers are active.
+Run \`malachi topic describe\` on the compacted topics, and look for a topic with more \`DIRTY\` than
+\`COMPACTED\` bytes. A pass needs uploaded segments, so check that \`malachi tiering status\` shows no
+backlog or pause. Each broker runs one pass at a time, and slows it down while producers are active.
 
 ### MalachiErasureIncomplete
 
@@ -325,65 +333,73 @@ An [erasure](state.md#erasure) was requested more than a day ago, and copies of 
 still exist.
 
 \`malachi cluster status\` names the topic, and \`malachi topic describe TOPIC\` shows what the erasure
-waits for. Start every offline broker, or decommission it and wipe its disk once that has finished.
-Check that tiering is not paused, and that the brokers may delete objects in every bucket that the
-cluster has used. An erasure also waits for earlier transactions: see \`malachi transaction list\`.
-In an undeleted topic, it waits for the old topic's objects. The alert and its metric ignore that
-wait until two hours after \`delete_grace\`. Then run \`malachi restore adopt\` and \`malachi sweep\`.
+waits for. Start every offline broker. Alternatively, decommission the broker, and wipe its disk
+once the decommission has finished. Check that tiering is not paused, and that the brokers may
+delete objects in every bucket that the cluster has used. An erasure also waits for earlier
+transactions: see \`malachi transaction list\`.
+
+In an undeleted topic, an erasure waits until the old topic's objects are deleted. The alert and its
+metric ignore that wait until two hours after \`delete_grace\` has ended. If the erasure is still
+waiting then, run \`malachi restore adopt\` and \`malachi sweep\`.
 
 ### MalachiDeletionHeld
 
 A change of a policy or a binding makes a protected topic keep fewer records, and the request did
 not confirm that. The deletion is [held](deletion.md#the-hold) for a day, and then starts.
 
-\`malachi cluster status\` names the first topic and the time, and \`malachi topic describe TOPIC\`
-shows what it will keep. If the change was a mistake, change the setting back: nothing is lost. If
-it was intended, wait, or repeat the command with \`--yes\` to delete now.
+\`malachi cluster status\` names the first topic and the time at which its deletion starts.
+\`malachi topic describe TOPIC\` shows what the topic will keep. If the change was a mistake, change
+the setting back: nothing is lost. If it was intended, wait, or repeat the command with \`--yes\` to
+delete now.
 
 ### MalachiTransactionStuck
 
 A [transaction](transactions.md) was committed more than a minute ago, and is not completely
 published. Its producer waits, and consumers may see only a part of it.
 
-\`malachi cluster status\` names the oldest one, and \`malachi transaction describe ID\` shows its
-cause. For a range that accepts no writes, run \`malachi range list --blocked\`. For unreadable staged
-records, start the offline brokers, or see \`malachi segment resolve --help\`. Publication then
-resumes automatically. Without a cause, the transaction may only be large.
+\`malachi cluster status\` names the oldest stuck transaction, and \`malachi transaction describe ID\`
+shows the cause. For a range that accepts no writes, run \`malachi range list --blocked\`. For
+unreadable staged records, start the offline brokers, or see \`malachi segment resolve --help\`.
+Publication then resumes automatically. If no cause is shown, the transaction may just be large.
 
-If its staged records are permanently lost, [give it up](transactions.md#give-up-a-commit). That
-loses the records that are not published yet.
+If the staged records are permanently lost, [give up the commit](transactions.md#give-up-a-commit).
+That loses the records that are not published yet.
 
 ### MalachiStagingLarge
 
 The staging topic of [transactions](transactions.md) holds more than 8 GiB, and each replica takes
-disk space. An unfinished transaction keeps all that is staged after it in its partition. A broker
-refuses to stage more when it lacks the [disk space](transactions.md#disk-space) to publish it.
+disk space. An unfinished transaction prevents the deletion of everything that is staged after it in
+its partition. A broker refuses to stage more records when it lacks the
+[disk space](transactions.md#disk-space) to publish them.
 
 Run \`malachi transaction list\`. Make the producers of large transactions commit more often, or raise
-the threshold. For an old committing one, see [stuck commits](#malachitransactionstuck). If the
-producer of an open one will not return, run \`malachi transaction abort ID\`. Do not abort that of a
-Flink job that you will restart, because it would lose those records.
+the threshold. If a transaction has been committing for a long time, see
+[stuck commits](#malachitransactionstuck). If the producer of an open transaction will not return,
+run \`malachi transaction abort ID\`. Do not abort the transaction of a Flink job that you will
+restart, because the job would lose the transaction's records.
 
 ### MalachiGroupBehind
 
 The group's oldest uncommitted record is more than an hour old.
 
-Run \`malachi group describe TOPIC GROUP\`. Start consumers if there are none. If all are busy, add
-members, and add ranges if there are fewer ranges than members. Delete the group if it is unused.
+Run \`malachi group describe TOPIC GROUP\`. Start consumers if there are none. If all members are
+busy, add members, and add ranges if there are fewer ranges than members. Delete the group if it is
+unused.
 
-Restart a stalled member, and consider a [work timeout](consuming.md#stuck-members) for a native
-one. If a Kafka consumer always fails on one record, stop the group's consumers, and run
-\`malachi group reset TOPIC GROUP --skip PARTITION\`.
+Restart a stalled member. For a native consumer, also consider a
+[work timeout](consuming.md#stuck-members). If a Kafka consumer always fails on one record, stop the
+group's consumers, and run \`malachi group reset TOPIC GROUP --skip PARTITION\`.
 
 ### MalachiGroupRecordsExpired
 
 Retention deleted records before the group committed them. The group's consumers receive a gap in
 their place.
 
-\`malachi group describe TOPIC GROUP\` shows the count until the group passes the gap. Start or add
-consumers, or raise the retention in the topic's [policy](policies.md). To accept the loss, run
-\`malachi group reset TOPIC GROUP --to earliest\`, which also redelivers all retained records, or let
-a consumer read on. Delete the group if it is no longer used.
+\`malachi group describe TOPIC GROUP\` shows the number of expired records until the group passes the
+gap. Start or add consumers, or raise the retention in the topic's [policy](policies.md). To accept
+the loss, let a consumer read past the gap. You can also run
+\`malachi group reset TOPIC GROUP --to earliest\`, but that redelivers all retained records. Delete
+the group if it is no longer used.
 
 ### MalachiMirrorStopped
 
@@ -397,7 +413,7 @@ again, or [promote](mirrors.md#promote) it with \`--source-lost\`.
 
 ### MalachiMirrorBehind
 
-No copier has reported for more than five minutes that a partition of a [mirror](mirrors.md) has
+For more than five minutes, no copier has reported that a partition of a [mirror](mirrors.md) has
 caught up. If the source were lost now, its newer records would be missing. This is expected during
 the first copy of a large topic, and while a partition is stopped.
 
@@ -405,13 +421,13 @@ Run \`malachi mirror status TOPIC\`. Copiers report at least once a minute. If t
 older, check that [a copier runs](mirrors.md#run-it-as-a-service), that its \`--topics\` match the
 topic, and that its log shows no connection or access error. Otherwise the copy is too slow: raise
 \`--rate\`, divide the topics among several copiers, and check the source's quotas and
-\`malachi cluster status\`. Brokers refuse copies while a disk has less than twice \`disk_reserve\`
-free. If you no longer need the copy, delete or promote the mirror.
+\`malachi cluster status\`. Brokers refuse copied records while a disk has less than twice
+\`disk_reserve\` free. If you no longer need the copy, delete or promote the mirror.
 
 ### MalachiIngestRejectsRecords
 
 In the last 15 minutes, a broker left out records of an OTLP request or of a request with
-\`on_error=skip\`. The sender saw a success, and does not send them again.
+\`on_error=skip\`. The sender saw a success, and does not send those records again.
 
 Search the broker logs for \`ingested records were rejected\`, which names the topic and the first
 error. If the cause is \`too_large\`, shorten the records at their source. If it is \`invalid\`, correct
@@ -420,10 +436,11 @@ the application's output or the shipper's \`key_field\`.
 ### MalachiIngestRefusesRequests
 
 In the last 15 minutes, a broker refused an [ingestion](ingestion.md) request with a permanent
-error. Most senders then drop the whole batch, and syslog-ng can resend it without end. The cause
-\`denied\` covers requests without a valid credential or grant, and those that are refused before
-authentication, for their host, origin or gRPC encoding. Anyone can send these, so they fire the
-alert only if they occurred both in the last 5 minutes and in the 10 minutes before.
+error. Most senders then drop the whole batch, and syslog-ng can resend it indefinitely. The cause
+\`denied\` covers requests without a valid credential or grant. It also covers requests that are
+refused before authentication because of their host, origin or gRPC encoding. Anyone can send such
+requests, so they fire the alert only if they occurred both in the last 5 minutes and in the 10
+minutes before.
 
 Search the broker logs for \`an ingestion request was refused\`, which names the topic and the error.
 For \`not_found\`, create the topic. For \`denied\`, check what the error names: the sender's key and
@@ -433,7 +450,8 @@ and \`too_large\`, add \`on_error=skip\` to the URL, and check the headers and t
 
 ### MalachiClockWrong
 
-The broker's clock disagrees with the other brokers. It suspends retention, so disks may fill.
+The broker's clock disagrees with the other brokers' clocks. The broker suspends retention, so disks
+may fill.
 
 Correct the clock and enable NTP.
 
