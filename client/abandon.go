@@ -61,7 +61,8 @@ func (m *Member) hasGroupPassedMerge(ctx context.Context) bool {
 				return false
 			}
 		}
-		if req.Page.PageToken = t.GetNextPageToken(); req.Page.GetPageToken() == "" {
+		req.Page.PageToken = t.GetNextPageToken()
+		if req.Page.GetPageToken() == "" {
 			break
 		}
 	}

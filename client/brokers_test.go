@@ -61,7 +61,8 @@ func TestFailoverToDiscoveredBroker(t *testing.T) {
 		write("more")
 		select {
 		case s := <-changes:
-			if back = s.Err == nil; s.Server != given {
+			back = s.Err == nil
+			if s.Server != given {
 				t.Errorf("reported: %+v", s)
 			}
 		default:
@@ -252,15 +253,18 @@ func TestRetryAvoidsABrokerThatWasSlowToFail(t *testing.T) {
 		slow := b.pick(0)
 		call := &monitoredStream{brokers: b, server: slow, began: time.Now().Add(-10 * time.Second)}
 		_ = call.recordResult(&Error{Code: connect.CodeUnavailable})
-		if <-time.After(5 * time.Second); b.pick(0) == slow {
+		<-time.After(5 * time.Second)
+		if b.pick(0) == slow {
 			t.Error("the retry goes to the same broker")
 		}
-		if <-time.After(5 * time.Second); b.pick(0) != slow {
+		<-time.After(5 * time.Second)
+		if b.pick(0) != slow {
 			t.Error("the broker is not used again")
 		}
 		call.began = time.Now()
 		_ = call.recordResult(&Error{Code: connect.CodeResourceExhausted, Reason: malachiv1.Reason_DISK_FULL})
-		if <-time.After(time.Second); b.pick(0) == slow {
+		<-time.After(time.Second)
+		if b.pick(0) == slow {
 			t.Error("the retry goes to a broker whose disk is full")
 		}
 	})

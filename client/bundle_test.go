@@ -26,7 +26,8 @@ type bundlingServer struct {
 func (s *bundlingServer) ProduceMany(
 	_ context.Context, req *malachiv1.ProduceManyRequest, stream malachiv1connect.BundleServiceProduceManyServerStream,
 ) error {
-	if s.bundles.Add(1); s.stores {
+	s.bundles.Add(1)
+	if s.stores {
 		if _, err := s.apply(req.GetBatches()[0]); err != nil {
 			return err
 		}

@@ -85,7 +85,8 @@ func TestCanceledConditionalAppendIsUnknownAndUsesUpItsSequence(t *testing.T) {
 	defer cancel(nil)
 	sent := make(chan *malachiv1.ProduceIfRequest, 2)
 	c := openConditional(t, func(r *malachiv1.ProduceIfRequest) error {
-		if sent <- r; ctx.Err() != nil {
+		sent <- r
+		if ctx.Err() != nil {
 			return nil
 		}
 		cancel(&ConditionError{}) // as an errgroup does after the refusal of another call

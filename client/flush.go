@@ -31,7 +31,8 @@ func (c *Client) reportUnobserved(topicName string, n int, err error) {
 	u := &c.unobserved
 	u.mu.Lock()
 	u.latest = fmt.Errorf("%w: topic %s: %w", ErrRecordFailed, topicName, err)
-	if u.total++; u.first == nil {
+	u.total++
+	if u.first == nil {
 		u.first = u.latest
 	}
 	u.mu.Unlock()
@@ -86,7 +87,8 @@ func (c *Client) ClearFailure() error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	err := u.first
-	if u.first = nil; err != nil {
+	u.first = nil
+	if err != nil {
 		u.clears.Add(1)
 	}
 	return err

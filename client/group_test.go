@@ -64,7 +64,8 @@ func startFakeGroup(t *testing.T, records int, cfg GroupConfig) (*fakeGroup, *Me
 
 func (g *fakeGroup) RoundTrip(r *http.Request) (*http.Response, error) {
 	w, down := httptest.NewRecorder(), false
-	if g.set(func() { down = g.down }); down {
+	g.set(func() { down = g.down })
+	if down {
 		return nil, syscall.ECONNREFUSED
 	}
 	g.mux.ServeHTTP(w, r)

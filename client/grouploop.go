@@ -80,7 +80,8 @@ func (l *groupLoop) run(ctx context.Context) error {
 		}
 	}
 	// Heartbeats continue meanwhile.
-	if failure := l.workers.drain(); err == nil || errors.Is(err, errLoopDone) {
+	failure := l.workers.drain()
+	if err == nil || errors.Is(err, errLoopDone) {
 		err = failure
 	}
 	if errors.Is(err, errLoopDone) {
@@ -313,7 +314,8 @@ func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
 		return &Error{Op: "poll", Code: connect.CodeFailedPrecondition, Message: text}
 	}
 	page := p.resp.GetPage()
-	if l.idlePolls++; page.GetCursor() != p.req.Cursor {
+	l.idlePolls++
+	if page.GetCursor() != p.req.Cursor {
 		l.idlePolls = 0
 	}
 	l.maybeMove(ctx, m, page.GetServer(), p.req.Member == "")

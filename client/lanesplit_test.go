@@ -76,7 +76,8 @@ func cut(t *testing.T, first error) *cuttingServer {
 		synctest.Wait()
 	}
 	write("0", "1", "2", "3")
-	if s.answer <- first; first != nil {
+	s.answer <- first
+	if first != nil {
 		s.answer <- nil
 	}
 	synctest.Wait()

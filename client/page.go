@@ -103,7 +103,8 @@ func (p *pageReader) closeBatch(damage error) {
 
 // setPlace sets the partition of a record, and its offset, which is ahead of base.
 func (r *Record) setPlace(partition *int32, base *int64, ahead storage.Offset) {
-	if r.Partition = partition; base != nil {
+	r.Partition = partition
+	if base != nil {
 		r.Offset = *base + int64(ahead)
 	} else if partition != nil {
 		r.Offset = -1

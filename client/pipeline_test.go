@@ -66,7 +66,8 @@ func (s *distantServer) Produce(ctx context.Context, r *malachiv1.ProduceRequest
 	}
 	isEarly := func() bool { return s.level >= pipelineLevel && s.chained[broker] < r.GetAfterSequence() }
 	for i := 0; i == 0 || (i < 30 && isEarly()); i++ {
-		if s.delay(); ctx.Err() != nil {
+		s.delay()
+		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
@@ -139,7 +140,8 @@ func TestLanePipelinesOnlyIfBrokersKeepTheOrder(t *testing.T) {
 	for level, want := range map[uint32]int{pipelineLevel - 1: 1, pipelineLevel: maxInFlight} {
 		synctest.Test(t, func(t *testing.T) {
 			s := &distantServer{level: level}
-			if s.produceAll(t, 1); s.most != want {
+			s.produceAll(t, 1)
+			if s.most != want {
 				t.Errorf("level %d: %d batches were in flight, want %d", level, s.most, want)
 			}
 		})
@@ -151,7 +153,8 @@ func TestWindowRarelyOpensIfBatchesAheadKeepFailing(t *testing.T) {
 	refusals := 0
 	for range 20_000 {
 		isOpen := w.size() > 1
-		if w.observe(isOpen, !isOpen); isOpen {
+		w.observe(isOpen, !isOpen)
+		if isOpen {
 			refusals++
 		}
 	}

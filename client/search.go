@@ -62,7 +62,8 @@ func (c *Client) History(ctx context.Context, topic string, key []byte, cfg Hist
 					return nil
 				}
 			}
-			if cursor = p.GetCursor(); p.err != nil || p.GetAtTail() {
+			cursor = p.GetCursor()
+			if p.err != nil || p.GetAtTail() {
 				return p.err
 			}
 		}
@@ -137,7 +138,8 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 			} else if cfg.Limit > 0 {
 				req.Count = int32(min(cfg.Limit-yielded, maxLastPage))
 			}
-			if scanned += page.GetScannedBytes(); reached != nil && cfg.OnProgress != nil {
+			scanned += page.GetScannedBytes()
+			if reached != nil && cfg.OnProgress != nil {
 				cfg.OnProgress(reached.AsTime(), scanned)
 			}
 			if !page.GetHasOlder() || reached != nil && reached.AsTime().Before(cfg.From) {
@@ -155,7 +157,8 @@ func (c *Client) openSearch(ctx context.Context, topic string, cfg *SearchConfig
 	}
 	consume := ConsumeConfig{Filter: cfg.Filter, OnGap: cfg.OnGap}
 	if !cfg.Until.IsZero() {
-		if consume.Until = At(cfg.Until); cfg.From.After(cfg.Until) {
+		consume.Until = At(cfg.Until)
+		if cfg.From.After(cfg.Until) {
 			return nil, fmt.Errorf("search %s: the time span ends before it starts: %w", topic, ErrInvalid)
 		}
 	}

@@ -53,7 +53,8 @@ func (w *warning) flush() {
 	if w.timer != nil {
 		w.timer.Stop()
 	}
-	if w.count, w.args, w.timer = 0, nil, nil; count > 0 {
+	w.count, w.args, w.timer = 0, nil, nil
+	if count > 0 {
 		w.logged = time.Now()
 	}
 	w.mu.Unlock()

@@ -89,7 +89,8 @@ func (w *workers) takeJob(id any, result error) func() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	defer w.changed.Broadcast()
-	if w.failure = cmp.Or(w.failure, result); result != nil {
+	w.failure = cmp.Or(w.failure, result)
+	if result != nil {
 		w.onFailure()
 	}
 	queue := w.queues[id]

@@ -13,7 +13,8 @@ func TestClientKeepsItsLocalBrokerUntilThatFails(t *testing.T) {
 	far := b.pick(0)
 	expect := func(recommended, want string) {
 		t.Helper()
-		if b.adoptLocal(far.base, recommended); b.preferLocal(far).base != want {
+		b.adoptLocal(far.base, recommended)
+		if b.preferLocal(far).base != want {
 			t.Fatalf("after a hint of %s, calls go to %s, want %s", recommended, b.preferLocal(far).base, want)
 		}
 	}

@@ -36,7 +36,8 @@ func TestKeysRoundTripAndSortByOffset(t *testing.T) {
 		if a != b && a.Key(c) == b.Key(c) {
 			rt.Fatalf("%+v and %+v have one name", a, b)
 		}
-		if b.Segment = a.Segment; a.Base != b.Base && (a.Base < b.Base) != (a.Key(c) < b.Key(c)) {
+		b.Segment = a.Segment
+		if a.Base != b.Base && (a.Base < b.Base) != (a.Key(c) < b.Key(c)) {
 			rt.Fatalf("the names of offsets %d and %d are not in their order", a.Base, b.Base)
 		}
 		if _, err := ParseKey(storage.ClusterID{7, 2}, a.Key(c)); err == nil {

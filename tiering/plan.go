@@ -259,7 +259,8 @@ func (p *planner) planExpiry() {
 	}
 	total, newer := uint64(0), uint64(0)
 	for _, l := range p.live {
-		if total += l.s.Bytes; !p.inRestoreGrace(l.s) {
+		total += l.s.Bytes
+		if !p.inRestoreGrace(l.s) {
 			newer += l.s.Bytes
 		}
 	}

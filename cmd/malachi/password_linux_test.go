@@ -30,7 +30,8 @@ func TestPasswordPromptHidesItsInputAndRestoresTheEcho(t *testing.T) {
 		code := s.run(ctx, "password", "set", "app", "--server", server.URL(), "--key-file", keyFile)
 		for _, step := range [][2]string{{"Password: ", "hunter2"}, {"Repeat it: ", repeated}} {
 			s.await(t, step[0])
-			if testwait.Until(t, "the echo is off", isHidden); step[1] == "" {
+			testwait.Until(t, "the echo is off", isHidden)
+			if step[1] == "" {
 				interrupt()
 			} else {
 				s.keys.WriteString(step[1] + "\n")

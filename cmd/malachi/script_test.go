@@ -385,7 +385,8 @@ func TestPrintedCommandsWork(t *testing.T) {
 	commands(said.String(), 6) // there were no topics yet
 	again, said = start()
 	stop(again)
-	if commands(said.String(), 4); !strings.Contains(said.String(), "events, greetings") {
+	commands(said.String(), 4)
+	if !strings.Contains(said.String(), "events, greetings") {
 		t.Errorf("the topics that are there are not named in:\n%s", said)
 	}
 }

@@ -138,7 +138,8 @@ func sendLogs(t *testing.T, receiver string, round, services int) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _ = res.Body.Close(); res.StatusCode != http.StatusOK {
+	_ = res.Body.Close()
+	if res.StatusCode != http.StatusOK {
 		t.Fatal(res.Status)
 	}
 }

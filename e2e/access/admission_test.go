@@ -310,7 +310,8 @@ func TestTokenCannotUseTheProducerOfItsBackend(t *testing.T) {
 		req := record("shop.a", "x")
 		req.Producer, req.Sequence = "the-backend-of-the-shop", 1
 		out, err := c.as(credential, 0).Produce(t.Context(), req)
-		if check(t, err); out.GetResults()[0].GetDuplicate() != (i == 2) {
+		check(t, err)
+		if out.GetResults()[0].GetDuplicate() != (i == 2) {
 			t.Errorf("write %d: %v", i, out)
 		}
 	}

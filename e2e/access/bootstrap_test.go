@@ -49,7 +49,8 @@ func TestAdminKeysAfterTheBootstrapCauseAWarning(t *testing.T) {
 	for _, keys := range [][]access.KeyHash{nil, {c.adminHash}} {
 		b.AdminKeys = keys
 		b.Start()
-		if b.Stop(); strings.Contains(b.Log.String(), warning) != (keys != nil) {
+		b.Stop()
+		if strings.Contains(b.Log.String(), warning) != (keys != nil) {
 			t.Errorf("with %d admin keys: %s", len(keys), &b.Log)
 		}
 	}

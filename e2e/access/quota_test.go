@@ -33,12 +33,14 @@ func TestRangeLimitBoundsAllTopicsOfAUser(t *testing.T) {
 			}
 		})
 	}
-	if creating.Wait(); created.Load() != 2 {
+	creating.Wait()
+	if created.Load() != 2 {
 		t.Errorf("created %d topics of 2 ranges, with room for 5 ranges", created.Load())
 	}
 
 	_, err := shop.UpdateTopic(ctx, &v1.UpdateTopicRequest{Name: "shop.a", Ranges: new(int32(4))})
-	if wantCode(t, err, connect.CodeResourceExhausted); !strings.Contains(err.Error(), "8 active ranges, limit 7") {
+	wantCode(t, err, connect.CodeResourceExhausted)
+	if !strings.Contains(err.Error(), "8 active ranges, limit 7") {
 		t.Errorf("a resize beyond the limit: %v", err)
 	}
 	// At the limit, changes that add nothing still pass.

@@ -27,7 +27,8 @@ func (c *cluster) askRegistry(key, request, body string) (status int, answer str
 			return 0, err.Error()
 		}
 		text, _ := io.ReadAll(res.Body)
-		if res.Body.Close(); res.StatusCode != http.StatusServiceUnavailable {
+		res.Body.Close()
+		if res.StatusCode != http.StatusServiceUnavailable {
 			return res.StatusCode, string(text)
 		}
 	}

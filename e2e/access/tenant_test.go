@@ -94,7 +94,8 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 		"read bank.a":   failure(shop.GetTopicStats(ctx, &v1.GetTopicStatsRequest{Topics: []string{"shop.a", "bank.a"}})),
 		"read *":        failure(shop.CreateToken(ctx, &v1.CreateTokenRequest{Grants: &v1.Grants{Read: []string{"*"}}})),
 	} {
-		if wantCode(t, err, connect.CodePermissionDenied); !strings.Contains(err.Error(), "`"+grant+"`") {
+		wantCode(t, err, connect.CodePermissionDenied)
+		if !strings.Contains(err.Error(), "`"+grant+"`") {
 			t.Errorf("%v does not name %s", err, grant)
 		}
 	}
@@ -123,7 +124,8 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 			t.Fatalf("a page has %v: %v", list, err)
 		}
 		names = append(names, list.GetTopics()[0].GetName())
-		if request.Page.PageToken = list.GetNextPageToken(); list.GetNextPageToken() == "" {
+		request.Page.PageToken = list.GetNextPageToken()
+		if list.GetNextPageToken() == "" {
 			break
 		}
 		if after, _ := base64.RawURLEncoding.DecodeString(
@@ -270,7 +272,8 @@ func TestSecretsAppearNowhere(t *testing.T) {
 		asAdmin(c, caller.ListUsers, &v1.ListUsersRequest{}))
 	for _, path := range []string{"/", "/metrics", "/debug/pprof/goroutine?debug=2", "/debug/pprof/cmdline"} {
 		status, body := c.get(c.Brokers[0].OpsURL()+path, c.adminKey)
-		if shown.WriteString(body); status != http.StatusOK {
+		shown.WriteString(body)
+		if status != http.StatusOK {
 			t.Errorf("%s: %d", path, status)
 		}
 	}

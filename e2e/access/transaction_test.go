@@ -143,7 +143,8 @@ func TestEachCallerFindsOnlyItsPrivateProducer(t *testing.T) {
 	for i, credential := range credentials {
 		for sequence := range uint64(2) {
 			p, err := c.sdk(credential).OpenProducer(t.Context(), "~app")
-			if check(t, err); p.Sequence() != sequence {
+			check(t, err)
+			if p.Sequence() != sequence {
 				t.Fatalf("caller %d has sequence %d, want %d", i, p.Sequence(), sequence)
 			}
 			check(t, p.Transact(t.Context(), client.Write{Topic: "a", Records: []client.Record{{Value: []byte("v")}}}))
@@ -223,7 +224,8 @@ func TestNoCallReachesTheStagingTopic(t *testing.T) {
 			req.Header = http.Header{"Content-Type": {"application/json"}, rpc.TopicHeader: {staging}}
 			res, err := bearer{c.http, who.credential}.RoundTrip(req)
 			check(t, err)
-			if check(t, res.Body.Close()); res.StatusCode != http.StatusBadRequest {
+			check(t, res.Body.Close())
+			if res.StatusCode != http.StatusBadRequest {
 				t.Errorf("%v, %s: status %d", who.mode, route, res.StatusCode)
 			}
 		}

@@ -59,7 +59,8 @@ func progressIsCommittedWithinAPage(t *trial) {
 	pace := time.Tick(100 * time.Millisecond)
 	t.start("group", job{Job: protocol.Job{MaxRecords: count}, handle: func(r protocol.Record) protocol.Action {
 		l.add(r)
-		if <-pace; len(t.uncommitted()) < count || numberOf(r) == count-2 {
+		<-pace
+		if len(t.uncommitted()) < count || numberOf(r) == count-2 {
 			return protocol.Stop
 		}
 		return ""
@@ -113,7 +114,8 @@ func batchesSpanPagesAndHaveATimeLimit(t *trial) {
 		if len(records) != 12 {
 			t.Errorf("a batch of %d records", len(records))
 		}
-		if t.mustResumeAt(len(l.list())); len(l.list()) > 0 {
+		t.mustResumeAt(len(l.list()))
+		if len(l.list()) > 0 {
 			return protocol.Throw
 		}
 		for _, r := range records {
@@ -126,7 +128,8 @@ func batchesSpanPagesAndHaveATimeLimit(t *trial) {
 	timed := protocol.Job{BatchRecords: 1000, BatchWaitMs: 50}
 	t.start("group", job{Job: timed, batch: func(records []protocol.Record) protocol.Action {
 		for _, r := range records {
-			if l.add(r); numberOf(r) == 29 {
+			l.add(r)
+			if numberOf(r) == 29 {
 				return protocol.Stop
 			}
 		}
@@ -166,7 +169,8 @@ func (t *trial) mustHaveDeadLetter(dead *trial, number, attempts int, failure st
 	check(t.T, err)
 	var want protocol.Record
 	for r, err := range consumer.Records(t.Context()) {
-		if check(t.T, err); string(r.Value) != strconv.Itoa(number) {
+		check(t.T, err)
+		if string(r.Value) != strconv.Itoa(number) {
 			continue
 		}
 		want = protocol.Record{Key: r.Key, Value: r.Value}
@@ -196,7 +200,8 @@ func failedRecordsAreRetriedInOrder(t *trial) {
 	var calls ledger
 	var recovered atomic.Bool
 	handle := func(r protocol.Record) protocol.Action {
-		if calls.add(r); numberOf(r) == 3 || numberOf(r) == 1 && !recovered.Swap(true) {
+		calls.add(r)
+		if numberOf(r) == 3 || numberOf(r) == 1 && !recovered.Swap(true) {
 			return protocol.Throw
 		}
 		return ""

@@ -72,7 +72,8 @@ func installFrom(t *testing.T, root, packages string) installation {
 			}
 		})
 	}
-	if all.Wait(); t.Failed() {
+	all.Wait()
+	if t.Failed() {
 		t.FailNow()
 	}
 	return in

@@ -37,7 +37,8 @@ func newTrial(t *testing.T, c *cluster, s sdk) *trial {
 // connectTo sets the addresses of later jobs. A browser reaches them through nginx.
 func (t *trial) connectTo(servers ...string) {
 	t.discovery = slices.Contains(t.urls, servers[0]) // it would lead around a proxy
-	if t.servers = servers; t.sdk.browser {
+	t.servers = servers
+	if t.sdk.browser {
 		var locations []string
 		for _, server := range servers {
 			locations = append(locations, "proxy_pass "+server+";")
@@ -152,7 +153,8 @@ func (j *job) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "start":
 		reply.Job = &j.Job
 	case "credential":
-		if reply.Token = j.t.key; j.credential != nil {
+		reply.Token = j.t.key
+		if j.credential != nil {
 			reply.Token = j.credential()
 		}
 	case "interrupt":
@@ -211,7 +213,8 @@ func (j *job) await(what string, done func() bool) {
 
 func (j *job) mustSucceed() {
 	j.t.Helper()
-	if j.await("it ends", j.hasEnded); j.err != nil {
+	j.await("it ends", j.hasEnded)
+	if j.err != nil {
 		j.t.Fatalf("%s failed: %+v", j.Op, j.err)
 	}
 }
@@ -219,7 +222,8 @@ func (j *job) mustSucceed() {
 // mustFail compares the job's error with want, apart from the message.
 func (j *job) mustFail(want protocol.Error) {
 	j.t.Helper()
-	if j.await("it ends", j.hasEnded); j.err != nil {
+	j.await("it ends", j.hasEnded)
+	if j.err != nil {
 		want.Message = j.err.Message
 	}
 	if j.err == nil || *j.err != want {
@@ -289,7 +293,8 @@ func (l *ledger) has(count int) func() bool {
 // mustBeExact checks for the first count records, each once and in order per key.
 func (l *ledger) mustBeExact(t *trial, count int) {
 	t.Helper()
-	if l.mustBeOrdered(t, count); len(l.list()) != count {
+	l.mustBeOrdered(t, count)
+	if len(l.list()) != count {
 		t.Fatalf("want %d records, each once, got %v", count, l.list())
 	}
 }
@@ -299,7 +304,8 @@ func (l *ledger) mustBeOrdered(t *trial, count int) {
 	t.Helper()
 	seen := map[int]bool{}
 	for _, n := range l.list() {
-		if seen[n] = true; n >= keys && !seen[n-keys] {
+		seen[n] = true
+		if n >= keys && !seen[n-keys] {
 			t.Fatalf("record %d came before %d: %v", n, n-keys, l.list())
 		}
 	}

@@ -142,7 +142,8 @@ func (h pythonHost) awaitValues(t *testing.T, topic string, values ...string) {
 			}
 			stored = append(stored, string(r.Value))
 		}
-		if slices.Sort(stored); !slices.Equal(stored, slices.Sorted(slices.Values(values))) {
+		slices.Sort(stored)
+		if !slices.Equal(stored, slices.Sorted(slices.Values(values))) {
 			return fmt.Errorf("topic %s has %q, want %q", topic, stored, values)
 		}
 		return nil

@@ -152,7 +152,8 @@ func burstsAreStoredOnceAndInOrder(t *trial) {
 	member.await("it has all records", l.has(count))
 	member.mustCancel()
 	for _, got := range []*ledger{t.stored(), &l} {
-		if got.mustBeExact(t, count); !slices.IsSorted(got.list()) {
+		got.mustBeExact(t, count)
+		if !slices.IsSorted(got.list()) {
 			t.Errorf("records are out of order: %v", got.list())
 		}
 	}
@@ -254,7 +255,8 @@ func (t *trial) mustReadExactly(count int) {
 	var alone, inGroup ledger
 	consumer := t.start("consume", job{Job: protocol.Job{ExitAtEnd: true}, handle: alone.add})
 	member := t.start("group", job{handle: func(r protocol.Record) protocol.Action {
-		if inGroup.add(r); inGroup.has(count)() {
+		inGroup.add(r)
+		if inGroup.has(count)() {
 			return protocol.Stop
 		}
 		return ""
@@ -298,7 +300,8 @@ func resendsSurviveSplitsAndMerges(t *trial) {
 		} else if err == nil {
 			_, err = t.client.Admin().MergeRanges(t.Context(), &v1.MergeRangesRequest{Topic: t.topic, Ranges: ranges})
 		}
-		if changes.Add(1); err != nil {
+		changes.Add(1)
+		if err != nil {
 			t.Error(err)
 		}
 	})
@@ -328,7 +331,8 @@ func rebalancesRepeatNothing(t *trial) {
 	}
 	a := t.start("group", job{handle: func(r protocol.Record) protocol.Action {
 		all.add(r)
-		if first.add(r); leave.Load() {
+		first.add(r)
+		if leave.Load() {
 			return protocol.Stop
 		}
 		return ""
@@ -371,7 +375,8 @@ func evictedMembersRejoin(t *trial) {
 	t.write(numbered(0, 10))
 	var l ledger
 	member := t.start("group", job{handle: func(r protocol.Record) protocol.Action {
-		if l.add(r); len(l.list()) == 7 {
+		l.add(r)
+		if len(l.list()) == 7 {
 			if _, err := t.client.ResetGroup(t.Context(), t.topic, "g", client.GroupReset{Force: true}); err != nil {
 				t.Error(err)
 			}

@@ -208,7 +208,8 @@ func (x *chaos) checkIdle() {
 // redundancy, and no leftover ID. The time counts from this call.
 func (x *chaos) awaitSettled(o *outcome) {
 	began := time.Now()
-	if x.c.awaitRecovery(); len(x.zones) == 0 {
+	x.c.awaitRecovery()
+	if len(x.zones) == 0 {
 		return
 	}
 	testwait.NoError(x.t, "the cluster has settled", func() error {

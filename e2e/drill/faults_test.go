@@ -96,7 +96,8 @@ func newNetwork(t *testing.T, zones []string) *network {
 		b := w.c.add()
 		b.Insecure, b.Advertise, b.Host = true, fmt.Sprintf("node-%d.test", b.Number), w.address(b.Number)
 		b.API, b.Ops, b.RPC, b.Raft, b.Gossip = "0.0.0.0:4040", "0.0.0.0:4041", "0.0.0.0:4042", "0.0.0.0:4043", "0.0.0.0:4044"
-		if b.zone = zone; zone != "" {
+		b.zone = zone
+		if zone != "" {
 			b.Attributes = map[string]string{"zone": zone}
 		}
 		w.moving[b] = w.address(100 + b.Number)

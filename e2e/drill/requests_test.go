@@ -210,11 +210,13 @@ func TestRequestsOfFolding(t *testing.T) {
 	}
 	read := 0
 	for _, err := range consumer.Records(t.Context()) {
-		if read++; err != nil {
+		read++
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	if t.Logf("read, requests: %v", m.reset(0)); read != 3*run {
+	t.Logf("read, requests: %v", m.reset(0))
+	if read != 3*run {
 		t.Errorf("read %d records", read)
 	}
 }

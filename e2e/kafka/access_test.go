@@ -91,7 +91,8 @@ func TestGrantsApplyToKafkaClients(t *testing.T) {
 		GetToken()
 	check(t, send("own", kgo.SASL(oauth.Auth{Token: token}.AsMechanism())))
 	w, session := c.signIn(token)
-	if check(t, w.produce(request("own", 9, 0, record))); session.SessionLifetimeMillis <= 0 {
+	check(t, w.produce(request("own", 9, 0, record)))
+	if session.SessionLifetimeMillis <= 0 {
 		t.Error("the session of a token does not expire")
 	}
 	w, _ = c.signIn(key)

@@ -177,7 +177,8 @@ func TestACLsReadBackAsDeclared(t *testing.T) {
 	// A grant is shown as an ACL, but cannot be deleted as one.
 	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Write: []string{"shop.*"}}})
 	deleted, err := a.deleteACLs(carts)
-	if wantText(t, err, "malachi user revoke"); len(deleted) != 4 {
+	wantText(t, err, "malachi user revoke")
+	if len(deleted) != 4 {
 		t.Errorf("deleted %q", deleted)
 	}
 	a.wantACLs(carts, "app WRITE TOPIC shop.*")

@@ -110,7 +110,8 @@ func (a adminClient) wantTrim(name string, partition int32, offset, wantStart in
 	res := a.call(&kmsg.DeleteRecordsRequest{Topics: []kmsg.DeleteRecordsRequestTopic{
 		{Topic: name, Partitions: []kmsg.DeleteRecordsRequestTopicPartition{{Partition: partition, Offset: offset}}},
 	}}).(*kmsg.DeleteRecordsResponse).Topics[0].Partitions[0]
-	if wantError(a.t, kerr.ErrorForCode(res.ErrorCode), want); res.LowWatermark != wantStart {
+	wantError(a.t, kerr.ErrorForCode(res.ErrorCode), want)
+	if res.LowWatermark != wantStart {
 		a.t.Fatalf("deleting below %d leaves the start at %d, want %d", offset, res.LowWatermark, wantStart)
 	}
 }

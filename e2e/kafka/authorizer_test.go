@@ -409,7 +409,8 @@ func TestACLsAllowAndDenyAsInApacheKafka(t *testing.T) {
 		deleted, err := a.deleteACLs(f)
 		check(t, err)
 		wanted, err := b.deleteACLs(f)
-		if check(t, err); !slices.Equal(deleted, wanted) {
+		check(t, err)
+		if !slices.Equal(deleted, wanted) {
 			t.Errorf("%+v deletes %q, but in Kafka %q", f, deleted, wanted)
 		}
 	}

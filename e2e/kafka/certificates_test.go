@@ -96,7 +96,8 @@ func startSecure(t testing.TB, acceptsCertificates bool, listeners ...string) se
 // configure presents a certificate whichever CAs the broker asks for, as librdkafka does.
 func (c secureCluster) configure(id *identity) *tls.Config {
 	cfg := &tls.Config{RootCAs: x509.NewCertPool()}
-	if cfg.RootCAs.AddCert(c.ca.Leaf); id != nil {
+	cfg.RootCAs.AddCert(c.ca.Leaf)
+	if id != nil {
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &id.Certificate, nil
 		}
@@ -300,7 +301,8 @@ func TestJavaManagesPasswordsAndSignsIn(t *testing.T) {
 	rest := launch(t, java, args...).finish(t)
 	for _, step := range steps {
 		out, after, finished := strings.Cut(rest, "\f")
-		if rest = after; !finished || !strings.Contains(out, step[1]) || strings.Contains(out, "Error") {
+		rest = after
+		if !finished || !strings.Contains(out, step[1]) || strings.Contains(out, "Error") {
 			t.Errorf("%s printed %s", step[0], out)
 		}
 	}

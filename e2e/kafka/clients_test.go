@@ -46,7 +46,8 @@ func TestClientsResumeInAGroup(t *testing.T) {
 				for i := range 100 {
 					want = append(want, strconv.Itoa(first+i))
 				}
-				if slices.Sort(got); !slices.Equal(got, want) {
+				slices.Sort(got)
+				if !slices.Equal(got, want) {
 					t.Errorf("it consumed %v", got)
 				}
 			})
@@ -109,7 +110,8 @@ func TestConsumersReadInTheirZone(t *testing.T) {
 			out := launch(t, append(command, c.seeds[1], "zone1", strconv.Itoa(count)), outOfRange...).finish(t)
 			passes := slices.Collect(slices.Chunk(strings.Fields(out), count))
 			for i, got := range passes {
-				if slices.Sort(got); !slices.Equal(got, want) {
+				slices.Sort(got)
+				if !slices.Equal(got, want) {
 					t.Errorf("pass %d has other records", i)
 				}
 			}

@@ -114,7 +114,8 @@ func (p *pipeline) awaitProgress(when string) {
 				return fmt.Errorf("key %d of %s stays at %d records", i%keys, p.outputs[i/keys], now[i])
 			}
 		}
-		if before, advances = now, advances+1; advances < 2 {
+		before, advances = now, advances+1
+		if advances < 2 {
 			return fmt.Errorf("they have advanced once, to %v", now)
 		}
 		return nil
@@ -155,7 +156,8 @@ func (p *pipeline) run(instances int, launchInstance func(number int) *program) 
 
 	last := instances - 1
 	p.instances[last].kill()
-	if p.instances = p.instances[:last]; last > 0 {
+	p.instances = p.instances[:last]
+	if last > 0 {
 		p.awaitProgress("without the killed instance")
 	}
 	p.instances = append(p.instances, launchInstance(last))

@@ -50,7 +50,8 @@ func TestOnlyTheFirstRecordOfAFetchExceedsItsLimits(t *testing.T) {
 		var records int32
 		for _, p := range res.(*kmsg.FetchResponse).Topics[0].Partitions {
 			got, next := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{}, &p, kgo.DefaultDecompressor(), nil)
-			if records += int32(len(got.Records)); got.Err != nil || next != int64(len(got.Records)) {
+			records += int32(len(got.Records))
+			if got.Err != nil || next != int64(len(got.Records)) {
 				t.Errorf("%v: %d records lead to offset %d: %v", limits, len(got.Records), next, got.Err)
 			}
 		}
@@ -227,8 +228,8 @@ func TestLogAppendTimeReplacesTheProducersClock(t *testing.T) {
 	for range 2 {
 		var got []int64
 		for _, r := range c.fetchAll("t", 1) {
-			if got = append(got, r.Timestamp.UnixMilli()); r.Attrs.TimestampType() != 1 ||
-				c.findOffset("t", 0, r.Timestamp.UnixMilli()) != r.Offset {
+			got = append(got, r.Timestamp.UnixMilli())
+			if r.Attrs.TimestampType() != 1 || c.findOffset("t", 0, r.Timestamp.UnixMilli()) != r.Offset {
 				t.Errorf("got %+v", r)
 			}
 		}
@@ -287,7 +288,8 @@ func TestFetchSessionRepeatsRecordsUntilItsOffsetMoves(t *testing.T) {
 				}
 			}
 		}
-		if slices.Sort(got); !slices.Equal(got, want) || res.SessionID == 0 {
+		slices.Sort(got)
+		if !slices.Equal(got, want) || res.SessionID == 0 {
 			t.Fatalf("epoch %d: got records of %v in session %d, want %v", req.SessionEpoch, got, res.SessionID, want)
 		}
 		req.SessionID, req.SessionEpoch = res.SessionID, req.SessionEpoch+1

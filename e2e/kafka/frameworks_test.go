@@ -77,7 +77,8 @@ func TestStreamsSurvivesKills(t *testing.T) {
 	app.kill()
 	app = launchApp() // it has no local state, and restores it from the changelog
 	app.await(t, "the repartition topic is purged", func() error {
-		if progress(); c.findOffset("app-digits-repartition", 0, earliest) == 0 {
+		progress()
+		if c.findOffset("app-digits-repartition", 0, earliest) == 0 {
 			return os.ErrExist
 		}
 		return nil

@@ -30,7 +30,8 @@ func TestFranzGoIntegrationSuite(t *testing.T) {
 	want, got := readFranzExceptions(t), map[string]verdict{}
 	var selected []string
 	for _, name := range listFranzTests(t) {
-		if got[name] = (verdict{}); want[name].action == "omit" {
+		got[name] = verdict{}
+		if want[name].action == "omit" {
 			got[name] = want[name]
 		} else {
 			selected = append(selected, name)
@@ -50,7 +51,8 @@ func TestFranzGoIntegrationSuite(t *testing.T) {
 		counts[g.action]++
 		delete(want, name)
 	}
-	if t.Log("tests and subtests:", counts); len(want) > 0 {
+	t.Log("tests and subtests:", counts)
+	if len(want) > 0 {
 		t.Errorf("%s lists tests that did not run: %v", franzExceptions, want)
 	}
 }
@@ -88,7 +90,8 @@ func runFranzTests(t *testing.T, seeds string, names []string, got map[string]ve
 			t.Logf("%s", line)
 		} else if event.Test != "" {
 			v := got[event.Test]
-			if v.output += event.Output; event.Action != "output" {
+			v.output += event.Output
+			if event.Action != "output" {
 				v.action = event.Action
 			}
 			got[event.Test] = v

@@ -127,7 +127,8 @@ func (w wire) wantCommitted(group, topic string, offset int64, text string, err 
 	p := w.call(&kmsg.OffsetFetchRequest{
 		Version: 5, Group: group, Topics: []kmsg.OffsetFetchRequestTopic{{Topic: topic, Partitions: []int32{0}}},
 	}).(*kmsg.OffsetFetchResponse).Topics[0].Partitions[0]
-	if wantError(w.t, kerr.ErrorForCode(p.ErrorCode), err); p.Offset != offset || *p.Metadata != text {
+	wantError(w.t, kerr.ErrorForCode(p.ErrorCode), err)
+	if p.Offset != offset || *p.Metadata != text {
 		w.t.Fatalf("got %d %q, want %d %q", p.Offset, *p.Metadata, offset, text)
 	}
 }

@@ -115,7 +115,8 @@ func TestOperatorsManageAKafkaGroup(t *testing.T) {
 	}
 	wantText(t, c.resetGroup("g", fromEarliest), "stop them first")
 	_, err := c.native.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{Topic: "t", Group: "g"})
-	if wantText(t, err, "stop them first"); strings.Contains(err.Error(), "force") {
+	wantText(t, err, "stop them first")
+	if strings.Contains(err.Error(), "force") {
 		t.Fatal(err)
 	}
 	wantError(t, w.deleteGroup("g"), kerr.NonEmptyGroup)

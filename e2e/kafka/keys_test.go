@@ -68,7 +68,8 @@ func (c *cluster) wantPlaces(key string, want ...string) {
 	}
 	byPartition := func(a, b string) int { return int(a[0]) - int(b[0]) }
 	slices.SortStableFunc(got, byPartition)
-	if slices.SortStableFunc(want, byPartition); !slices.Equal(got, want) {
+	slices.SortStableFunc(want, byPartition)
+	if !slices.Equal(got, want) {
 		c.t.Fatalf("key %s has the records %q, want %q", key, got, want)
 	}
 }

@@ -286,7 +286,8 @@ func TestNoListMakesTheBrokerAllocateMuch(t *testing.T) {
 		w.Read(make([]byte, 1))
 		runtime.ReadMemStats(&after)
 		allocated := (after.TotalAlloc - before.TotalAlloc) >> 20
-		if t.Logf("%T of %d bytes: %d MiB", req, len(encoded), allocated); allocated > 32 {
+		t.Logf("%T of %d bytes: %d MiB", req, len(encoded), allocated)
+		if allocated > 32 {
 			t.Fail()
 		}
 	}

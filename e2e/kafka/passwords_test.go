@@ -125,7 +125,8 @@ func TestClientsSignInWithPasswords(t *testing.T) {
 		check(t, send(kgo.SASL(m), kgo.MaxVersions(kversion.V0_11_0()))) // bare tokens
 		wrong := c.dial(0).authenticate(listMechanisms(name, "a wrong guess")[i])
 		unknown := c.dial(0).authenticate(listMechanisms(password, password)[i])
-		if wantError(t, wrong, kerr.SaslAuthenticationFailed); unknown == nil || wrong.Error() != unknown.Error() {
+		wantError(t, wrong, kerr.SaslAuthenticationFailed)
+		if unknown == nil || wrong.Error() != unknown.Error() {
 			t.Errorf("%s: %v; %v", m.Name(), wrong, unknown)
 		}
 		t.Run("kcat/"+m.Name(), func(t *testing.T) {

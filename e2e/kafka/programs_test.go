@@ -84,7 +84,8 @@ func launch(t testing.TB, command []string, args ...string) *program {
 		cmd.Wait()
 	}()
 	t.Cleanup(func() {
-		if <-p.exited; t.Failed() {
+		<-p.exited
+		if t.Failed() {
 			out, log := p.out.String(), p.log.String()
 			t.Logf("%v:\n%s\n%s", args, out[max(0, len(out)-2000):], log[max(0, len(log)-30_000):])
 		}
@@ -123,7 +124,8 @@ func (p *program) await(t testing.TB, what string, try func() error) {
 // finish waits for the program's success, and returns its output.
 func (p *program) finish(t testing.TB) string {
 	t.Helper()
-	if testwait.Until(t, "the program exits", p.hasExited); !p.cmd.ProcessState.Success() {
+	testwait.Until(t, "the program exits", p.hasExited)
+	if !p.cmd.ProcessState.Success() {
 		check(t, errors.New(p.cmd.ProcessState.String()))
 	}
 	return p.out.String()

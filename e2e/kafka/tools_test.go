@@ -187,7 +187,8 @@ func TestKafkaCommandLineTools(t *testing.T) {
 	rest := launch(t, append([]string{"env", "LC_ALL=C.UTF-8"}, java...), args...).finish(t)
 	for _, step := range steps {
 		out, after, finished := strings.Cut(rest, "\f\n")
-		if rest = after; !finished || strings.Contains(out, "Error") {
+		rest = after
+		if !finished || strings.Contains(out, "Error") {
 			t.Errorf("%s printed %s", step[0], out)
 		}
 		for _, pattern := range step[1:] {

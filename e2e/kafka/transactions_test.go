@@ -107,7 +107,8 @@ func TestTopicsGetOnlyCommittedRecords(t *testing.T) {
 			p.begin(records...)
 			check(t, p.send(spread("elastic", n, n+100, 1)...))
 			c.wantCount("out", n)
-			if check(t, p.end(commit)); commit {
+			check(t, p.end(commit))
+			if commit {
 				n += 100
 				acknowledged.add(records...)
 			}
@@ -212,7 +213,8 @@ func TestAdminCallsDescribeTransactions(t *testing.T) {
 	for state, want := range map[string]string{"Ongoing": "open", "CompleteCommit": "done"} {
 		req := &kmsg.ListTransactionsRequest{StateFilters: []string{state}, DurationFilterMillis: -1}
 		listed, err := req.RequestWith(t.Context(), k) // from all brokers
-		if check(t, err); len(listed.TransactionStates) != 1 || listed.TransactionStates[0].TransactionalID != want {
+		check(t, err)
+		if len(listed.TransactionStates) != 1 || listed.TransactionStates[0].TransactionalID != want {
 			t.Errorf("%s: got %+v, want %s", state, listed, want)
 		}
 	}

@@ -44,7 +44,8 @@ func TestKafkaClientsSignInWithOIDC(t *testing.T) {
 		if err = k.Ping(t.Context()); err == nil {
 			err = k.ProduceSync(t.Context(), &kgo.Record{Topic: c.topic, Value: []byte(name)}).FirstErr()
 		}
-		if k.Close(); !errors.Is(err, c.want) {
+		k.Close()
+		if !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}

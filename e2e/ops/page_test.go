@@ -190,7 +190,8 @@ func TestDocumentedMessagesExistInSource(t *testing.T) {
 		messages, _, _ := strings.Cut(line[2:], " | ")
 		for _, m := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(messages, -1) {
 			for _, part := range variable.Split(m[1], -1) {
-				if looked++; !strings.Contains(source.String(), strings.TrimSpace(part)) {
+				looked++
+				if !strings.Contains(source.String(), strings.TrimSpace(part)) {
 					t.Errorf("the documented message %q is not in the source", part)
 				}
 			}

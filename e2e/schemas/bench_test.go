@@ -64,7 +64,8 @@ func newBenchOrder(rng *rand.Rand, number int) map[string]any {
 // that without a schema. Each figure is the median of alternating rounds on three brokers.
 func BenchmarkSchemas(b *testing.B) {
 	must := func(err error) {
-		if b.Helper(); err != nil {
+		b.Helper()
+		if err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -181,7 +181,8 @@ func (c *cluster) runPython(t *testing.T) {
 				value = lineJSON
 			}
 			c.addTopic(t, topic, value)
-			if args = append(args, topic); mode == "lookup" || mode == "latest" {
+			args = append(args, topic)
+			if mode == "lookup" || mode == "latest" {
 				c.register(t, topic+"-key", "money"+path.Ext(file))
 				c.register(t, topic+"-value", file)
 			}

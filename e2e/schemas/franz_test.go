@@ -42,7 +42,8 @@ func (c *cluster) administerWithFranz(t *testing.T) {
 	const subject = "a/b c"
 	ctx, r := t.Context(), c.registry
 	expect := func(want any, got string) {
-		if t.Helper(); got != fmt.Sprint(want) {
+		t.Helper()
+		if got != fmt.Sprint(want) {
 			t.Errorf("got %s, want %v", got, want)
 		}
 	}

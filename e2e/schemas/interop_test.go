@@ -62,7 +62,8 @@ func TestAvrosInteroperabilityFilesAreDecodedAndEncoded(t *testing.T) {
 			t.Errorf("%s: decoded %.500s", path, decoded)
 		}
 		encoded, err := s.AppendPayload(nil, decoded, "", new(schema.Budget))
-		if check(t, err); !bytes.Equal(decode(t, s, encoded), decoded) {
+		check(t, err)
+		if !bytes.Equal(decode(t, s, encoded), decoded) {
 			t.Errorf("%s: the records change when they are encoded", path)
 		}
 	}

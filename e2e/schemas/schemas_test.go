@@ -37,7 +37,8 @@ func run[T any](t *testing.T, input, program string, args ...string) (lines []T)
 	cmd.Stdin, cmd.Stderr = strings.NewReader(input), &log
 	out, err := cmd.Output()
 	for line := range bytes.Lines(out) {
-		if lines = append(lines, *new(T)); err == nil {
+		lines = append(lines, *new(T))
+		if err == nil {
 			err = json.Unmarshal(line, &lines[len(lines)-1])
 		}
 	}
@@ -222,7 +223,8 @@ func TestAvroAgreesWithItsJavaLibrary(t *testing.T) {
 		}
 		decode(t, writer, payload)
 	}
-	if t.Logf("%d of %d pairs differ, and are compatible", compatible, pairs); compatible < pairs/10 {
+	t.Logf("%d of %d pairs differ, and are compatible", compatible, pairs)
+	if compatible < pairs/10 {
 		t.Error("that is too few")
 	}
 }

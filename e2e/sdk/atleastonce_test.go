@@ -225,7 +225,8 @@ func TestRebalanceAfterOneRecord(t *testing.T) {
 	m := newMember(t, c, "bills", client.GroupConfig{CommitEvery: time.Nanosecond, ExitAtEnd: true})
 	for r, err := range m.Records(t.Context()) {
 		requireOK(t, err)
-		switch all.add(string(r.Value)); all.len() {
+		all.add(string(r.Value))
+		switch all.len() {
 		case 1:
 			pollOther()
 		case 2:

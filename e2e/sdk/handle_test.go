@@ -58,7 +58,8 @@ func TestRecordsAreRedeliveredAfterTheirOutputWasLost(t *testing.T) {
 		})
 		var failure error
 		for r, err := range m.Records(t.Context()) {
-			if failure = err; err != nil {
+			failure = err
+			if err != nil {
 				break
 			}
 			requireOK(t, c.ProduceAsync(t.Context(), "output", r, nil))
@@ -66,7 +67,8 @@ func TestRecordsAreRedeliveredAfterTheirOutputWasLost(t *testing.T) {
 				_ = c.ClearFailure()
 			}
 		}
-		if _ = c.ClearFailure(); !errors.Is(failure, client.ErrRecordFailed) {
+		_ = c.ClearFailure()
+		if !errors.Is(failure, client.ErrRecordFailed) {
 			t.Errorf("the loop ended with %v", failure)
 		}
 		requireOK(t, m.Leave(t.Context()))

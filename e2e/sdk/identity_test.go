@@ -50,10 +50,12 @@ func TestRecordIDs(t *testing.T) {
 		}
 		from = client.Cursor(k.Cursor())
 	}
-	if slices.Sort(got); len(slices.Compact(slices.Clone(got))) != 3 {
+	slices.Sort(got)
+	if len(slices.Compact(slices.Clone(got))) != 3 {
 		t.Errorf("record IDs are not unique: %q", got)
 	}
-	if slices.Sort(want); !slices.Equal(got, want) {
+	slices.Sort(want)
+	if !slices.Equal(got, want) {
 		t.Errorf("the SDK says %q, the API %q", got, want)
 	}
 }

@@ -177,13 +177,15 @@ func TestProcessCommitsNothingOfAFailedBatch(t *testing.T) {
 	broken := errors.New("broken")
 	for topic, want := range map[string]error{"dead": broken, "missing": client.ErrTopicNotFound} {
 		err := m.Process(t.Context(), func(_ context.Context, batch []client.Record, out *client.Output) error {
-			if out.Add("invoices", batch...); string(batch[0].Value) != "2" {
+			out.Add("invoices", batch...)
+			if string(batch[0].Value) != "2" {
 				return nil
 			}
 			if err := m.Commit(t.Context()); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("Commit returned %v", err)
 			}
-			if out.AddDeadLetter(topic, batch[0], broken); topic == "dead" {
+			out.AddDeadLetter(topic, batch[0], broken)
+			if topic == "dead" {
 				return broken
 			}
 			return nil
@@ -247,7 +249,8 @@ func TestProcessDividesABatchWhoseOutputIsTooLarge(t *testing.T) {
 	c := s.Client(t, "invoices")
 	m := newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true})
 	err := m.Process(t.Context(), func(_ context.Context, batch []client.Record, out *client.Output) error {
-		if out.Add("invoices", batch...); len(batch) > 2 || string(batch[len(batch)-1].Value) == "3" {
+		out.Add("invoices", batch...)
+		if len(batch) > 2 || string(batch[len(batch)-1].Value) == "3" {
 			out.Add("invoices", make([]client.Record, 1<<16)...)
 		}
 		return nil

@@ -62,8 +62,10 @@ func (r *run) retry(what string, limit time.Duration, attempt func(context.Conte
 		limited, cancel := context.WithTimeout(r.t.Context(), max(limit/3, requestTimeout))
 		err := attempt(limited)
 		timedOut := limited.Err() != nil
-		if cancel(); err == nil || !timedOut && !isTemporary(err) {
-			if r.must(r.checkTime(what, began, limit, nil)); err != nil {
+		cancel()
+		if err == nil || !timedOut && !isTemporary(err) {
+			r.must(r.checkTime(what, began, limit, nil))
+			if err != nil {
 				return fmt.Errorf("%s: %w", what, err)
 			}
 			return nil

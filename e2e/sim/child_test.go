@@ -129,7 +129,8 @@ func watchClock() {
 	}
 	for idle, created := 0, uint64(0); idle < 10; idle++ {
 		<-time.After(time.Second)
-		if metrics.Read(samples); samples[0].Value.Uint64() > 0 || samples[1].Value.Uint64() != created {
+		metrics.Read(samples)
+		if samples[0].Value.Uint64() > 0 || samples[1].Value.Uint64() != created {
 			idle, created = 0, samples[1].Value.Uint64()
 		}
 	}

@@ -56,7 +56,8 @@ func (r *run) checkEnd() {
 func (r *run) await(what string, check func(context.Context) error) {
 	for began := time.Now(); ; r.world.Sleep(time.Second) {
 		err := check(r.newContext())
-		if r.must(r.world.Err()); err == nil {
+		r.must(r.world.Err())
+		if err == nil {
 			return
 		} else if time.Since(began) > healLimit {
 			r.violate("stuck", "waited %v for %s: %v", healLimit, what, err)
@@ -91,7 +92,8 @@ func (r *run) checkErasures(t *model.Topic) {
 	erased := map[string]int{}
 	r.erasures = slices.DeleteFunc(r.erasures, func(e erasure) bool {
 		for i := 0; e.topic == t && i < len(e.records); i++ {
-			if e.records[i].MarkErased(); len(e.records[i].Value) >= tokenBytes {
+			e.records[i].MarkErased()
+			if len(e.records[i].Value) >= tokenBytes {
 				erased[e.records[i].Value[:tokenBytes]] = e.records[i].ID
 			}
 		}

@@ -274,7 +274,8 @@ func (r *run) blankDisks(s step) string {
 }
 
 func (r *run) addBroker(step) string {
-	if r.heal(nil); len(r.cluster.Running()) >= maxBrokers {
+	r.heal(nil)
+	if len(r.cluster.Running()) >= maxBrokers {
 		return "the cluster is large enough"
 	}
 	r.cluster.AddBroker(zoneNames[len(r.cluster.Brokers())%len(zoneNames)])

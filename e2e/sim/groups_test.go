@@ -47,7 +47,8 @@ func (r *run) process(t *model.Topic, reader model.Reader, seen []model.Seen, co
 	committed := commit != nil && commit() == nil
 	r.members.Lock()
 	defer r.members.Unlock()
-	if r.checked[reader] += len(seen); commit != nil {
+	r.checked[reader] += len(seen)
+	if commit != nil {
 		t.Commit(read, committed)
 	}
 	if !committed && reader == model.KafkaGroup {

@@ -147,7 +147,8 @@ func (r *run) pollToEnd(t *model.Topic, k *kgo.Client, limit time.Duration, rece
 		poll, cancel := context.WithTimeout(r.t.Context(), 2*time.Second)
 		records, err := takeRecords(k.PollFetches(poll))
 		r.must(err)
-		if cancel(); len(records) == 0 { // the rest may have expired
+		cancel()
+		if len(records) == 0 { // the rest may have expired
 			// The time ends here, because listOffsets can wait for a seed broker that is down.
 			what := fmt.Sprintf("a Kafka consumer of %s at %v of %v", t.Name, reached, ends)
 			late := r.checkTime(what, began, limit, nil)

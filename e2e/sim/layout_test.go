@@ -54,7 +54,8 @@ func (r *run) setPartitions(s step) string {
 	case n == 0:
 		unfinished := call(r, r.client.Transactions().ListTransactions, &v1.ListTransactionsRequest{}).GetTransactions()
 		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
-		if r.must(t.CheckElastic(r.isRefused(err), len(unfinished))); err != nil {
+		r.must(t.CheckElastic(r.isRefused(err), len(unfinished)))
+		if err != nil {
 			return "a transaction is unfinished"
 		}
 	default:
@@ -64,7 +65,8 @@ func (r *run) setPartitions(s step) string {
 		}
 		r.must(err)
 	}
-	if t.SetLayout(n, t.Murmur2); t.Name == "busy" {
+	t.SetLayout(n, t.Murmur2)
+	if t.Name == "busy" {
 		for _, record := range r.inFlight {
 			record.Straddle()
 		}

@@ -117,7 +117,8 @@ func TestEveryInternalSizeIsDrawn(t *testing.T) {
 			}
 			source, err := os.ReadFile(path)
 			for _, m := range use.FindAllStringSubmatch(string(source), -1) {
-				if used[m[1]] = true; limitChoices[m[1]] == "" {
+				used[m[1]] = true
+				if limitChoices[m[1]] == "" {
 					t.Errorf("add %s to limitChoices", m[1])
 				}
 			}

@@ -100,7 +100,8 @@ func (r *run) recoverSeveral(s step) string {
 	r.resolveIncomplete()
 	r.awaitRedundancy()
 	_, err := try(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: late.Name})
-	if r.must(ignoreNotFound(err)); err != nil && s[2] == "uncompared" {
+	r.must(ignoreNotFound(err))
+	if err != nil && s[2] == "uncompared" {
 		r.salvage(survivors, []string{late.Name})
 	}
 	r.checkRecovered(survivors)

@@ -256,7 +256,8 @@ func (r *run) exceedSizeLimit(s step) string {
 		}
 		return nil
 	})
-	if slices.Sort(left); !slices.Equal(left, ids[segments-kept:]) {
+	slices.Sort(left)
+	if !slices.Equal(left, ids[segments-kept:]) {
 		r.violate("retention", "a limit of %d segments has left the records %v of %v", kept, left, ids)
 	}
 	return ""

@@ -173,7 +173,8 @@ func (r *run) watchKafkaLags(target string) (check func()) {
 	readLag := func(t *model.Topic) *uint64 {
 		req := &v1.DescribeGroupRequest{Topic: t.Name, Group: kafkaGroup(t)}
 		group, err := try(r, r.client.Groups().DescribeGroup, req)
-		if r.must(ignoreNotFound(err)); err != nil {
+		r.must(ignoreNotFound(err))
+		if err != nil {
 			return nil
 		}
 		return group.Lag

@@ -145,7 +145,8 @@ func (r *run) deletePolicy(s step) string {
 		r.flush(nil)
 	}
 	_, err := try(r, r.admin.DeletePolicy, &v1.DeletePolicyRequest{Name: name, Force: force})
-	if err = ignoreNotFound(err); used && !force {
+	err = ignoreNotFound(err)
+	if used && !force {
 		if !r.isRefused(err) {
 			r.violate("protection", "the policy %s was deleted although it is in use", name)
 		}
@@ -253,7 +254,8 @@ func (r *run) override(s step) string {
 	}
 	change := model.Change{Shown: []string{t.Name}}
 	if t.Protected {
-		if change.Shown = nil; r.isRefused(err) {
+		change.Shown = nil
+		if r.isRefused(err) {
 			return protected
 		}
 	}

@@ -49,7 +49,8 @@ func TestScripts(t *testing.T) {
 				t.Fatal(err)
 			}
 			o := execute(s)
-			if t.Log("\n" + o.output); o.failure != "" {
+			t.Log("\n" + o.output)
+			if o.failure != "" {
 				t.Error("the script fails:", o.failure)
 				printShrunk(t, s, o)
 			}
@@ -74,7 +75,8 @@ func TestSeeds(t *testing.T) {
 		runs.Go(func() error {
 			s := generate(first+uint64(i), *stepCount)
 			o := execute(s)
-			switch outcomes[i] = o; {
+			outcomes[i] = o
+			switch {
 			case o.failure != "":
 				t.Errorf("seed %d fails; repeat it with `make sim-cluster SEED=%[1]d`\n%s", s.seed, o.output)
 				if _, known := failures.LoadOrStore(o.failure, true); !known {
@@ -108,7 +110,8 @@ func summarize(t *testing.T, outcomes []outcome) {
 	for _, o := range outcomes {
 		cpu += o.cpu.Seconds()
 		for _, m := range stepLine.FindAllStringSubmatch(o.output, -1) {
-			if tried[m[1]]++; m[2] == "" {
+			tried[m[1]]++
+			if m[2] == "" {
 				done[m[1]]++
 			}
 		}

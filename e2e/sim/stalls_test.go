@@ -55,7 +55,8 @@ func (r *run) startStall(duration string, apply func(on bool)) {
 	strike := time.AfterFunc(delay, func() { apply(true) })
 	heal := time.AfterFunc(lasts, func() { apply(false) })
 	r.stall.Store(&stall{until: time.Now().Add(lasts), end: func() {
-		if strike.Stop(); heal.Stop() {
+		strike.Stop()
+		if heal.Stop() {
 			apply(false)
 		}
 	}})

@@ -53,7 +53,8 @@ func (r *run) transactWithKafka(s step) string {
 		t := r.model.Topic(name)
 		records := r.newRecords(t, s[3], 4, model.Murmur2)
 		r.produceAll(k, toKafka(t, records...))
-		if t.Transactional = true; s[4] != "commit" {
+		t.Transactional = true
+		if s[4] != "commit" {
 			for _, record := range records {
 				t.Refuse(record)
 			}

@@ -95,7 +95,8 @@ func (r *run) validate(s step) string {
 	r.validateKeys(t, s[2], foreign+sample.valid, own+sample.valid)
 	r.consume(t)
 	for record, err := range r.client.Search(r.newContext(), t.Name, client.SearchConfig{Decode: true}) {
-		if r.must(err); !record.Tombstone && string(record.Value) != sample.decoded {
+		r.must(err)
+		if !record.Tombstone && string(record.Value) != sample.decoded {
 			r.violate("schema", "a value is decoded as %q, want %q", record.Value, sample.decoded)
 		}
 	}

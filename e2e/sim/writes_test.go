@@ -163,7 +163,8 @@ func (r *run) checkRefusalOfDeletedKey(t *model.Topic, key string) {
 	if isRefusedLookup(t, key, err) {
 		return
 	}
-	if r.must(err); !found || !last.Tombstone || !t.HasOnePlace(key, model.Consumer) {
+	r.must(err)
+	if !found || !last.Tombstone || !t.HasOnePlace(key, model.Consumer) {
 		return
 	}
 	record := t.Write(key, r.newValue(), model.Native)
@@ -270,7 +271,8 @@ func (r *run) trim(s step) string {
 	if r.isProtected(t, err) {
 		return protected
 	}
-	if t.Trim(); r.isCalm() {
+	t.Trim()
+	if r.isCalm() {
 		t.CompleteTrims()
 	}
 	return ""

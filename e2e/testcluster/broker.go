@@ -203,7 +203,8 @@ func (b *Broker) Stop() {
 func (b *Broker) Kill() {
 	b.t.Helper()
 	b.Signal(syscall.SIGKILL)
-	if <-b.exited; b.Process.Cmd.ProcessState.Exited() {
+	<-b.exited
+	if b.Process.Cmd.ProcessState.Exited() {
 		b.t.Errorf("the fault did not happen: broker %d had already exited", b.Number)
 	}
 }

@@ -27,7 +27,8 @@ type version2Object struct {
 }
 
 func (o *version2Object) check(err error) {
-	if o.t.Helper(); err != nil {
+	o.t.Helper()
+	if err != nil {
 		o.t.Fatal(err)
 	}
 }

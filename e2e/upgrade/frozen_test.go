@@ -258,7 +258,8 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 		if before, ok := last[string(r.Key)]; ok && n != before+keys {
 			t.Fatalf("%s: of key %s, record %d follows %d", topic, r.Key, n, before)
 		}
-		if last[string(r.Key)] = n; count == 0 || n < first {
+		last[string(r.Key)] = n
+		if count == 0 || n < first {
 			first = n
 		}
 		count++

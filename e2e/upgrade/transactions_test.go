@@ -70,7 +70,8 @@ func checkTransactions(t *testing.T, b *broker, c *client.Client, restored bool)
 	t.Helper()
 	want, got := "ac", ""
 	if !restored {
-		if want = "abc"; !appendToLedger(t, c, 1, "a") {
+		want = "abc"
+		if !appendToLedger(t, c, 1, "a") {
 			t.Error("the release's transaction is not recognized")
 		}
 		commitOpenTransaction(t, b, c)
@@ -81,7 +82,8 @@ func checkTransactions(t *testing.T, b *broker, c *client.Client, restored bool)
 		t.Fatal(err)
 	}
 	for r, err := range reader.Records(t.Context()) {
-		if got += string(r.Value); err != nil {
+		got += string(r.Value)
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

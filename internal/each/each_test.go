@@ -18,11 +18,13 @@ func TestRunCallsEachIndexOnceWithinTheLimit(t *testing.T) {
 			<-proceed
 			calls[i]++
 		})
-		if synctest.Wait(); running.Load() != 3 {
+		synctest.Wait()
+		if running.Load() != 3 {
 			t.Errorf("%d calls run at a time, want 3", running.Load())
 		}
 		close(proceed)
-		if synctest.Wait(); !slices.Equal(calls, []int{1, 1, 1, 1, 1}) {
+		synctest.Wait()
+		if !slices.Equal(calls, []int{1, 1, 1, 1, 1}) {
 			t.Errorf("calls by index: %v", calls)
 		}
 	})

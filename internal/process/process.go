@@ -57,7 +57,8 @@ func StartChild(cmd *exec.Cmd) (*Child, error) {
 	go func() {
 		runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 		err := cmd.Start()
-		if started <- err; err == nil {
+		started <- err
+		if err == nil {
 			_ = cmd.Wait() // the exit status is in cmd.ProcessState
 			close(c.Exited)
 		}

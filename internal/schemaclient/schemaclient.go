@@ -88,7 +88,8 @@ func call[T any](ctx context.Context, c *Client, method, path string, body any) 
 	if err != nil {
 		return result, err
 	}
-	if req.Header.Set("Accept", contentType+", application/json"); body != nil {
+	req.Header.Set("Accept", contentType+", application/json")
+	if body != nil {
 		req.Header.Set("Content-Type", contentType)
 	}
 	res, err := c.doer.Do(req)

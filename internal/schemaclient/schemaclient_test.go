@@ -15,7 +15,8 @@ type reply struct {
 }
 
 func (r *reply) Do(req *http.Request) (*http.Response, error) {
-	if r.got = req.Method + " " + req.URL.RequestURI(); req.Body != nil {
+	r.got = req.Method + " " + req.URL.RequestURI()
+	if req.Body != nil {
 		body, _ := io.ReadAll(req.Body)
 		r.got += " " + string(body)
 	}

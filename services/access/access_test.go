@@ -141,7 +141,8 @@ func TestStateFollowsChangesAndIsImmutable(t *testing.T) {
 		for _, other := range model {
 			valid = valid && (other.Name == u.Name || other.Keys[0] != u.Keys[0])
 		}
-		if model[u.Name] = u; random.IntN(3) == 0 {
+		model[u.Name] = u
+		if random.IntN(3) == 0 {
 			change.Put, change.Delete, valid = nil, u.Name, true
 			delete(model, u.Name)
 		}

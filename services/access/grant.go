@@ -152,7 +152,8 @@ func (g Grant) Covers(other Grant) bool {
 func matches(pattern, name string) bool {
 	pattern, isPrefix := strings.CutSuffix(pattern, "*")
 	name, isMany := strings.CutSuffix(name, "*")
-	if pattern, name = unescape(pattern), unescape(name); isPrefix {
+	pattern, name = unescape(pattern), unescape(name)
+	if isPrefix {
 		return strings.HasPrefix(name, pattern)
 	}
 	return pattern == name && !isMany

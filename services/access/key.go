@@ -93,7 +93,8 @@ func Redact(text string) string {
 		var out strings.Builder
 		for {
 			before, after, found := strings.Cut(text, prefix)
-			if out.WriteString(before); !found {
+			out.WriteString(before)
+			if !found {
 				break
 			}
 			out.WriteString(prefix)

@@ -440,7 +440,8 @@ func (s *Service) segmentOf(
 		}
 		return out
 	}
-	if out.CopiesWanted = int32(seg.WantedReplicas(wanted)); seg.DeleteTime() != 0 {
+	out.CopiesWanted = int32(seg.WantedReplicas(wanted))
+	if seg.DeleteTime() != 0 {
 		out.CopiesWanted = 0
 	}
 	end, bytes := uint64(seg.End), seg.DataBytes

@@ -53,7 +53,8 @@ func (s *Service) sampleTopic(ctx context.Context, topic string, out *v1.Compact
 			return
 		}
 		for _, r := range page.GetRecords() {
-			if out.SampledRecords++; r.GetKey().GetForm() == nil {
+			out.SampledRecords++
+			if r.GetKey().GetForm() == nil {
 				continue
 			}
 			key := maphash.Bytes(seed, r.GetKey().GetData())

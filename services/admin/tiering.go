@@ -256,7 +256,8 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		if size, after, err = rpc.Page(req.GetPage(), "u:"); err != nil {
 			return nil, err
 		}
-		if want.Limit = size + 1; after != "" {
+		want.Limit = size + 1
+		if after != "" {
 			if want.After, err = storage.ParseTopicUID(after); err != nil {
 				return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token: %v", err)
 			}

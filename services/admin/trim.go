@@ -51,7 +51,8 @@ func parseTrim(req *v1.TrimTopicRequest) (trim tier.Trim, err error) {
 	}
 	switch before := req.GetBefore(); {
 	case len(req.GetBeforeKafkaOffsets()) > 0:
-		if trim.KafkaOffsets = req.GetBeforeKafkaOffsets(); trim.All || before != nil {
+		trim.KafkaOffsets = req.GetBeforeKafkaOffsets()
+		if trim.All || before != nil {
 			return trim, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "before_kafka_offsets excludes before and all")
 		}
 	case trim.All == (before != nil):

@@ -75,7 +75,8 @@ func TestWaitingCallsAreServedInOrder(t *testing.T) {
 		}
 		b.release(first, size)
 		got := fmt.Sprint(<-served, " ", <-served, " ", <-served)
-		if synctest.Wait(); got != "holding early late" || b.reserved() != 0 || len(b.waiting) != 0 {
+		synctest.Wait()
+		if got != "holding early late" || b.reserved() != 0 || len(b.waiting) != 0 {
 			t.Errorf("order %q; %d bytes reserved, %d waiting", got, b.reserved(), len(b.waiting))
 		}
 	})

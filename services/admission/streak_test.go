@@ -63,7 +63,8 @@ func TestFastReplayQueuesOnlyOnceWithSlowReaders(t *testing.T) {
 		if starved := stop(); got != 500 || starved > 0 {
 			t.Errorf("the fast reader got %d of 500 pages, and %d others got nothing", got, starved)
 		}
-		if c.responses.forgetStreaks(time.Now().Add(2 * streakMemory)); len(c.responses.streaks) > 0 {
+		c.responses.forgetStreaks(time.Now().Add(2 * streakMemory))
+		if len(c.responses.streaks) > 0 {
 			t.Error("a streak is never forgotten")
 		}
 	})

@@ -146,7 +146,8 @@ func (t *Ticket) Arrived(ctx context.Context, size int64) error {
 // Reserve accounts for n more bytes of memory for the request, until the call ends. Call it before
 // allocating them. It may wait for other calls to end. Errors: ErrBudget.
 func (t *Ticket) Reserve(ctx context.Context, n int) error {
-	if t.needed += int64(n); t.controller == nil || t.terms.Guest {
+	t.needed += int64(n)
+	if t.controller == nil || t.terms.Guest {
 		return nil // CheckSize keeps the requests of guests small
 	}
 	return t.hold(ctx, t.needed, reserveStep)
@@ -204,7 +205,8 @@ func (t *Ticket) releaseRequest() {
 // route. Only then is a write charged, so a denied call costs its user nothing.
 func (t *Ticket) Received(ctx context.Context, request any) error {
 	err := t.pass.Received(ctx, request)
-	if t.authorized = err == nil; err != nil {
+	t.authorized = err == nil
+	if err != nil {
 		return err
 	}
 	if t.terms.Flow == Writes {

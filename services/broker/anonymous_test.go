@@ -43,7 +43,8 @@ func TestCallerWithoutCredentialsGetsOnlyHealthFromAnyPort(t *testing.T) {
 		} {
 			req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet,
 				"https://127.0.0.1"+address[strings.LastIndex(address, ":"):]+path+query, strings.NewReader("{}"))
-			if req.Header.Set("Content-Type", "application/json"); strings.Contains(path, ".v1.") {
+			req.Header.Set("Content-Type", "application/json")
+			if strings.Contains(path, ".v1.") {
 				req.Method = http.MethodPost
 			}
 			res, err := hc.Do(req)

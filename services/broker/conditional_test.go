@@ -100,7 +100,8 @@ func TestProduceIfOverJSON(t *testing.T) {
 			t.Fatal(err)
 		}
 		body, _ := io.ReadAll(res.Body)
-		if res.Body.Close(); !regexp.MustCompile(c.want).Match(body) {
+		res.Body.Close()
+		if !regexp.MustCompile(c.want).Match(body) {
 			t.Errorf("%s: got %s, want %s", c.value, body, c.want)
 		}
 	}

@@ -61,7 +61,8 @@ func compareFilteredReads(t *testing.T, indexed bool) {
 		h.check(c.Admin().RollTopic(ctx, &v1.RollTopicRequest{Topic: "t"}))
 	}
 	awaitTiering(t, c, func(st *v1.GetTieringStatusResponse) bool { return st.GetFoldedSegments() > 0 })
-	if h.indexed = indexed; indexed {
+	h.indexed = indexed
+	if indexed {
 		h.enableKeyIndex()
 	}
 	h.resize(4, 2)

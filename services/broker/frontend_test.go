@@ -85,8 +85,8 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _ = res.Body.Close(); res.StatusCode != http.StatusServiceUnavailable ||
-			res.Header.Get("Retry-After") == "" {
+		_ = res.Body.Close()
+		if res.StatusCode != http.StatusServiceUnavailable || res.Header.Get("Retry-After") == "" {
 			t.Errorf("%s: %s %v", path, res.Status, res.Header)
 		}
 	}

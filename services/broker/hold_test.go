@@ -53,13 +53,15 @@ func TestHeldTopicKeepsItsRecords(t *testing.T) {
 	if r := testcluster.Call(t, admin.UpdateTopic, bind).GetReductions(); r.GetHeldCount() != 1 {
 		t.Errorf("the binding: %v", r)
 	}
-	if awaitScan(); count("inherits") != 1 || count("rebound") != 1 {
+	awaitScan()
+	if count("inherits") != 1 || count("rebound") != 1 {
 		t.Fatalf("the held topics have %d and %d records", count("inherits"), count("rebound"))
 	}
 
 	nothing.ConfirmDeletion, bind.ConfirmDeletion = true, true
 	testcluster.Call(t, admin.UpdatePolicy, nothing)
-	if awaitScan(); count("inherits") != 0 || count("rebound") != 1 {
+	awaitScan()
+	if count("inherits") != 0 || count("rebound") != 1 {
 		t.Fatalf("after confirming the policy, they have %d and %d records", count("inherits"), count("rebound"))
 	}
 	testcluster.Call(t, admin.UpdateTopic, bind)

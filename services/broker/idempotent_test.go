@@ -117,7 +117,8 @@ func TestResentRecordsAreStoredOnceAndInOrder(t *testing.T) {
 			}
 			seen[value], last[key] = true, value
 		}
-		if req.Cursor = page.GetCursor(); page.GetAtTail() {
+		req.Cursor = page.GetCursor()
+		if page.GetAtTail() {
 			break
 		}
 	}

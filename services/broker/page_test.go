@@ -47,7 +47,8 @@ func TestConsoleIsServedUnderAStrictPolicy(t *testing.T) {
 	total, links := len(zipped), regexp.MustCompile(`(?:src|href)="([^"]*)"`).FindAllStringSubmatch(string(html), -1)
 	for _, link := range links {
 		res, body := load(strings.TrimPrefix(link[1], "./"), http.Header{})
-		if total += len(body); res.StatusCode != http.StatusOK {
+		total += len(body)
+		if res.StatusCode != http.StatusOK {
 			t.Errorf("%s: %s", link[1], res.Status)
 		}
 		again, _ := load(strings.TrimPrefix(link[1], "./"), http.Header{"If-None-Match": {res.Header.Get("ETag")}})

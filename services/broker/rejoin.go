@@ -69,7 +69,8 @@ func (b *Broker) watchRecoveries(ctx context.Context) {
 			}
 			online[peer] = err == nil
 		}
-		if settled = online; pause.For(ctx, memberCheckInterval) != nil {
+		settled = online
+		if pause.For(ctx, memberCheckInterval) != nil {
 			return
 		}
 	}

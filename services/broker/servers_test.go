@@ -46,7 +46,8 @@ func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 			return err
 		})
 		for _, got := range [][]string{routes.GetServers(), cursor.GetServers()} {
-			if slices.Sort(got); !slices.Equal(got, urls) {
+			slices.Sort(got)
+			if !slices.Equal(got, urls) {
 				t.Errorf("broker %d names %q, want %q", i, got, urls)
 			}
 		}

@@ -781,7 +781,8 @@ func (cl *cluster) pair() (a, b *peer) {
 	}
 	for i := range cl.nodes {
 		for j := range i {
-			if a, b = cl.nodes[i], cl.nodes[j]; !both(groups[0]) && slices.ContainsFunc(groups[1:], both) {
+			a, b = cl.nodes[i], cl.nodes[j]
+			if !both(groups[0]) && slices.ContainsFunc(groups[1:], both) {
 				return a, b
 			}
 		}

@@ -44,7 +44,8 @@ func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica, epoch time.Time
 		probe, cancel := context.WithTimeout(ctx, contactElections*max(c.cfg.ElectionTimeout, time.Second))
 		_, err := c.readVnode(probe, r) // clears r.stale
 		cancel()
-		if wait = contactInterval - time.Since(epoch)%contactInterval; err == nil || ctx.Err() != nil {
+		wait = contactInterval - time.Since(epoch)%contactInterval
+		if err == nil || ctx.Err() != nil {
 			continue
 		}
 		wait = contactInterval / 100

@@ -19,7 +19,8 @@ import (
 // storage.ErrConflict, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafkaGroup) error {
-	if cmd.Record.Time = c.core.now(); c.core.CachedState().Level < metadata.LevelShares {
+	cmd.Record.Time = c.core.now()
+	if c.core.CachedState().Level < metadata.LevelShares {
 		cmd.Owner = 0
 	}
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)

@@ -160,7 +160,8 @@ func TestDecommissionAfterARecoveryEndsWithoutAFailure(t *testing.T) {
 		t.Errorf("got %v, want ErrRemoved", err)
 	}
 	err := <-out.ran
-	if out.ran <- err; !errors.Is(err, ErrRemoved) {
+	out.ran <- err
+	if !errors.Is(err, ErrRemoved) {
 		t.Errorf("Run: %v", err)
 	}
 	out.kill()

@@ -126,7 +126,8 @@ func TestRecoverWithoutPositionsRecoversEachGroupOnce(t *testing.T) {
 	lost := cl.nodes[0].cp.RaftGroups()[0].Voters[:2]
 	var left []*peer
 	for _, p := range cl.nodes {
-		if p.kill(); !slices.Contains(lost, p.id) {
+		p.kill()
+		if !slices.Contains(lost, p.id) {
 			left = append(left, p)
 		}
 	}

@@ -124,7 +124,8 @@ func (cl *splitCluster) checkOwners(vnodes int) {
 				cl.t.Fatalf("vnode %d is unreadable or has an outgoing arc: %v", v, err)
 			}
 			active, _ := view.Len()
-			if total += active; active == 0 || active != len(p.cp.CachedTopics(v)) {
+			total += active
+			if active == 0 || active != len(p.cp.CachedTopics(v)) {
 				cl.t.Fatalf("vnode %d has %d topics and lists %d", v, active, len(p.cp.CachedTopics(v)))
 			}
 		}

@@ -76,7 +76,8 @@ func (s *Splitter) Advance(ctx context.Context, target uint32) (bool, error) {
 		done, err = step.Root, s.core.applyRoot(ctx, step.Root)
 	}
 	for _, cmd := range step.Commands {
-		if done, err = cmd, s.applyToVnode(ctx, step.Vnode, cmd); err != nil {
+		done, err = cmd, s.applyToVnode(ctx, step.Vnode, cmd)
+		if err != nil {
 			break
 		}
 	}

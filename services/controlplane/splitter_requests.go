@@ -111,7 +111,8 @@ func (s *Splitter) List(ctx context.Context) ([]SplitStatus, error) {
 		out[i] = s.describe(v)
 		if v.IsSplitTarget() || v.Split != nil && !s.core.cachedVnode(v.ID).Initialized() {
 			step, err := s.planStep(ctx, v.ID)
-			if out[i].Waits = step.Waits; err != nil {
+			out[i].Waits = step.Waits
+			if err != nil {
 				out[i].Waits = storage.Text(err)
 			}
 		}

@@ -102,7 +102,8 @@ func TestNoRollUnlessTheLeaderWouldBeThePrimary(t *testing.T) {
 		bubble(t, func(t *testing.T) {
 			began, o := time.Now(), newOutage(t, 1)
 			change(o)
-			if o.run(settleDelay + avoidFor/2 - time.Since(began)); o.countRolled() > 0 {
+			o.run(settleDelay + avoidFor/2 - time.Since(began))
+			if o.countRolled() > 0 {
 				t.Errorf("%s: the segment was rolled", name)
 			}
 		})
@@ -123,7 +124,8 @@ func TestPartitionReturnsToALeaderThatLeftItOnlyAfterItsRestart(t *testing.T) {
 		o.Do(func() { o.Brokers[brokerD].Vote.End = 1 << 20 }) // so that the second segment is not empty
 		o.run(settleDelay)
 		handOver()
-		if after(time.Hour); o.countRolled() != 2 || o.head(id).Primary() == brokerD {
+		after(time.Hour)
+		if o.countRolled() != 2 || o.head(id).Primary() == brokerD {
 			t.Fatalf("after %d rolls, the range is on %v", o.countRolled(), o.head(id).Replicas)
 		}
 		o.c.avoidBrokers(id, brokerD)
@@ -132,7 +134,8 @@ func TestPartitionReturnsToALeaderThatLeftItOnlyAfterItsRestart(t *testing.T) {
 			t.Errorf("%v is still avoided after its restart", avoided)
 		}
 		o.all(func(b *fakecluster.Broker) { b.Vote.End = 2 << 20 })
-		if after(settleDelay + 2*time.Second); o.countRolled() != 3 || o.head(id).Primary() != brokerD {
+		after(settleDelay + 2*time.Second)
+		if o.countRolled() != 3 || o.head(id).Primary() != brokerD {
 			t.Errorf("after %d rolls, the range is on %v", o.countRolled(), o.head(id).Replicas)
 		}
 	})

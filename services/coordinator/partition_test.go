@@ -67,7 +67,8 @@ func TestPrimaryOfAPartitionIsItsKafkaLeader(t *testing.T) {
 			}
 			for _, r := range w.Topic(uid).Owners() {
 				leader := placement.ChooseFirst(placement.KeyOfPartition(uid, r.Partition.Number), brokers)
-				if used[leader] = true; r.Open.Primary() != leader {
+				used[leader] = true
+				if r.Open.Primary() != leader {
 					t.Fatalf(
 						"partition %d of %d is on %v, want %s first",
 						r.Partition.Number,

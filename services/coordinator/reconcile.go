@@ -324,7 +324,8 @@ func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 				c.RequestSeal(l.Segment, replication.ReasonSize)
 				wait = 0
 			case policy.SegmentMaxAge > 0:
-				if wait = min(wait, left); left <= 0 {
+				wait = min(wait, left)
+				if left <= 0 {
 					c.RequestSeal(l.Segment, replication.ReasonAge)
 				}
 			}

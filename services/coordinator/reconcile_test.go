@@ -108,7 +108,8 @@ func TestBlockedRangesAreNotSoughtInShardsOfOtherBrokers(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c, plane := w.coordinator(), &countedScans{ControlPlane: follower{w}}
 		c.deps.ControlPlane = plane
-		if c.AllBlocked(); plane.scans > 0 {
+		c.AllBlocked()
+		if plane.scans > 0 {
 			t.Errorf("%d scans", plane.scans)
 		}
 	})
@@ -251,7 +252,8 @@ func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 		synctest.Wait()
 		plane := &countedPolicies{ControlPlane: w}
 		c.deps.ControlPlane = plane
-		if c.reconcileAll(t.Context()); plane.lookups > orders {
+		c.reconcileAll(t.Context())
+		if plane.lookups > orders {
 			t.Errorf("%d ranges were judged", plane.lookups)
 		}
 		c.deps.ControlPlane = w
@@ -313,7 +315,8 @@ func TestQueuedSealIsDroppedIfItsPrimaryHasRecovered(t *testing.T) {
 			synctest.Wait()
 			w.Do(func() { w.Brokers[brokerB].Degraded = !recovers })
 			c.sealQueue.Release()
-			if after(time.Minute); c.isSealed(id) == recovers {
+			after(time.Minute)
+			if c.isSealed(id) == recovers {
 				t.Errorf("the primary recovers: %v, and the segment is %v", recovers, w.Segment(id).State)
 			}
 		})

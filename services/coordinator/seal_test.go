@@ -323,7 +323,8 @@ func TestUnhealthyReplicaIsSkippedIfSpareBrokerExists(t *testing.T) {
 				t.Fatalf("%+v: sealed before the broker was known to be unhealthy", tc)
 			}
 			w.Do(func() {
-				if w.Brokers[brokerB].Degraded = !tc.offline; tc.offline {
+				w.Brokers[brokerB].Degraded = !tc.offline
+				if tc.offline {
 					w.Absent[brokerB] = time.Second
 				}
 			})

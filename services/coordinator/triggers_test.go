@@ -130,7 +130,8 @@ func (w *world) wait(c *Coordinator, topic *metadata.Topic, d time.Duration) (ro
 func (w *world) setOffline(offline bool, brokers ...storage.BrokerID) {
 	w.Do(func() {
 		for _, b := range brokers {
-			if w.Absent[b] = 0; offline {
+			w.Absent[b] = 0
+			if offline {
 				w.Absent[b] = time.Second
 			}
 		}
@@ -166,7 +167,8 @@ func TestFlappingBrokerMovesNothing(t *testing.T) {
 		if n := flap(90 * time.Second); n != 2 {
 			t.Errorf("rolled %d times for a broker that comes for 90 s at a time, want once to it and once away", n)
 		}
-		if w.wait(c, topic, fakecluster.ReplaceAfter); !slices.Contains(w.openSet(topic), brokerC) {
+		w.wait(c, topic, fakecluster.ReplaceAfter)
+		if !slices.Contains(w.openSet(topic), brokerC) {
 			t.Error("the broker has recovered, and its zone has no replica")
 		}
 	})

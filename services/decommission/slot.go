@@ -122,7 +122,8 @@ func (s *Slot) observe(ctx context.Context) (o succession.Observation) {
 	for _, b := range peers {
 		o.Peers = append(o.Peers, succession.Peer{ID: b.ID, Responds: s.responds(ctx, b.ID)})
 	}
-	if s.describePeers(o.Peers); !s.machine.NeedsCounts(o.Peers) {
+	s.describePeers(o.Peers)
+	if !s.machine.NeedsCounts(o.Peers) {
 		return o
 	}
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)

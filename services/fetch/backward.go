@@ -270,7 +270,8 @@ func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted
 // only be read forwards, so it guesses where to start: first at the last batch, and then twice as
 // far back as it has come.
 func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted int) error {
-	if b.skipByIndex(ctx, t); t.exhausted() {
+	b.skipByIndex(ctx, t)
+	if t.exhausted() {
 		return nil
 	}
 	seg, err := b.findSegment(ctx, t)

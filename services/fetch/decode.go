@@ -53,7 +53,8 @@ func (s *Service) startDecoding(ctx context.Context, topic string, r *request) *
 			return text
 		}
 	}
-	if d.report.MatchedKeys = hasKey; hasKey {
+	d.report.MatchedKeys = hasKey
+	if hasKey {
 		d.key = schema.Key{Text: f.DecodedKey, Topic: topic}
 		f.MatchKey = func(r *batch.Record) bool { return d.matchKey(r, defers) }
 	}

@@ -14,7 +14,8 @@ func TestWaitingSearchHoldsNoDecodedText(t *testing.T) {
 	d := &decoding{newDecoder: func() *schema.Decoder { return new(schema.Decoder) }, decoder: used, text: []byte("{}")}
 	ticket := admission.Internal()
 	b := pageBuilder{sink: &protoPage{decoding: d}, scanner: filter.NewScanner(nil), ticket: ticket, buffers: ticket}
-	if b.releaseScan(); d.text != nil || d.decoder == used {
+	b.releaseScan()
+	if d.text != nil || d.decoder == used {
 		t.Error("the search keeps its text or its schemas")
 	}
 }

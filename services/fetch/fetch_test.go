@@ -109,7 +109,8 @@ func (f *fakes) Read(
 	_ context.Context, seg *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte,
 ) (out []reader.Batch, limit storage.End, err error) {
 	f.reads++
-	if limit = seg.End; seg.State == metadata.SegmentOpen {
+	limit = seg.End
+	if seg.State == metadata.SegmentOpen {
 		limit, err = f.committed, f.broken
 	}
 	if err == nil && f.rolls != nil {
@@ -585,7 +586,8 @@ func TestJSONPagesAreBounded(t *testing.T) {
 			}
 		}
 		cursor = page.GetCursor()
-		if pages = append(pages, len(page.GetRecords())); len(page.GetRecords()) == 0 {
+		pages = append(pages, len(page.GetRecords()))
+		if len(page.GetRecords()) == 0 {
 			break
 		}
 	}

@@ -189,12 +189,14 @@ func TestTimeSeekReportsLoss(t *testing.T) {
 		at         int64
 		says, want storage.Offset
 	}{{40, 2, 2}, {45, 6, 4}, {50, 6, 4}, {45, 5, 4}, {51, 8, 8}, {70, 17, 15}, {90, 20, 15}} {
-		if f.timeAt = c.says; begins(c.at) != c.want {
+		f.timeAt = c.says
+		if begins(c.at) != c.want {
 			t.Errorf("at %d, where a copy says %d, a reader begins at %d, want %d", c.at, c.says, begins(c.at), c.want)
 		}
 	}
 	resolve(5, 0)
-	if f.readErr = storage.ErrUnavailable; begins(60) != 0 {
+	f.readErr = storage.ErrUnavailable
+	if begins(60) != 0 {
 		t.Errorf("where nothing is left a reader begins at %d", begins(60))
 	}
 }

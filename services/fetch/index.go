@@ -36,7 +36,8 @@ func (s *Service) skipByIndex(
 	if q.From == p.Offset {
 		return false
 	}
-	if b.scanned += skipCost; q.From-p.Offset >= sparseOffsets {
+	b.scanned += skipCost
+	if q.From-p.Offset >= sparseOffsets {
 		b.sparseSince = b.scanned
 	}
 	p.Offset = q.From
@@ -53,7 +54,8 @@ func (b *backwardReader) skipByIndex(ctx context.Context, t *rangeTail) {
 		Span:     keyindex.Span{From: t.r.FirstVisible(), To: t.offset},
 		Position: storage.PositionOfKey(b.key), Backward: true,
 	}
-	if b.s.deps.Narrow(ctx, t.r.ID, &q); t.offset-q.To >= sparseOffsets {
+	b.s.deps.Narrow(ctx, t.r.ID, &q)
+	if t.offset-q.To >= sparseOffsets {
 		t.readRecords, t.readBytes = 0, 0
 	}
 	b.mu.Lock()

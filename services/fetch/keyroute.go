@@ -85,7 +85,8 @@ func (s *Service) findLastOfKey(
 		}
 		scanned += int(page.GetScannedBytes())
 		ticket.Charge(scanned)
-		if lost = lost || len(page.GetGaps()) > 0; len(page.GetRecords()) > 0 {
+		lost = lost || len(page.GetGaps()) > 0
+		if len(page.GetRecords()) > 0 {
 			return page.GetRecords()[0], lost, nil
 		}
 		if !page.GetHasOlder() {

@@ -96,7 +96,8 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (out *v
 		return err
 	})
 	page.ticket.Charge(page.scanned)
-	if report := s.finishDecoding(page.decoding, page.ticket); err == nil {
+	report := s.finishDecoding(page.decoding, page.ticket)
+	if err == nil {
 		out.Decoding = report
 	}
 	return out, err
@@ -302,7 +303,8 @@ func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 	place.labelRecord(out, m)
 	uses.label(out)
 	if len(r.Value) < size {
-		if out.ValueBytes = new(int32(size)); p.encoding == v1.Encoding_JSON {
+		out.ValueBytes = new(int32(size))
+		if p.encoding == v1.Encoding_JSON {
 			out.Value = rpc.Payload(r.Value, v1.Encoding_TEXT) // "123" cut from "12345" is not the value 123
 		}
 	}

@@ -91,7 +91,8 @@ func placeOf(t *metadata.Topic, r *metadata.Range) (k kafkaPlace) {
 
 // labelRecord adds the ID, the partition and the Kafka offset of a match to its record.
 func (k kafkaPlace) labelRecord(r *v1.FetchedRecord, m *filter.Match) {
-	if r.Id = m.ID; k.partition != nil {
+	r.Id = m.ID
+	if k.partition != nil {
 		r.Partition, r.Offset = k.partition, new(*k.base+int64(m.Offset))
 	}
 }
@@ -224,7 +225,8 @@ func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error
 // addRecord adds a record and counts it as taken, if there is room. Its bytes must not change until
 // the page is sent.
 func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (ok bool, err error) {
-	if p.ended = p.ended || p.records > 0 && p.decoding.isSpent(); p.Full() {
+	p.ended = p.ended || p.records > 0 && p.decoding.isSpent()
+	if p.Full() {
 		return false, nil
 	}
 	var uses schemaUses

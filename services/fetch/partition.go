@@ -123,7 +123,8 @@ func (s *Service) fetchPartition(
 	p := t.Partition(from.Number)
 	in := findRange(p, from.Offset)
 	f := frontierIn(in, from.Offset)
-	if r.Part.ShadowEpoch = t.Partitions.Epoch; end != noEnd {
+	r.Part.ShadowEpoch = t.Partitions.Epoch
+	if end != noEnd {
 		r.Part.End = new(frontierIn(in, end))
 	}
 	if in != p.Head() {

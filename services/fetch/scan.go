@@ -86,7 +86,8 @@ func (s *Service) readScanEnd(ctx context.Context, r *metadata.Range) (storage.E
 func (s *Service) narrowAll(ctx context.Context, id storage.RangeID, queries []keyindex.Query, in keyindex.Span) bool {
 	for i := range queries {
 		if q := &queries[i]; q.From <= in.From {
-			if q.Span = in; ctx.Err() != nil || !s.deps.Narrow(ctx, id, q) {
+			q.Span = in
+			if ctx.Err() != nil || !s.deps.Narrow(ctx, id, q) {
 				return false
 			}
 		}

@@ -59,7 +59,8 @@ func newSparseTopic(t *testing.T) (*fakes, []storage.Offset) {
 func listOffsets(t *testing.T, records []*v1.FetchedRecord) (out []storage.Offset) {
 	for _, r := range records {
 		o := storage.Offset(r.GetAppendTime().AsTime().UnixNano())
-		if out = append(out, o); r.GetId() != fmt.Sprintf("%012d", o) || r.GetTombstone() != (o%2 == 1) {
+		out = append(out, o)
+		if r.GetId() != fmt.Sprintf("%012d", o) || r.GetTombstone() != (o%2 == 1) {
 			t.Errorf("offset %d: %v", o, r)
 		}
 	}
@@ -86,7 +87,8 @@ func fetchOffsets(t *testing.T, s *Service, req *v1.FetchRequest) (out []storage
 		for _, gap := range page.GetGaps() {
 			lost += gap.GetOffsets()
 		}
-		if req.Cursor = page.GetCursor(); page.GetAtTail() {
+		req.Cursor = page.GetCursor()
+		if page.GetAtTail() {
 			return out, lost
 		}
 	}
@@ -149,7 +151,8 @@ func readBackwards(
 	for range 30 {
 		page := must(s.ReadLast(ctx, req))
 		records, gaps = append(page.GetRecords(), records...), append(gaps, page.GetGaps()...)
-		if req.Before = page.GetStartCursor(); !page.GetHasOlder() {
+		req.Before = page.GetStartCursor()
+		if !page.GetHasOlder() {
 			return records, gaps
 		}
 	}

@@ -103,7 +103,8 @@ func (a *auditLog) logChange(ctx context.Context, c access.Caller, call admissio
 		// The request is left out: it may have been refused because it holds a secret, such as a
 		// bucket URL with a password.
 		_, _, detail, _ := rpc.Describe(err)
-		if outcome = detail.GetReason().String(); detail.GetOutcomeUnknown() {
+		outcome = detail.GetReason().String()
+		if detail.GetOutcomeUnknown() {
 			outcome = "unknown"
 		}
 	} else if m, ok := request.(proto.Message); ok {

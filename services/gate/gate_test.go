@@ -451,7 +451,8 @@ func TestStreamEndsIfItsRecheckPanics(t *testing.T) {
 			t.Fatal(err)
 		}
 		isBroken.Store(true)
-		if synctest.Sleep(recheckInterval); ctx.Err() == nil {
+		synctest.Sleep(recheckInterval)
+		if ctx.Err() == nil {
 			t.Error("the stream continues unchecked")
 		}
 	})

@@ -150,7 +150,8 @@ func (u *usage) forgetDeleted(st *access.State, adminKeys []access.KeyHash) {
 		if name == access.AdminKeyUser || st.User(name.(string)) != nil {
 			continue
 		}
-		if u.meters.Delete(name); m.(*meter).totals != &u.others {
+		u.meters.Delete(name)
+		if m.(*meter).totals != &u.others {
 			u.named.Add(-1)
 		}
 	}

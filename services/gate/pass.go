@@ -192,7 +192,8 @@ func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
 	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
 	err := p.authorize(ctx)
 	p.hasItem = p.hasItem || err == nil
-	if p.needs = met; err == nil && p.rule.flow == reads {
+	p.needs = met
+	if err == nil && p.rule.flow == reads {
 		p.needs = append(met, need)
 	}
 	return err

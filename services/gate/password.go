@@ -115,7 +115,8 @@ func (a *attempts) awaitTurn(peer string) (done func()) {
 	return func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		if close(own); a.last[peer] == own {
+		close(own)
+		if a.last[peer] == own {
 			delete(a.last, peer)
 		}
 	}

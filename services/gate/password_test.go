@@ -163,12 +163,14 @@ func TestCertificateIsACredentialUntilItEnds(t *testing.T) {
 			t.Errorf("without a user: %v", err)
 		}
 		writer.Put.Certificates = []string{"CN=app"}
-		if w.commit(writer); produce(call) != nil {
+		w.commit(writer)
+		if produce(call) != nil {
 			t.Errorf("with a new user: %v", produce(call))
 		}
 		for _, bearer := range []string{"wrong", string(cert.Raw)} {
 			both := call
-			if both.Header = (http.Header{"Authorization": {"Bearer " + bearer}}); !isDenial(produce(both)) {
+			both.Header = http.Header{"Authorization": {"Bearer " + bearer}}
+			if !isDenial(produce(both)) {
 				t.Errorf("the credential %q passes as the certificate", bearer)
 			}
 		}
@@ -177,11 +179,13 @@ func TestCertificateIsACredentialUntilItEnds(t *testing.T) {
 			t.Errorf("after its expiry: %v", err)
 		}
 		expires = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
-		if <-time.After(time.Minute); produce(call) != nil {
+		<-time.After(time.Minute)
+		if produce(call) != nil {
 			t.Errorf("without an end: %v", produce(call))
 		}
 		untrusted = errors.New("unknown authority")
-		if <-time.After(time.Minute); !isDenial(produce(call)) {
+		<-time.After(time.Minute)
+		if !isDenial(produce(call)) {
 			t.Error("it outlasts its CA")
 		}
 	})

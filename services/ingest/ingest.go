@@ -167,7 +167,9 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 		reserved = needed
 		return reserve(ctx, ticket, more)
 	})
-	if ticket.Charge(decoded); err != nil { // decoding an invalid request costs as much
+	// Decoding an invalid request costs as much as decoding a valid one.
+	ticket.Charge(decoded)
+	if err != nil {
 		return 0, err
 	}
 	if total == 0 { // a test request should still reveal a wrong topic
@@ -186,7 +188,8 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 		return nil
 	}
 	err = flush()
-	if seen := 0; err == nil && stored < total {
+	if err == nil && stored < total {
+		seen := 0
 		err = records(func(r batch.Record) error {
 			if seen++; seen <= stored {
 				return nil

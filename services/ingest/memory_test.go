@@ -70,7 +70,8 @@ func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
 				refused = refused || status == http.StatusTooManyRequests
 			}
 		}
-		if p.hook(); !refused || waiting < 10 {
+		p.hook()
+		if !refused || waiting < 10 {
 			t.Fatalf("%d requests were held at once; refused: %v", waiting, refused)
 		}
 	}
@@ -172,7 +173,8 @@ func TestTheSpareCapacityOfAGRPCExportIsReserved(t *testing.T) {
 		req.Header = http.Header{
 			"Content-Type": {"application/grpc"}, "Grpc-Encoding": {"gzip"}, rpc.TopicHeader: {"t"},
 		}
-		if h.ServeHTTP(recorder{httptest.NewRecorder()}, req); appends == 0 {
+		h.ServeHTTP(recorder{httptest.NewRecorder()}, req)
+		if appends == 0 {
 			t.Errorf("compressed %d: nothing was stored", compressed)
 		}
 		runtime.KeepAlive(sent)

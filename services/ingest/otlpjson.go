@@ -131,7 +131,8 @@ func (c *logConverter) fields(message []byte) iter.Seq2[tag, field] {
 				c.malformed = true
 				return
 			}
-			if rest = rest[n:]; !yield(t, f) {
+			rest = rest[n:]
+			if !yield(t, f) {
 				return
 			}
 		}
@@ -144,7 +145,8 @@ func consumeField(b []byte) (_ tag, f field, size int) {
 	if tagSize < 0 {
 		return 0, f, tagSize
 	}
-	switch b = b[tagSize:]; tag(wireType) {
+	b = b[tagSize:]
+	switch tag(wireType) {
 	case asBytes:
 		f.bytes, size = protowire.ConsumeBytes(b)
 	case asVarint:
@@ -199,7 +201,8 @@ func (c *logConverter) write(text string) { c.out = append(c.out, text...) }
 
 // writeString replaces invalid UTF-8 with U+FFFD.
 func (c *logConverter) writeString(prefix string, s []byte) {
-	if c.write(prefix); c.checkSize(len(s)) {
+	c.write(prefix)
+	if c.checkSize(len(s)) {
 		c.out, _ = jsontext.AppendQuote(c.out, s)
 	}
 }
@@ -217,14 +220,16 @@ func (c *logConverter) writeNumber(prefix string, n int64) {
 }
 
 func (c *logConverter) writeID(prefix string, id []byte) {
-	if c.write(prefix); c.checkSize(len(id)) {
+	c.write(prefix)
+	if c.checkSize(len(id)) {
 		c.out = append(hex.AppendEncode(append(c.out, '"'), id), '"')
 	}
 }
 
 // writeTime writes null for 0, which means unknown, and for a time that an int64 cannot hold.
 func (c *logConverter) writeTime(prefix string, nanos uint64) storage.Time {
-	if c.write(prefix); nanos == 0 || nanos > math.MaxInt64 {
+	c.write(prefix)
+	if nanos == 0 || nanos > math.MaxInt64 {
 		c.write("null")
 		return 0
 	}
@@ -298,7 +303,8 @@ func (c *logConverter) writeMap(message []byte, pairs tag, depth int) {
 			continue
 		}
 		c.pending -= len(key) + memberOverhead
-		if c.writeString(separator, key); c.rejection != nil {
+		c.writeString(separator, key)
+		if c.rejection != nil {
 			return
 		}
 		c.write(":")
@@ -312,7 +318,8 @@ func (c *logConverter) writeArray(array []byte, depth int) {
 	c.write("[")
 	separator := ""
 	for value := range c.items(array, listItem) {
-		if c.write(separator); !c.checkSize(0) {
+		c.write(separator)
+		if !c.checkSize(0) {
 			return
 		}
 		c.writeValue(value, depth+1)

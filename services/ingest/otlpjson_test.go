@@ -47,7 +47,8 @@ func TestNestedMapsShareOneMemoryBound(t *testing.T) {
 	}
 	// The keys of a rejected record do not count against the next, which nearly reaches the limit.
 	c.out, c.rejection = nil, nil
-	if c.writeValue(nestMaps(2, 40_000), 0); c.rejection != nil || len(c.out) < storage.MaxRecordBytes*9/10 {
+	c.writeValue(nestMaps(2, 40_000), 0)
+	if c.rejection != nil || len(c.out) < storage.MaxRecordBytes*9/10 {
 		t.Errorf("wrote %d bytes: %v", len(c.out), c.rejection)
 	}
 }

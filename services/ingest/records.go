@@ -310,7 +310,8 @@ func splitLines(text []byte, requireJSON bool, each func([]byte) error, onError 
 	n, isJSON := 0, true
 	number := func() int { return n }
 	for line := range bytes.Lines(text) {
-		if n++; len(bytes.TrimSpace(line)) == 0 {
+		n++
+		if len(bytes.TrimSpace(line)) == 0 {
 			continue
 		}
 		if requireJSON { // an indented value after an invalid line is part of a larger value

@@ -262,7 +262,8 @@ func TestOTLPJSONRecordsAreJudgedSingly(t *testing.T) {
 		{`{"body":{"stringValue":"\"` + braces + `"}}`, braces},
 		{`{"body":{"stringValue":"` + braces + `"}}`, braces},
 	} {
-		if records = append(records, c[0]); c[1] != rejected {
+		records = append(records, c[0])
+		if c[1] != rejected {
 			want = append(want, c[1])
 		}
 	}
@@ -335,7 +336,8 @@ func TestAMalformedExportOfAGuestCountsAsDenied(t *testing.T) {
 			Logger: log, Health: grpchealth.NewStaticChecker(),
 			Admission: admission.New(admission.Config{}, admission.Deps{Gate: gate}),
 		})
-		if exportFrame(t, h, "t", "gzip", compress(t, "\xff")); !maps.Equal(metrics, countedMetrics{want: 1}) {
+		exportFrame(t, h, "t", "gzip", compress(t, "\xff"))
+		if !maps.Equal(metrics, countedMetrics{want: 1}) {
 			t.Errorf("counted %v, want %s", metrics, want)
 		}
 	}

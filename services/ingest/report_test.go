@@ -64,7 +64,8 @@ func TestCausesOfRefusals(t *testing.T) {
 		{connect.NewError(connect.CodeDeadlineExceeded, "late"), causeTemporary},
 		{connect.NewError(connect.CodeResourceExhausted, "large"), causeTooLarge},
 	} {
-		if r.refused(t.Context(), "t", c.err); metrics.cause != c.want {
+		r.refused(t.Context(), "t", c.err)
+		if metrics.cause != c.want {
 			t.Errorf("%v: got %s, want %s", c.err, metrics.cause, c.want)
 		}
 	}

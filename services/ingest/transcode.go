@@ -178,7 +178,8 @@ func (r *logRequest) appendGroup(out []byte, object jsontext.Value, level int) (
 }
 
 func (r *logRequest) reject(index int, err error) {
-	if r.undecodable[index] = true; r.firstError == nil {
+	r.undecodable[index] = true
+	if r.firstError == nil {
 		r.firstError = fmt.Errorf("it is not valid OTLP/JSON: %.200s", err.Error())
 	}
 }

@@ -201,7 +201,8 @@ func TestFirstRequestHasAShortTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			p, began := dialPipe(t, newServer()), time.Now()
 			p.Write(whole[:sent])
-			if io.ReadAll(p); time.Since(began) != want {
+			io.ReadAll(p)
+			if time.Since(began) != want {
 				t.Errorf("after %d bytes, the connection lasted %v", sent, time.Since(began))
 			}
 		})
@@ -248,7 +249,8 @@ func TestWatchingAConnectionKeepsItsNextRequest(t *testing.T) {
 		}
 		p.Write(join)
 		p.Close()
-		if synctest.Wait(); s.Connections() != 0 {
+		synctest.Wait()
+		if s.Connections() != 0 {
 			t.Error("the request outlasts its connection")
 		}
 	})

@@ -86,7 +86,8 @@ func (c *Call) Report(ctx context.Context, err error) (int16, *string) {
 		return 0, nil
 	}
 	code, text := describeError(err)
-	if c.failure = cmp.Or(c.failure, code); code == kerr.UnknownServerError {
+	c.failure = cmp.Or(c.failure, code)
+	if code == kerr.UnknownServerError {
 		c.Warn(ctx, "a Kafka request failed unexpectedly", "error", err)
 	}
 	if c.messages++; c.messages > maxMessages {

@@ -49,7 +49,8 @@ func (s *search) estimateFirst(ctx context.Context, l *lookup, r *metadata.Range
 		// A bucket that is slow or down must not fail the search for a recent time.
 		sampling, cancel := context.WithDeadline(ctx, s.began.Add(maxSearchTime))
 		err := s.searchWindow(sampling, l, r, &w)
-		if cancel(); err != nil && w.isNeeded() {
+		cancel()
+		if err != nil && w.isNeeded() {
 			return err
 		} else if err != nil {
 			break

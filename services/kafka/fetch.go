@@ -125,7 +125,8 @@ func (f *fetchCall) findSources(ctx context.Context, version int16) (bytes int) 
 }
 
 func (f *fetchCall) findSource(ctx context.Context, from *source, version int16) (_ *metadata.Topic, err error) {
-	if from.name = from.key.name; version >= topicIDVersion {
+	from.name = from.key.name
+	if version >= topicIDVersion {
 		from.name, err = f.NameTopic(ctx, from.key.id)
 	}
 	// The consumer of a deleted topic continues in one that reuses its name, as it does without
@@ -274,7 +275,8 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 		r.stopWatching()
 	} else {
 		_, at := metadata.Partition{r.head}.Locate(r.next)
-		if r.watch(r.head.Open, at); r.atEnd && r.next >= p.SealedEnd() && !deps.Replicas.Grown(r.head.Open, at) {
+		r.watch(r.head.Open, at)
+		if r.atEnd && r.next >= p.SealedEnd() && !deps.Replicas.Grown(r.head.Open, at) {
 			return nil
 		}
 	}
@@ -425,7 +427,8 @@ func (f *fetchCall) finish(ctx context.Context, version int16) {
 			r.err = nil
 		}
 		f.ResponseBytes += len(data)
-		if r.response.RecordBatches = data; len(data) == 0 { // otherwise the next request gets the error
+		r.response.RecordBatches = data
+		if len(data) == 0 { // otherwise the next request gets the error
 			r.response.RecordBatches = []byte{}
 			r.response.ErrorCode = f.reportRead(ctx, r.topic.name, cmp.Or(err, r.err), ErrElastic)
 		}

@@ -115,7 +115,8 @@ var ErrNoMemory = fmt.Errorf("no memory for the response: %w", storage.ErrOverlo
 // response is then encoded into a buffer that need not grow. Errors: ErrNoMemory.
 func (c *Call) ReserveEntries(entries, bytes int) error {
 	encoded := entries*entryBytes + bytes
-	if c.ResponseBytes += encoded; !c.Ticket.ReserveResponse(entries*structMemory + bytes + encoded) {
+	c.ResponseBytes += encoded
+	if !c.Ticket.ReserveResponse(entries*structMemory + bytes + encoded) {
 		return ErrNoMemory
 	}
 	return nil

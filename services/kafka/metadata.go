@@ -94,7 +94,8 @@ func (s *Server) describeTopics(
 	}
 	names, failures := make([]string, len(req.Topics)), make([]error, len(req.Topics))
 	for i, asked := range req.Topics {
-		if names[i] = *cmp.Or(asked.Topic, new("")); isByID(asked) {
+		names[i] = *cmp.Or(asked.Topic, new(""))
+		if isByID(asked) {
 			names[i], failures[i] = c.NameTopic(ctx, asked.TopicID)
 		}
 	}
@@ -112,10 +113,12 @@ func (s *Server) describeTopics(
 			err = kerr.LeaderNotAvailable
 		}
 		out := kmsg.NewMetadataResponseTopic()
-		if out.Topic, out.TopicID = asked.Topic, asked.TopicID; req.Version < 12 {
+		out.Topic, out.TopicID = asked.Topic, asked.TopicID
+		if req.Version < 12 {
 			out.Topic = cmp.Or(out.Topic, new("")) // it cannot be null
 		}
-		if out.ErrorCode, _ = c.Report(ctx, err); err != nil {
+		out.ErrorCode, _ = c.Report(ctx, err)
+		if err != nil {
 			res.Topics = append(res.Topics, out)
 		} else if err := c.addTopic(res, nodes, t, stale[i] && !isByID(asked)); err != nil {
 			return err
@@ -158,7 +161,8 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 		return err
 	}
 	out := kmsg.NewMetadataResponseTopic()
-	if out.Topic = new(t.Name); !stale || c.conn.library.adoptsTopicIDs() {
+	out.Topic = new(t.Name)
+	if !stale || c.conn.library.adoptsTopicIDs() {
 		out.TopicID = t.UID
 	}
 	nodes, out.Partitions = s.viewForTopic(nodes, t.Name), make([]kmsg.MetadataResponseTopicPartition, count)

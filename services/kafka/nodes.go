@@ -105,10 +105,15 @@ func (s *Server) viewNodes(name string) *Nodes {
 		if zone := b.Attributes[zoneAttribute]; zone != "" {
 			node.Rack = &zone
 		}
-		if n.Brokers = append(n.Brokers, node); b.Absent {
+		n.Brokers = append(n.Brokers, node)
+		if b.Absent {
 			absent = append(absent, b.ID)
-		} else if present = append(present, b.ID); b.CanLead() {
-			if n.leaders = append(n.leaders, b.ID); !b.Full { // a full one cannot create topics
+			continue
+		}
+		present = append(present, b.ID)
+		if b.CanLead() {
+			n.leaders = append(n.leaders, b.ID)
+			if !b.Full { // a full one cannot create topics
 				controllers = append(controllers, b.ID)
 			}
 		}
@@ -180,7 +185,8 @@ func CountReplicas(state *root.State, t *metadata.Topic) int {
 // they need not hold its segments, and the list stays the same when those move.
 func (n *Nodes) ListReplicas(topic storage.TopicUID, partition int32, factor int) (ids []int32, online int) {
 	for i, replica := range n.chooseReplicas(topic, partition, factor) {
-		if ids = append(ids, replica.id.NodeID()); i == 0 || replica.rank != rankOffline {
+		ids = append(ids, replica.id.NodeID())
+		if i == 0 || replica.rank != rankOffline {
 			online++
 		}
 	}

@@ -60,7 +60,8 @@ func (s *Server) listOffsets(
 	c.Ticket.Charge(int(shared.scanned.Load()))
 	for _, l := range lookups {
 		// The Java consumer would retry INVALID_TOPIC_EXCEPTION without end.
-		if l.response.ErrorCode = c.reportRead(ctx, l.name, l.err, kerr.TopicAuthorizationFailed); l.err != nil {
+		l.response.ErrorCode = c.reportRead(ctx, l.name, l.err, kerr.TopicAuthorizationFailed)
+		if l.err != nil {
 			l.response.Offset = -1
 		}
 	}
@@ -94,7 +95,8 @@ func (s *Server) prepareLookups(
 			entries[i].Default()
 			entries[i].Partition = p.Partition
 			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0}
-			if lookups = append(lookups, l); err == nil && p.Timestamp == latest && len(pending) > 0 &&
+			lookups = append(lookups, l)
+			if err == nil && p.Timestamp == latest && len(pending) > 0 &&
 				slices.ContainsFunc(pending, transaction.OnChangelog(t.UID, p.Partition)) {
 				l.err = kerr.LeaderNotAvailable
 			}

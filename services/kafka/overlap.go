@@ -84,7 +84,8 @@ func (c *conn) serveOverlapped(ctx context.Context, f frame) error {
 		err := c.catchPanic(ctx, func() error { return c.serveFrame(ctx, f, r) })
 		_ = o.awaitTurn(r) // the pipeline keeps its first error
 		o.update(func() {
-			if o.state.Finish(err); err != nil {
+			o.state.Finish(err)
+			if err != nil {
 				_ = c.socket.SetReadDeadline(time.Now()) // ends the wait for the next request
 			}
 			c.reportIdle()
@@ -122,7 +123,8 @@ func (b *batchOrder) IsReady(segment storage.SegmentID) bool {
 func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error {
 	began := time.Now()
 	err := b.await(func() bool { return b.state.MaySend(b.request, b.partition, segment) })
-	if b.waited += time.Since(began); err != nil || ctx.Err() != nil {
+	b.waited += time.Since(began)
+	if err != nil || ctx.Err() != nil {
 		return errEarlierRequest
 	}
 	return nil
@@ -146,7 +148,8 @@ func (b *batchOrder) reportStored() {
 func (b *batchOrder) settle(change func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if change(); b.state.MayBegin() {
+	change()
+	if b.state.MayBegin() {
 		b.changed.Broadcast()
 	}
 }

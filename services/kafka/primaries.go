@@ -36,7 +36,8 @@ type primaries struct {
 // prefetch reads the ends of remote segments, with one concurrent call to each primary. Each result
 // answers the next readEnd of its segment.
 func (p *primaries) prefetch(segments []*metadata.Segment) {
-	if p.prefetched = nil; len(segments) < 2 {
+	p.prefetched = nil
+	if len(segments) < 2 {
 		return
 	}
 	byPrimary := map[storage.BrokerID][]*metadata.Segment{}

@@ -28,7 +28,8 @@ func (s slowPrimaries) ReadEnds(_ context.Context, open []*metadata.Segment) wir
 	<-time.After(s.delays[open[0].Primary()])
 	ends := wire.Ends{}
 	for _, seg := range open {
-		if ends[seg.ID] = (wire.End{Committed: storage.EndBefore(seg.Base)}); seg.Primary() == fakecluster.BrokerB {
+		ends[seg.ID] = wire.End{Committed: storage.EndBefore(seg.Base)}
+		if seg.Primary() == fakecluster.BrokerB {
 			ends[seg.ID] = wire.End{Err: storage.ErrUnavailable}
 		}
 	}
@@ -47,7 +48,8 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 			segments := make([]*metadata.Segment, count)
 			for i := range segments {
 				segments[i] = &metadata.Segment{Base: storage.Offset(i), Replicas: []storage.BrokerID{other}}
-				if segments[i].ID.Seq = uint32(i); i >= count-10 {
+				segments[i].ID.Seq = uint32(i)
+				if i >= count-10 {
 					segments[i].Replicas[0] = healthy
 				}
 			}

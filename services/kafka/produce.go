@@ -145,7 +145,8 @@ func (p *produceCall) storePortion(ctx context.Context, topics []topicWrites) {
 		writes, wanted = p.storeRound(ctx, p.prepareWrites(ctx, topics))
 	})
 	for len(writes) > 0 {
-		if p.pace(ctx); p.refusal != nil {
+		p.pace(ctx) // it can set p.refusal
+		if p.refusal != nil {
 			break
 		}
 		p.refusal = p.conn.delayWhileOverloaded(ctx, func() error { return p.Ticket.Prepay(ctx, int64(wanted)) })

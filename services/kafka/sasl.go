@@ -73,7 +73,8 @@ func authenticate(
 		c.hangUp = true
 		return nil
 	}
-	if res.SASLAuthBytes = []byte(reply); expires != 0 {
+	res.SASLAuthBytes = []byte(reply)
+	if expires != 0 {
 		res.SessionLifetimeMillis = max(1, min(time.Until(time.Unix(0, int64(expires))), maxSession).Milliseconds())
 	}
 	return err // clients retry after a disconnect, but not after a failed authentication
@@ -137,7 +138,8 @@ func (c *conn) signIn(ctx context.Context, message string) (reply string, expire
 		next, reply, err = c.readCredential(ctx, message)
 		return err
 	})
-	if stop(); err != nil {
+	stop()
+	if err != nil {
 		return "", 0, err
 	}
 	c.session = next

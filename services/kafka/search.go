@@ -104,7 +104,8 @@ func (s *search) findLastAppended(ctx context.Context, l *lookup, p metadata.Par
 		for span := storage.Offset(1); err == nil && end > r.FirstVisible() && !found; span *= 4 {
 			from := end - min(span, end-r.FirstVisible())
 			err = s.scanRecords(ctx, l, r, from, end, func(offset int64, at storage.Time) bool {
-				if found = true; at > newest {
+				found = true
+				if at > newest {
 					newest = at
 					l.answer(offset, at)
 				}

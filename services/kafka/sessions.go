@@ -56,7 +56,8 @@ func (b *sessionBudget) resize(s *fetchSession, n int) bool {
 	if b.byOwner == nil {
 		b.byOwner = map[string]int{}
 	}
-	if b.byOwner[s.owner] = own + more; own+more == 0 {
+	b.byOwner[s.owner] = own + more
+	if own+more == 0 {
 		delete(b.byOwner, s.owner)
 	}
 	b.total, s.entries = b.total+more, n

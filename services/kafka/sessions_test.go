@@ -107,7 +107,8 @@ func (p *quietPrimary) wantRead(want ...int32) {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if slices.Sort(p.read); !slices.Equal(p.read, want) {
+	slices.Sort(p.read)
+	if !slices.Equal(p.read, want) {
 		p.t.Errorf("the partitions %v were read, want %v", p.read, want)
 	}
 	p.read = nil
@@ -143,7 +144,8 @@ func TestWaitingFetchReadsOnlyThePartitionsThatChange(t *testing.T) {
 		p.wantRead(3)
 		synctest.Sleep(pollInterval)
 		p.wantRead(0, 1, 2, 3)
-		if synctest.Sleep(pollInterval); len(p.watchers) > 0 {
+		synctest.Sleep(pollInterval)
+		if len(p.watchers) > 0 {
 			t.Errorf("%d watches outlast the request", len(p.watchers))
 		}
 	})
@@ -199,7 +201,8 @@ func TestFetchSessionsAreBounded(t *testing.T) {
 	}
 	next := kmsg.FetchRequest{SessionID: p.fetch(kmsg.FetchRequest{}, 0).SessionID}
 	for code, number := int16(0), int32(0); code != kerr.FetchSessionIDNotFound.Code; {
-		if next.SessionEpoch++; number > maxListed {
+		next.SessionEpoch++
+		if number > maxListed {
 			t.Fatalf("a session has %d partitions", number)
 		}
 		more := make([]int32, maxListed/2)

@@ -41,7 +41,8 @@ func (e *estimates) load(key estimateKey) transaction.Estimate {
 func (e *estimates) store(key estimateKey, estimate transaction.Estimate) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.byKey.Put(key, estimate); e.byKey.Len() > maxEstimates {
+	e.byKey.Put(key, estimate)
+	if e.byKey.Len() > maxEstimates {
 		e.byKey.RemoveOldest()
 	}
 }

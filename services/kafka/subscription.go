@@ -203,7 +203,8 @@ func (b *subscription) takeDue() []*slot {
 	defer b.mu.Unlock()
 	due := b.due[:0]
 	for _, l := range b.due {
-		if l.isDue = false; !l.forgotten {
+		l.isDue = false
+		if !l.forgotten {
 			due = append(due, l)
 		}
 	}

@@ -92,7 +92,8 @@ func (s *Server) describeTransactions(
 		if err == nil && (r.Native || r.Producer == 0) {
 			err = kerr.TransactionalIDNotFound
 		}
-		if out.ErrorCode, _ = c.Report(ctx, err); err == nil {
+		out.ErrorCode, _ = c.Report(ctx, err)
+		if err == nil {
 			if err := c.ReserveEntries(1+len(r.Targets), 2*r.Size()); err != nil {
 				return err
 			}

@@ -85,7 +85,8 @@ func (s *Server) ensureStaging(ctx context.Context, c *Call) error {
 	if !ok {
 		return err
 	}
-	if c.Warn(ctx, "refused a Kafka transaction", "error", tooLow); c.conn.library == java {
+	c.Warn(ctx, "refused a Kafka transaction", "error", tooLow)
+	if c.conn.library == java {
 		return Fail(kerr.InvalidRequest, "transactional.id is set: %v", tooLow)
 	}
 	return Fail(kerr.TransactionalIDAuthorizationFailed, "transactional.id is set: %v", tooLow)

@@ -36,7 +36,8 @@ func TestEveryOtherCallIsRefusedOnAnOpenConnection(t *testing.T) {
 		}
 		for version := range key.Request().MaxVersion() + 1 {
 			if api := s.apis[key]; api == nil || version < api.Min || version > api.Max {
-				if exchange(t, s, key.Request(), version); code != "UNSUPPORTED_VERSION" {
+				exchange(t, s, key.Request(), version)
+				if code != "UNSUPPORTED_VERSION" {
 					t.Errorf("%s, version %d: %s", key.Name(), version, code)
 				}
 			}

@@ -118,7 +118,8 @@ func TestRestartedBrokerIsNotReportedAsUnseen(t *testing.T) {
 		for p.Absent(2) > 0 {
 			after(100 * time.Millisecond)
 		}
-		if query(responseValidFor / 2); o.logs.count("gossip does not see a broker that responds") > 0 {
+		query(responseValidFor / 2)
+		if o.logs.count("gossip does not see a broker that responds") > 0 {
 			t.Error("it was reported before gossip could find it")
 		}
 	})

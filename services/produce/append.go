@@ -210,7 +210,8 @@ func (j *job) parse(ctx context.Context) ([]*write, error) {
 func (j *job) finish(ctx context.Context) ([]Result, error) {
 	for {
 		c := j.call
-		if c.finish(ctx); c.conditional != nil && c.conditional.refusal != nil {
+		c.finish(ctx)
+		if c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}
 		if c.redirect != nil { // likewise, because it follows every roll to another primary
@@ -315,7 +316,8 @@ func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, t
 	decoded, largest := 0, 0
 	for _, b := range req.Batches {
 		if h, err := batch.ParseHeader(b); err == nil { // parseRequest reports the others
-			if decoded += int(h.PlainBytes); h.Codec != batch.CodecNone {
+			decoded += int(h.PlainBytes)
+			if h.Codec != batch.CodecNone {
 				largest = max(largest, int(h.PlainBytes))
 			}
 		}

@@ -37,7 +37,8 @@ func TestAppendChecksGrantAndHealthItself(t *testing.T) {
 	if len(w.took) > 0 {
 		t.Errorf("stored %v", w.took)
 	}
-	if s.deps.CheckQuorum = nil; try(fakecluster.Caller{Grants: write}) != nil || len(w.took) != 1 {
+	s.deps.CheckQuorum = nil
+	if try(fakecluster.Caller{Grants: write}) != nil || len(w.took) != 1 {
 		t.Errorf("with the grant, stored %v", w.took)
 	}
 }

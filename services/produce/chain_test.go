@@ -51,7 +51,8 @@ func TestRequestIsAppendedOnlyAfterAllOfItsPredecessor(t *testing.T) {
 				if c.failure != nil && a.seg.ID.Range == w.rangeAt(1) {
 					return c.failure
 				}
-				if open <- (struct{}{}); len(open) > 2 {
+				open <- struct{}{}
+				if len(open) > 2 {
 					t.Errorf("%s: two requests are at the primaries", name)
 				}
 				later(2*arrivalWait, func() { <-open; a.done(nil) })
@@ -66,7 +67,8 @@ func TestRequestIsAppendedOnlyAfterAllOfItsPredecessor(t *testing.T) {
 				})
 				synctest.Wait()
 			}
-			if calls.Wait(); !slices.Equal(got, c.want) {
+			calls.Wait()
+			if !slices.Equal(got, c.want) {
 				t.Errorf("%s: got %v, want %v", name, got, c.want)
 			}
 		})
@@ -137,7 +139,8 @@ func TestRequestOverlapsItsPredecessorOnlyInItsSegment(t *testing.T) {
 			})
 		}
 		for commits, want := range []int{2, 1, 1} {
-			if synctest.Wait(); len(open) != want {
+			synctest.Wait()
+			if len(open) != want {
 				t.Errorf("after %d commits, %d batches are at the primaries, want %d", commits, len(open), want)
 			}
 			(<-open).done(nil)
@@ -163,7 +166,8 @@ func TestRequestsDoNotOverlapAtACongestedPrimary(t *testing.T) {
 			})
 		}
 		for range cap(open) {
-			if synctest.Wait(); len(open) > 3 {
+			synctest.Wait()
+			if len(open) > 3 {
 				t.Errorf("%d batches are at the primary", len(open))
 			}
 			(<-open).done(nil)

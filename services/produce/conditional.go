@@ -120,7 +120,8 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 // partition, and the primary would then compare the condition with a deleted record. The trim of an
 // elastic range seals that segment first.
 func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *conditional) (err error) {
-	if cond.current = t; t.IsPinned() && s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
+	cond.current = t
+	if t.IsPinned() && s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
 		cond.current, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}
 	return err
@@ -128,7 +129,8 @@ func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *condit
 
 // requireOnePlace refuses a key whose writes no single primary sees.
 func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *conditional) error {
-	switch cond.topic = t; {
+	cond.topic = t
+	switch {
 	case !t.IsPinned() || t.Partitions.Count == 1:
 		return nil
 	case t.Partitions.Count == 0:

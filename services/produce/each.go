@@ -54,7 +54,8 @@ func (s *Service) AppendEach(ctx context.Context, ticket *admission.Ticket, item
 	for i := range items {
 		e.members[i].job = job{s: s, ticket: ticket, req: &items[i].Request, began: began}
 		queued += len(items[i].data()) // before another goroutine can change the item
-		if e.start(ctx, i); queued >= maxQueuedBytes || i == len(items)-1 {
+		e.start(ctx, i)
+		if queued >= maxQueuedBytes || i == len(items)-1 {
 			s.deps.Flush()
 			queued = 0
 		}
@@ -143,7 +144,8 @@ func (e *each) advance(ctx context.Context, i int) {
 		return
 	}
 	c := m.call
-	switch c.drainResults(); {
+	c.drainResults()
+	switch {
 	case len(c.retries) > 0 || c.topicDeleted:
 		m.attached = false
 		e.detach(i, func() ([]Result, error) { return m.finish(ctx) })

@@ -46,7 +46,8 @@ func TestItemsShareOneGoroutineUntilOneNeedsARetry(t *testing.T) {
 		for range n - 1 { // with the retry
 			(<-at).done(nil)
 		}
-		if synctest.Wait(); finished.Load() != n-1 {
+		synctest.Wait()
+		if finished.Load() != n-1 {
 			t.Errorf("%d of %d items have finished", finished.Load(), n)
 		}
 		synctest.Sleep(time.Second)
@@ -139,7 +140,8 @@ func TestQueuedItemsAreFlushedBeforeAnyWait(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		go s.AppendEach(ctx, admission.Internal(), items, func([]int) {})
-		if synctest.Wait(); stored.Load() != maxDetached+1 || flushes.Load() != 1 {
+		synctest.Wait()
+		if stored.Load() != maxDetached+1 || flushes.Load() != 1 {
 			t.Errorf("while an item waits for a slot, %d flushes have stored %d batches", flushes.Load(), stored.Load())
 		}
 		synctest.Sleep(time.Second)

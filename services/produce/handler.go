@@ -114,7 +114,8 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	}
 	for _, r := range t.Owners() {
 		route := &v1.Route{Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)}}
-		if route.Preferred = s.isPreferred(r, zone); zone != "" && r.Open != nil {
+		route.Preferred = s.isPreferred(r, zone)
+		if zone != "" && r.Open != nil {
 			route.Server = s.deps.API(r.Open.Primary())
 		}
 		out.Routes = append(out.Routes, route)

@@ -164,7 +164,8 @@ func (s *chaosTopic) injectFault() {
 		return
 	}
 	old := r.Open.ID
-	if s.primary = storage.BrokerID(1 + s.IntN(2)); s.IntN(3) == 0 && len(t.Owners()) < 6 {
+	s.primary = storage.BrokerID(1 + s.IntN(2))
+	if s.IntN(3) == 0 && len(t.Owners()) < 6 {
 		s.split(r.ID)
 	} else {
 		s.roll(r.ID)

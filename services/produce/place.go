@@ -214,7 +214,8 @@ func divideWrite(
 			if err := b.Add(r, keyless); err != nil {
 				return nil, wrapBatchError(w.index, err)
 			}
-			if b.write.indexes = append(b.write.indexes, i); w.indexes != nil {
+			b.write.indexes = append(b.write.indexes, i)
+			if w.indexes != nil {
 				b.write.indexes[b.Records()-1] = w.indexes[i]
 			}
 		}
@@ -256,13 +257,15 @@ func derivePinnedID(id storage.ProducerID, purpose string, number int32) storage
 
 // adoptParts replaces a write that is not sent yet with the result of divideWrite.
 func (w *write) adoptParts(parts []*write, now storage.Time) {
-	if w.placed = true; len(parts) == 1 && parts[0].data != nil && parts[0].state != written {
+	w.placed = true
+	if len(parts) == 1 && parts[0].data != nil && parts[0].state != written {
 		w.header, w.data = parts[0].header, parts[0].data
 		return
 	}
 	w.parts = parts
 	for _, p := range parts {
-		if p.parent = w; p.data == nil { // the other parts say whether the request is a duplicate
+		p.parent = w
+		if p.data == nil { // the other parts say whether the request is a duplicate
 			p.state, p.appendTime, p.duplicate = written, now, len(parts) > 1
 		}
 	}

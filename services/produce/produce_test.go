@@ -226,7 +226,8 @@ func TestBatchOrderSurvivesRejections(t *testing.T) {
 	cases := map[string]func(w *world) func(appending) error{
 		"refused after all were queued": func(w *world) func(appending) error {
 			return func(a appending) error {
-				if w.takes(a); a.seg.ID.Seq == 0 {
+				w.takes(a)
+				if a.seg.ID.Seq == 0 {
 					later(time.Second, func() { a.done(storage.ErrFenced) })
 				} else {
 					later(time.Millisecond, func() { a.done(nil) })
@@ -236,7 +237,8 @@ func TestBatchOrderSurvivesRejections(t *testing.T) {
 		},
 		"refused while others are queued": func(w *world) func(appending) error {
 			return func(a appending) error {
-				if w.takes(a); a.seg.ID.Seq == 0 {
+				w.takes(a)
+				if a.seg.ID.Seq == 0 {
 					a.done(storage.ErrSealed)
 				} else {
 					later(time.Millisecond, func() { a.done(nil) })
@@ -276,7 +278,8 @@ func TestBatchOrderSurvivesRejections(t *testing.T) {
 		},
 		"the segment ends in the middle": func(w *world) func(appending) error {
 			return func(a appending) error {
-				if w.takes(a); a.seg.ID.Seq == 0 && a.name > "2" {
+				w.takes(a)
+				if a.seg.ID.Seq == 0 && a.name > "2" {
 					later(time.Second, func() { a.done(storage.ErrSealed) })
 				} else {
 					later(time.Second, func() { a.done(nil) })
@@ -286,7 +289,8 @@ func TestBatchOrderSurvivesRejections(t *testing.T) {
 		},
 		"the next head refuses too": func(w *world) func(appending) error {
 			return func(a appending) error {
-				if w.takes(a); a.seg.ID.Seq < 3 {
+				w.takes(a)
+				if a.seg.ID.Seq < 3 {
 					later(100*time.Millisecond, func() { a.done(storage.ErrStaleBoot) })
 				} else {
 					later(time.Millisecond, func() { a.done(nil) })
@@ -793,7 +797,8 @@ func TestRetryAppendsOnlyMissingPartOfBatch(t *testing.T) {
 		}
 		records := uint32(0)
 		for _, h := range k.took {
-			if records += h.Records; h.Slice.Overlaps(eighth) {
+			records += h.Records
+			if h.Slice.Overlaps(eighth) {
 				t.Errorf("what is known is appended again, for slice %s", h.Slice)
 			}
 		}

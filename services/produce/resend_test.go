@@ -113,11 +113,13 @@ func TestUnrelatedUpdateDoesNotDisturbWrites(t *testing.T) {
 			}
 		}
 		check("with the first partitioner")
-		if p.update(new(partition.CRC32)); !p.needsAllRanges(t) {
+		p.update(new(partition.CRC32))
+		if !p.needsAllRanges(t) {
 			t.Errorf("%d partitions: a change of the partitioner is ignored", partitions)
 		}
 		check("with the second partitioner")
-		if p.restart(); p.needsAllRanges(t) {
+		p.restart()
+		if p.needsAllRanges(t) {
 			t.Errorf("%d partitions: a restart counts as a change of placement", partitions)
 		}
 	}

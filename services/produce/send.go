@@ -139,7 +139,8 @@ func splitWrite(w *write, into []storage.Slice) ([]*write, error) {
 func (w *write) mapRecordIndexes(within []uint32) []int32 {
 	out := make([]int32, len(within))
 	for i, at := range within {
-		if out[i] = int32(at); w.indexes != nil {
+		out[i] = int32(at)
+		if w.indexes != nil {
 			out[i] = w.indexes[at]
 		}
 	}
@@ -151,7 +152,8 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
 	for !c.unordered && c.wouldOvertake(r, head) {
-		if c.s.deps.Flush(); !c.awaitResult(ctx) {
+		c.s.deps.Flush()
+		if !c.awaitResult(ctx) {
 			return errEarlierBatchPending
 		}
 	}
@@ -196,7 +198,8 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 // reportAppended tells the call's order once all its writes have their offsets in one segment.
 func (c *call) reportAppended(w *write, in storage.SegmentID) {
 	elsewhere := func(other *write) bool { return other.appendedTo != in }
-	if w.appendedTo = in; w == c.writes[len(c.writes)-1] && !slices.ContainsFunc(c.writes, elsewhere) {
+	w.appendedTo = in
+	if w == c.writes[len(c.writes)-1] && !slices.ContainsFunc(c.writes, elsewhere) {
 		c.order.Appended(in)
 	}
 }

@@ -47,7 +47,9 @@ func (s *Service) deleteInherited(
 	}
 	policy, _ := state.PolicyOf(t)
 	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
-	if ticket.Charge(found.Scanned); err != nil {
+	// A failed search has still read these bytes.
+	ticket.Charge(found.Scanned)
+	if err != nil {
 		return "", wrapShadowError(err)
 	}
 	if !found.Complete {

@@ -110,7 +110,8 @@ func (s *Service) deleteElsewhere(
 	for key, h := range found.Keys {
 		h.NotAtHome = h.NotAtHome && !valued[key]
 		home, others := h.PlanTombstone()
-		if targets[key] = others; !home {
+		targets[key] = others
+		if !home {
 			out.notAtHome[key] = true
 		}
 	}

@@ -34,7 +34,8 @@ func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order
 	byTopic := map[storage.TopicUID][]*write{}
 	for i, b := range batches {
 		h, _ := batch.ParseHeader(b.Data) // the builder has checked it
-		if writes[i] = (&write{header: h, data: b.Data}); byTopic[b.Topic.UID] == nil {
+		writes[i] = &write{header: h, data: b.Data}
+		if byTopic[b.Topic.UID] == nil {
 			topics = append(topics, b.Topic)
 		}
 		byTopic[b.Topic.UID] = append(byTopic[b.Topic.UID], writes[i])
@@ -51,7 +52,8 @@ func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order
 	}
 	s.deps.Flush()
 	for i, c := range calls {
-		if c.finish(ctx); !topics[i].IsStaging() {
+		c.finish(ctx)
+		if !topics[i].IsStaging() {
 			_, _ = s.collectResults(c.topic, c.writes, false, began) // for its metrics
 		}
 	}
@@ -194,7 +196,8 @@ func (s *Service) placeTombstones(
 	for key, h := range found.Keys {
 		h.NotAtHome = h.NotAtHome && !valued[key]
 		home, others := h.PlanTombstone()
-		if targets[key] = others; home {
+		targets[key] = others
+		if home {
 			targets[key] = append(slices.Clone(others), t.Partitions.HomeOf([]byte(key)))
 		}
 	}

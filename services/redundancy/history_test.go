@@ -40,11 +40,13 @@ func newTimeline() *timeline {
 
 // until returns how long the first broker has to stay offline, or online, before done holds.
 func (l *timeline) until(offline bool, done func(placement.Broker) bool) (took time.Duration) {
-	if l.health[0].Absent = offline; !offline {
+	l.health[0].Absent = offline
+	if !offline {
 		l.offline = 0
 	}
 	for ; !done(l.history.Brokers()[0]) && took < time.Hour; took += time.Second {
-		if l.now = l.now.Add(time.Second); offline {
+		l.now = l.now.Add(time.Second)
+		if offline {
 			l.offline += time.Second
 		}
 	}

@@ -80,7 +80,8 @@ func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Top
 		if _, ok := s.findReleasable(t, seg, cmd, brokers); ok && !s.releaseFails.Load() {
 			continue
 		}
-		if busy = true; cmd.Change == metadata.ReplicaIncoming {
+		busy = true
+		if cmd.Change == metadata.ReplicaIncoming {
 			under += weighIncoming(seg)
 		}
 		if !pool.Start(admit, 0, func() { s.updateReplicas(ctx, cmd, stop) }) {

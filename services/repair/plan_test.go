@@ -530,7 +530,8 @@ func TestFailedReleaseIsForgottenOnceAllTopicsAreSettled(t *testing.T) {
 		s.releaseFails.Store(true)
 		go s.repeatScan(t.Context(), planInterval, s.dropReplicas)
 		<-time.After(planInterval)
-		if synctest.Wait(); s.releaseFails.Load() {
+		synctest.Wait()
+		if s.releaseFails.Load() {
 			t.Error("the next repair would copy the segments that it could evict")
 		}
 	})

@@ -132,7 +132,8 @@ func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int
 		if pending == 0 {
 			break
 		}
-		if pending--; <-answers {
+		pending--
+		if <-answers {
 			accepting++
 		}
 	}

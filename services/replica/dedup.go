@@ -114,7 +114,8 @@ func (p *primary) holdAppend(now time.Time, a pendingAppend) error {
 // adoptTable sets the table with which the segment begins, which is nil if it could not be loaded.
 func (p *primary) adoptTable(table *producers.Table) {
 	isFirst := p.s.deps.IsFirstOfPartition
-	if p.dedup.table = table; table != nil && p.base == 0 && isFirst != nil && isFirst(p.id.Range) {
+	p.dedup.table = table
+	if table != nil && p.base == 0 && isFirst != nil && isFirst(p.id.Range) {
 		table.MarkComplete()
 	}
 }

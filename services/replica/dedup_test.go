@@ -189,7 +189,8 @@ func (s *stream) must(c *cluster, seg *metadata.Segment, number uint64) {
 
 func (c *cluster) isDuplicate(o outcome, of wire.Appended) {
 	c.t.Helper()
-	if of.Duplicate, of.OriginalRange = true, o.a.OriginalRange; o.err != nil || o.a != of {
+	of.Duplicate, of.OriginalRange = true, o.a.OriginalRange
+	if o.err != nil || o.a != of {
 		c.t.Errorf("sent again: %+v, want %+v", o, of)
 	}
 }
@@ -449,7 +450,8 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 			busy.must(c, seg, n+1)
 		}
 		h.reason = metadata.SealSize
-		if c.end(seg, 1); restarted {
+		c.end(seg, 1)
+		if restarted {
 			c.brokers[0].stop()
 			c.start(c.brokers[0], Config{}, 2)
 		}
@@ -607,7 +609,8 @@ func TestOnlyABatchWithOffsetsIsUncommitted(t *testing.T) {
 	c.brokers[1].gate.Unlock()
 	c.must(c.brokers[0], seg, "last")
 	c.end(seg, 1, 2)
-	if h.away.Store(true); send(c.next(id.Range, 1, 3)) {
+	h.away.Store(true)
+	if send(c.next(id.Range, 1, 3)) {
 		t.Error("a batch that waits for the producer table counts")
 	}
 }

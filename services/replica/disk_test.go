@@ -51,7 +51,8 @@ func TestPrimaryWithBadDiskRequestsFailover(t *testing.T) {
 			if primary := p.findPrimary(id); fault.why == replication.ReasonNoQuorum {
 				primary.mu.Lock()
 				why := primary.findFailoverReason(time.Now().Add(time.Second))
-				if primary.mu.Unlock(); why != fault.why {
+				primary.mu.Unlock()
+				if why != fault.why {
 					t.Fatalf("after the produce deadline, the reason for a failover is %q, want %q", why, fault.why)
 				}
 			}
@@ -95,7 +96,8 @@ func TestBufferForDeadFollowerIsBounded(t *testing.T) {
 		defer m.mu.Unlock()
 		kept := 0
 		for _, r := range m.recent {
-			if kept += len(r.data); !r.own {
+			kept += len(r.data)
+			if !r.own {
 				return false
 			}
 		}

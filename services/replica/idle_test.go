@@ -72,7 +72,8 @@ func TestPeriodicJobsSkipIdleAndDroppedPrimaries(t *testing.T) {
 	if !s.findPrimary(id).meter.WantsSample {
 		t.Error("a busy range is not sampled after a pause")
 	}
-	if s.Traffic(nil); len(s.metered.takeAll()) > 0 {
+	s.Traffic(nil)
+	if len(s.metered.takeAll()) > 0 {
 		t.Error("the traffic of an idle primary is still collected")
 	}
 	if _, err := put(t, s, 10); err != nil {
@@ -81,7 +82,8 @@ func TestPeriodicJobsSkipIdleAndDroppedPrimaries(t *testing.T) {
 	if err := s.Drop(t.Context(), id); err != nil || maintain() {
 		t.Errorf("after a drop, %v were visited: %v", visited, err)
 	}
-	if s.Traffic(map[storage.RangeID]bool{id.Range: true}); len(s.metered.takeAll()) > 0 {
+	s.Traffic(map[storage.RangeID]bool{id.Range: true})
+	if len(s.metered.takeAll()) > 0 {
 		t.Error("a dropped primary is kept while its range is busy")
 	}
 }

@@ -492,7 +492,8 @@ func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []
 
 // takeWaiters removes and returns the first n waiters. The caller must hold mu.
 func (p *primary) takeWaiters(n int) (taken []waiter) {
-	if taken, p.waiters = p.waiters[:n:n], p.waiters[n:]; len(p.waiters) == 0 {
+	taken, p.waiters = p.waiters[:n:n], p.waiters[n:]
+	if len(p.waiters) == 0 {
 		p.waiters = nil // or an idle segment would keep the request of its last append
 	}
 	size := int64(0)

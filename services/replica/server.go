@@ -67,7 +67,8 @@ func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup
 	for i, a := range req.GetAppends() {
 		end, err := s.appendAsFollower(a, durable, done)
 		mu.Lock()
-		if out.Answers[i] = &answers[i]; err != nil {
+		out.Answers[i] = &answers[i]
+		if err != nil {
 			wire.Refuse(&answers[i], err, end)
 		} else if answers[i].Refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
 			answers[i].End = uint64(end)

@@ -52,7 +52,8 @@ func (c *cluster) ship(link *wire.Link, batches ...[]byte) (answer *intrav1.Segm
 	done := make(chan struct{})
 	link.Ship([]*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: batches}},
 		func(answers []*intrav1.SegmentAnswer, e error) {
-			if err = e; e == nil {
+			err = e
+			if e == nil {
 				answer = answers[0]
 			}
 			close(done)

@@ -18,7 +18,8 @@ func (s *Service) Watch(id storage.SegmentID, c tasks.Waker) (cancel func()) {
 			stop()
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if delete(s.expected[id], c); len(s.expected[id]) == 0 {
+			delete(s.expected[id], c)
+			if len(s.expected[id]) == 0 {
 				delete(s.expected, id)
 			}
 		}

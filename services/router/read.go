@@ -61,7 +61,8 @@ func trySources[T any](
 		if err == nil {
 			return got, nil
 		}
-		if errs = append(errs, err); ctx.Err() != nil {
+		errs = append(errs, err)
+		if ctx.Err() != nil {
 			break
 		}
 		if timedOut {

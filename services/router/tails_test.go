@@ -142,7 +142,8 @@ func TestPollingEndsForAWatcherThatDoesNotReturn(t *testing.T) {
 			s.watchSegment(&metadata.Segment{ID: id}, 7, tasks.Signal(make(chan struct{}, 1)))
 			synctest.Wait()
 			f.set(8, err)
-			if synctest.Sleep(time.Minute); len(s.bySegment) > 0 {
+			synctest.Sleep(time.Minute)
+			if len(s.bySegment) > 0 {
 				t.Errorf("after %v, the segment is still polled", err)
 			}
 		})

@@ -61,26 +61,31 @@ func TestSlowFollowerDelaysOnlyOneRead(t *testing.T) {
 		r := New(Config{Self: 2}, Deps{Local: replica, Store: replica})
 		defer r.work.Stop()
 		read := followerRead{broker: 2, committed: 1}
-		if r.readFollower(t.Context(), read); tries < 2 {
+		r.readFollower(t.Context(), read)
+		if tries < 2 {
 			t.Error("the first read did not wait for the follower")
 		}
 		tries = 0
-		if r.readFollower(t.Context(), read); tries != 1 || r.hung.has(2) {
+		r.readFollower(t.Context(), read)
+		if tries != 1 || r.hung.has(2) {
 			t.Errorf("the next read made %d tries; hung: %v", tries, r.hung.has(2))
 		}
 		disk := make(chan struct{})
 		defer close(disk)
 		replica.onRead = func() { <-disk }
-		if r.readFollower(t.Context(), read); !r.hung.has(2) {
+		r.readFollower(t.Context(), read)
+		if !r.hung.has(2) {
 			t.Error("a hung disk is not avoided")
 		}
 		<-time.After(hungPenalty)
 		impatient, cancel := context.WithTimeout(t.Context(), hungAfter/2)
 		defer cancel()
-		if r.readFollower(impatient, read); r.hung.has(2) {
+		r.readFollower(impatient, read)
+		if r.hung.has(2) {
 			t.Error("the penalty did not end, or a short deadline caused another")
 		}
-		if <-time.After(hungAfter); !r.hung.has(2) {
+		<-time.After(hungAfter)
+		if !r.hung.has(2) {
 			t.Error("a hung disk is not avoided after a read with a short deadline")
 		}
 	})

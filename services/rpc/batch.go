@@ -171,7 +171,8 @@ func (b *batcher) runBatch(calls []*queuedCall) {
 		stop := context.AfterFunc(c.ctx, leave)
 		pending[uint32(i)] = func(response []byte, err error) {
 			c.response = response
-			if c.done <- err; stop() {
+			c.done <- err
+			if stop() {
 				leave()
 			}
 		}

@@ -64,7 +64,8 @@ func withFencer(t *testing.T, test func(*testing.T, *fencer)) {
 			intrav1connect.RegisterReplicaServiceHandler(s, f)
 		})
 		f.server = &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if f.requests.Add(1); f.old && r.URL.Path == intrav1connect.BatchServiceCallManyProcedure {
+			f.requests.Add(1)
+			if f.old && r.URL.Path == intrav1connect.BatchServiceCallManyProcedure {
 				http.NotFound(w, r)
 				return
 			}
@@ -143,7 +144,8 @@ func TestHungCallsDelayNoOthersAndEndWithTheirCallers(t *testing.T) {
 		running := f.hung.Load()
 		cancel()
 		hung.Wait()
-		if <-time.After(time.Second); running != 2 || f.hung.Load() != 0 {
+		<-time.After(time.Second)
+		if running != 2 || f.hung.Load() != 0 {
 			t.Errorf("%d handlers hung, and %d still do", running, f.hung.Load())
 		}
 	})

@@ -99,7 +99,8 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 		if err := produceZeros(t, l, size); err != nil {
 			t.Errorf("with room again while it waits: %v", err)
 		}
-		if synctest.Wait(); c.Reserved()["requests"] != 0 {
+		synctest.Wait()
+		if c.Reserved()["requests"] != 0 {
 			t.Errorf("still reserved: %v", c.Reserved())
 		}
 	})

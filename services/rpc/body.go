@@ -76,7 +76,8 @@ func guardBodies(h http.Handler) http.Handler {
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
 			b.control, b.http1, b.ended = http.NewResponseController(w), r.ProtoMajor == 1, false
 			b.awaitsContinue = r.Header.Get("Expect") != ""
-			if r.Body = b; b.http1 { // the server reads what a handler leaves
+			r.Body = b
+			if b.http1 { // the server reads what a handler leaves
 				_ = b.extendDeadline() // the first read reports a failure
 			}
 		}
@@ -177,7 +178,8 @@ func (b *body) prepayFrame(last []byte) error {
 		return nil
 	}
 	memory := bufferGrowth * (int64(len(last)) + size)
-	if f.prepaid = true; f.prefix[0] == 0 { // otherwise the plain size is known only later
+	f.prepaid = true
+	if f.prefix[0] == 0 { // otherwise the plain size is known only later
 		memory += f.workspace
 	}
 	return b.ticket.Prepay(b.ctx, memory)

@@ -105,7 +105,8 @@ func TestPeerPortRejectsBrowsers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _ = res.Body.Close(); res.StatusCode != want {
+		_ = res.Body.Close()
+		if res.StatusCode != want {
 			t.Errorf("called by a page of %q: %s", origin, res.Status)
 		}
 	}

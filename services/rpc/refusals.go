@@ -26,7 +26,8 @@ type outcomeKey struct{}
 // reportOutcome records how the request of ctx ended. Only the first call has an effect.
 func reportOutcome(ctx context.Context, err error) {
 	if o, ok := ctx.Value(outcomeKey{}).(*outcome); ok && !o.known {
-		if o.known = true; err != nil {
+		o.known = true
+		if err != nil {
 			o.refused(ctx, o.topic, err)
 		}
 	}

@@ -167,7 +167,8 @@ func (b *body) readAll() (data []byte, release func(), err error) {
 		}
 		m, err := b.Read(data[n:cap(data)])
 		n += m
-		switch data = data[:n]; {
+		data = data[:n]
+		switch {
 		case errors.As(err, new(*Error)):
 			return nil, release, err
 		case err != nil && err != io.EOF:

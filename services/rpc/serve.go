@@ -162,7 +162,8 @@ func (s *server) report(ctx context.Context, route string, err error, took time.
 	code := "ok"
 	if err != nil {
 		ce, known := toConnectError(err, "")
-		if code = ce.Code().String(); !known {
+		code = ce.Code().String()
+		if !known {
 			s.Logger.ErrorContext(ctx, "call failed", "procedure", route, "error", err)
 		} else if s.Logger.Enabled(ctx, slog.LevelDebug) {
 			s.Logger.DebugContext(ctx, "call refused",

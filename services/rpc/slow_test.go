@@ -146,7 +146,8 @@ func TestStalledConsumersDoNotBlockOthers(t *testing.T) {
 		<-time.After(stall.Timeout - 2*time.Second)
 		early := len(ended)
 		<-time.After(3 * time.Second)
-		if synctest.Wait(); early > 0 || len(ended) != 90-refused {
+		synctest.Wait()
+		if early > 0 || len(ended) != 90-refused {
 			t.Fatalf("of %d stalled streams, %d ended before the write timeout and %d by then",
 				90-refused, early, len(ended))
 		}

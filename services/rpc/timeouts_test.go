@@ -47,7 +47,8 @@ func TestReservedBodyMustMakeProgress(t *testing.T) {
 				t.Fatal(err)
 			}
 			_, release, err := b.readAll()
-			if release(); (ticket.End(ctx, err) == nil) != arrives {
+			release()
+			if (ticket.End(ctx, err) == nil) != arrives {
 				t.Errorf("%d bytes every ten seconds: %v", step, err)
 			}
 		}
@@ -60,7 +61,8 @@ func TestOversizedBodyIsDiscardedOnASlowLink(t *testing.T) {
 		b.size = int64(storage.LimitBody.Max) + 1
 		_, _, err := b.admit(t.Context(), admission.New(admission.Config{}, admission.Deps{}),
 			admission.Call{Limit: storage.LimitBody})
-		if b.discard(); err == nil || sender.left > 0 {
+		b.discard()
+		if err == nil || sender.left > 0 {
 			t.Errorf("%d bytes were left unread after the error %v", sender.left, err)
 		}
 	})

@@ -72,7 +72,8 @@ func (p *Peers) Upgrade(ctx context.Context, b storage.BrokerID, address, protoc
 		return nil, err
 	}
 	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
-	if err = requestUpgrade(conn, req); !stop() {
+	err = requestUpgrade(conn, req)
+	if !stop() { // the expired deadline makes the connection unusable, even after a success
 		err = ctx.Err()
 	}
 	if err != nil {

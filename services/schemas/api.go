@@ -81,9 +81,10 @@ func (s *Service) findNamed(ctx context.Context, n *v1.SchemaName) (k *Known, ve
 			err = rpc.Fail(v1.Reason_SCHEMA_NOT_FOUND, nil,
 				"subject %.200q: %v, or the caller has no grant for it", subject, err)
 		}
-		if name.ID, version = v.ID, v.Number; err != nil {
+		if err != nil {
 			return nil, 0, err
 		}
+		name.ID, version = v.ID, v.Number
 	case subject != "" || byID == byGUID || name.ID < 0 || byGUID && len(n.GetGuid()) != len(name.GUID):
 		return nil, 0, rpc.Fail(
 			v1.Reason_INVALID_ARGUMENT,

@@ -40,7 +40,8 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		}
 		k, err := s.find(lookup, name, since, func(k *Known) bool { return k.isVisible(ctx) })
 		if errors.Is(err, registry.ErrSchemaNotFound) {
-			if err = errHidden; s.UsesOutside() {
+			err = errHidden
+			if s.UsesOutside() {
 				misses++
 			}
 		}

@@ -66,7 +66,8 @@ func encodePart(
 		return text, nil
 	}
 	var b schema.Budget
-	if data = schema.AppendPrefix(nil, s.ID); part == "key" {
+	data = schema.AppendPrefix(nil, s.ID)
+	if part == "key" {
 		data, err = schema.AppendKey(data, s.Schema, text, "", &b)
 	} else {
 		data, err = s.AppendPayload(data, text, "", &b)

@@ -96,7 +96,8 @@ func (g *gated) run(input []byte, b *schema.Budget, work func() error) (err erro
 		}
 		g.release, g.hasEnded = nil, false
 	}()
-	if b.Gate = g; len(input) > schema.SmallBytes {
+	b.Gate = g
+	if len(input) > schema.SmallBytes {
 		if err := b.Grow(); err != nil {
 			return err
 		}

@@ -289,7 +289,9 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 				return nil, err
 			}
 			info, err := s.deps.Segment(id)
-			switch share.SegmentBytes = append(share.SegmentBytes, uint64(info.Queued)); {
+			// The list has an entry for each segment of the query, even after an error.
+			share.SegmentBytes = append(share.SegmentBytes, uint64(info.Queued))
+			switch {
 			case err == nil:
 				offsets := uint64(info.End.Next() - info.Base)
 				share.Offsets += offsets

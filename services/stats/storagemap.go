@@ -113,7 +113,8 @@ func findLifetimes(
 			}
 		}
 		lastSeal[r.ID], newest = life.to, max(newest, life.to)
-		if life.to = max(life.from, life.to); len(r.Children) == 0 {
+		life.to = max(life.from, life.to)
+		if len(r.Children) == 0 {
 			life.to = forever
 		}
 		lives[r.ID] = life

@@ -194,7 +194,8 @@ func (s *Service) verifyFlushed(
 	}
 	var lost []*metadata.Segment
 	for _, seg := range missing {
-		if s.Audit.ReportMissing(seg.ID); len(seg.Replicas) > 0 {
+		s.Audit.ReportMissing(seg.ID)
+		if len(seg.Replicas) > 0 {
 			replaced++
 		} else {
 			lost = append(lost, seg)

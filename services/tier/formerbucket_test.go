@@ -153,7 +153,8 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 		if farewell() == nil {
 			t.Error("it does not wait at all")
 		}
-		if Pass(manifests.TombstoneTimeout); farewell() != nil {
+		Pass(manifests.TombstoneTimeout)
+		if farewell() != nil {
 			t.Error("the wait never ended")
 		}
 		w.MustApply(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
@@ -162,7 +163,8 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 		if m := newest(t, w.Store, topic.UID); m.State != manifest.TopicActive {
 			t.Fatalf("the manifest is no longer active: %+v", m)
 		}
-		if Pass(15 * time.Minute); newest(t, w.Store, topic.UID).State != manifest.TopicDeleting {
+		Pass(15 * time.Minute)
+		if newest(t, w.Store, topic.UID).State != manifest.TopicDeleting {
 			t.Error("a restore from there would bring a deleted topic back")
 		}
 		w.Await("all of it gone", func() bool {

@@ -134,11 +134,13 @@ func TestGroupBackupFollowsOtherChanges(t *testing.T) {
 					}
 					return 0
 				}
-				if Pass(3 * time.Minute); count() != c.had {
+				Pass(3 * time.Minute)
+				if count() != c.had {
 					t.Fatalf("the backup has %d groups before the change", count())
 				}
 				c.then(w, topic)
-				if Pass(10 * time.Second); count() != c.becomes {
+				Pass(10 * time.Second)
+				if count() != c.becomes {
 					t.Errorf("the backup has %d groups after the change", count())
 				}
 			})

@@ -78,7 +78,8 @@ func TestHungMount(t *testing.T) {
 					}
 				})
 				began := time.Now()
-				if a.Kill(); time.Since(began) > 10*time.Second {
+				a.Kill()
+				if time.Since(began) > 10*time.Second {
 					t.Errorf("it has stopped after %v", time.Since(began))
 				}
 			})

@@ -24,7 +24,8 @@ func TestIdleTopicsAreVisitedOnlyInFullScans(t *testing.T) {
 		Pass(due.FullScanInterval + due.FullScanInterval/2)
 		w.PolicyReads.Store(0)
 		w.GroupReads.Store(0)
-		if Pass(due.FullScanInterval / 3); !w.Tiered() || w.PolicyReads.Load() > 0 {
+		Pass(due.FullScanInterval / 3)
+		if !w.Tiered() || w.PolicyReads.Load() > 0 {
 			t.Errorf("uploaded: %t; %d policies were resolved while idle", w.Tiered(), w.PolicyReads.Load())
 		}
 		if n := w.GroupReads.Load(); n > 0 {
@@ -43,7 +44,8 @@ func TestStatusOfIdleTopicsResolvesFewPolicies(t *testing.T) {
 		Pass(due.FullScanInterval / 2)
 		w.PolicyReads.Store(0)
 		follower := w.Brokers[BrokerB].Service
-		if follower.Compact.Stats(); follower.Status().Tiered != 20 || w.PolicyReads.Load() > 0 {
+		follower.Compact.Stats()
+		if follower.Status().Tiered != 20 || w.PolicyReads.Load() > 0 {
 			t.Errorf("%d policies were resolved for %+v", w.PolicyReads.Load(), follower.Status())
 		}
 	})
@@ -84,13 +86,15 @@ func TestIdleTopicIsVisitedWhenWorkFallsDue(t *testing.T) {
 				w.Seal(topic, 0, 2, BrokerA) // the newest stays local
 				w.Brokers[BrokerA].Start()
 				w.Brokers[BrokerB].Start()
-				if Pass(after - time.Second); c.done(w.Topic(topic.UID).Segment(seg.ID)) {
+				Pass(after - time.Second)
+				if c.done(w.Topic(topic.UID).Segment(seg.ID)) {
 					t.Fatal("it was done too early")
 				}
 				if c.then != nil {
 					w.Do(func() { c.then(w) })
 				}
-				if Pass(topics.RoundInterval + 5*time.Second); !c.done(w.Topic(topic.UID).Segment(seg.ID)) {
+				Pass(topics.RoundInterval + 5*time.Second)
+				if !c.done(w.Topic(topic.UID).Segment(seg.ID)) {
 					t.Error("it was not done in the next round")
 				}
 			})

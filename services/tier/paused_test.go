@@ -61,7 +61,8 @@ func TestNothingIsDeletedWhilePaused(t *testing.T) {
 		}
 		set(false)
 		w.Await("swept", func() bool { return w.Object(condemned) == nil })
-		if s.Retention.MakeRoom(t.Context(), 1<<40); !w.Evicted(topic) {
+		s.Retention.MakeRoom(t.Context(), 1<<40)
+		if !w.Evicted(topic) {
 			t.Error("copies stay although tiering was resumed")
 		}
 		w.KillAll()

@@ -149,7 +149,8 @@ func TestColdReadOfSmallObjects(t *testing.T) {
 		for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
 			readWhole(b, seg)
 			ahead := fetched() - (i + 1)
-			if most = max(most, ahead); i == 0 && ahead != 1 {
+			most = max(most, ahead)
+			if i == 0 && ahead != 1 {
 				t.Errorf("a single read fetches %d more objects", ahead)
 			}
 		}

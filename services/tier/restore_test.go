@@ -154,7 +154,8 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 				t.Errorf("%s: %d bytes came back, %d were there", uid, len(got), len(was))
 			}
 		}
-		if s.Audit.Scrub(t.Context()); s.Status().Missing != 0 {
+		s.Audit.Scrub(t.Context())
+		if s.Status().Missing != 0 {
 			t.Error("an object is missing")
 		}
 		key := tiering.Name{

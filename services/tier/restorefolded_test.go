@@ -179,7 +179,8 @@ func TestRestoredFoldedTopicIsRestoredAgain(t *testing.T) {
 		for _, without := range []bool{false, true} {
 			r, err := b.Service.Restore.Topic(t.Context(), "mem:/first", first.Cluster, w.Orders.UID,
 				restore.Options{WithoutUnreachable: without})
-			if report(errors.Is(err, storage.ErrUnavailable), r.Why); without {
+			report(errors.Is(err, storage.ErrUnavailable), r.Why)
+			if without {
 				holes := r.Plan.Holes
 				report(r.Plan.Segments, holes[0].From, holes[len(holes)-1].To)
 			}

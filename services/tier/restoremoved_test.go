@@ -59,7 +59,8 @@ func TestRestoreFollowsATopicToItsNewestBucket(t *testing.T) {
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
 		r, err := s.Topic(t.Context(), archiveURL, ClusterID, orders.UID, restore.Options{As: "copy"})
-		if must(t, err); r.Plan.Segments != 3 || len(r.Plan.Holes) > 0 || len(r.Plan.Groups) != 1 {
+		must(t, err)
+		if r.Plan.Segments != 3 || len(r.Plan.Holes) > 0 || len(r.Plan.Groups) != 1 {
 			t.Errorf("restored %+v", r.Plan)
 		}
 
@@ -70,7 +71,8 @@ func TestRestoreFollowsATopicToItsNewestBucket(t *testing.T) {
 			deleted bool
 		}{{archiveURL, "", true}, {archiveURL, "old", false}, {"mem:/copy", "", false}} {
 			plans, err := s.Plans(t.Context(), c.url, ClusterID, restore.Options{Topic: "orders", As: c.as})
-			if must(t, err); plans[0].Deleted != c.deleted {
+			must(t, err)
+			if plans[0].Deleted != c.deleted {
 				t.Errorf("%+v: %+v", c, plans)
 			}
 		}
@@ -92,7 +94,8 @@ func TestRestoreReportsUnreadableManifestsInTheNewestBucket(t *testing.T) {
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
 		r, err := s.Topic(t.Context(), archiveURL, ClusterID, orders.UID, restore.Options{})
-		if must(t, err); !strings.Contains(r.Note, "later state in "+nextURL) {
+		must(t, err)
+		if !strings.Contains(r.Note, "later state in "+nextURL) {
 			t.Errorf("the note is %q", r.Note)
 		}
 	})

@@ -119,7 +119,8 @@ func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
 		n.CreateTopic(transaction.StagingTopic, 1)
 		n.StartAll()
 		did, err := n.Brokers[BrokerA].Service.Restore.Policies(t.Context(), "mem:/old", ClusterID)
-		if must(t, err); !slices.Contains(did.Created, root.DefaultPolicy) {
+		must(t, err)
+		if !slices.Contains(did.Created, root.DefaultPolicy) {
 			t.Errorf("%+v", did)
 		}
 	})
@@ -265,7 +266,8 @@ func TestNothingIsWrittenToTheBucketOfASourcePolicy(t *testing.T) {
 		if err := s.Adopt(t.Context(), "orders", nil); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("the adoption returned %v", err)
 		}
-		if Pass(15 * time.Minute); writes(w.Others[archiveURL]) != before {
+		Pass(15 * time.Minute)
+		if writes(w.Others[archiveURL]) != before {
 			t.Error("the source was written to")
 		}
 	})
@@ -355,7 +357,8 @@ func TestTopicOfADeletedPolicyIsFoundFromTheDefaultBucket(t *testing.T) {
 				n.StartAll()
 				target := n.Brokers[BrokerA].Service.Restore
 				r, err := target.Topic(t.Context(), "mem:/old", ClusterID, orders, restore.Options{})
-				if must(t, err); r.Plan == nil || r.Plan.Segments != 2 {
+				must(t, err)
+				if r.Plan == nil || r.Plan.Segments != 2 {
 					t.Errorf("restored %+v", r)
 				}
 			})

@@ -45,7 +45,8 @@ func measureTrips(t *testing.T, what string, work func()) {
 	began := time.Now()
 	work()
 	trips := float64(time.Since(began)/roundTrip) / manySegments
-	if t.Logf("%s: %.2f round trips per segment", what, trips); trips > 0.25 {
+	t.Logf("%s: %.2f round trips per segment", what, trips)
+	if trips > 0.25 {
 		t.Fail()
 	}
 }
@@ -214,10 +215,12 @@ func TestThrottlingBucketDelaysNoOtherBucket(t *testing.T) {
 				Pass(time.Minute)
 				seg := w.Seal(good, 0, 2, BrokerA)
 				w.Seal(good, 0, 2, BrokerA)
-				if Pass(topics.RoundInterval + 5*time.Second); w.Topic(good.UID).Segment(seg.ID).Object == nil {
+				Pass(topics.RoundInterval + 5*time.Second)
+				if w.Topic(good.UID).Segment(seg.ID).Object == nil {
 					t.Error("an upload is waiting")
 				}
-				if Pass(3 * time.Minute); len(w.Topic(good.UID).Segment(seg.ID).Replicas) > 0 {
+				Pass(3 * time.Minute)
+				if len(w.Topic(good.UID).Segment(seg.ID).Replicas) > 0 {
 					t.Error("an eviction is waiting")
 				}
 			})
@@ -235,7 +238,8 @@ func TestRefusedDeletesAreProbedWithOneKey(t *testing.T) {
 		expireAll(w, topic)
 		Pass(5 * time.Minute)
 		before := w.Store.Calls(memstore.Head) // one for each key
-		if Pass(10 * time.Minute); w.Store.Calls(memstore.Head)-before > 20 {
+		Pass(10 * time.Minute)
+		if w.Store.Calls(memstore.Head)-before > 20 {
 			t.Errorf("%d keys were tried", w.Store.Calls(memstore.Head)-before)
 		}
 		w.Store.Heal()

@@ -59,7 +59,8 @@ func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 					})
 					b := w.Brokers[all[rng.IntN(3)]]
 					Pass(time.Duration(rng.IntN(5000)) * time.Millisecond)
-					if b.Kill(); rng.IntN(2) == 0 {
+					b.Kill()
+					if rng.IntN(2) == 0 {
 						w.Do(func() { w.Coordinator = all[rng.IntN(3)] })
 					}
 					Pass(time.Duration(rng.IntN(5000)) * time.Millisecond)
@@ -231,7 +232,8 @@ func TestPauseAndResume(t *testing.T) {
 			t.Errorf("flush: %v", err)
 		}
 		set(false)
-		if Pass(5 * time.Second); !w.Tiered() {
+		Pass(5 * time.Second)
+		if !w.Tiered() {
 			t.Error("it waits although tiering was resumed")
 		}
 	})
@@ -389,7 +391,8 @@ func TestOldestAgeIgnoresEmptySegments(t *testing.T) {
 		}
 		b := w.Brokers[BrokerB]
 		b.InfoCalls.Store(0)
-		if b.Service.Status(); b.InfoCalls.Load() > 0 {
+		b.Service.Status()
+		if b.InfoCalls.Load() > 0 {
 			t.Error("a broker without a replica looked for one")
 		}
 	})

@@ -203,7 +203,8 @@ func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim
 		IsExact: s.Topics.CachedState().Level >= metadata.LevelExactTrim, IsKafka: trim.KafkaOffsets != nil,
 	}
 	if !bound.IsExact && !bound.IsKafka {
-		if bound.Time = trim.Before; trim.All {
+		bound.Time = trim.Before
+		if trim.All {
 			bound.Time = math.MaxInt64
 		}
 		return bound, nil

@@ -90,7 +90,8 @@ func TestRepairedReplicaIsUploadedSoon(t *testing.T) {
 		a.Start()
 		w.Await("the upload fails", func() bool { return strings.Contains(log.String(), "replica is corrupt") })
 		w.Do(func() { a.Disk[id] = w.Made[id].File })
-		if Pass(20 * time.Second); w.Topic(topic.UID).Segment(id).Object == nil {
+		Pass(20 * time.Second)
+		if w.Topic(topic.UID).Segment(id).Object == nil {
 			t.Error("the repaired replica is not uploaded")
 		}
 	})

@@ -97,7 +97,8 @@ func (s *Service) ConfirmPartitions(ctx context.Context, r *transaction.Record, 
 func (s *Service) markConfirmed(key confirmation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.confirmed.Put(key, true); s.confirmed.Len() > maxConfirmed {
+	s.confirmed.Put(key, true)
+	if s.confirmed.Len() > maxConfirmed {
 		s.confirmed.RemoveOldest()
 	}
 }

@@ -104,14 +104,16 @@ func (p *publisher) run(ctx context.Context) bool {
 			publication = transaction.NewPublication(p.record)
 		}
 		p.page.ReleaseResponse()
-		if p.ticket.ReleaseResponse(); err == nil {
+		p.ticket.ReleaseResponse()
+		if err == nil {
 			return true
 		}
 		if cause := storage.Text(err); cause != explained && time.Now().After(explainAt) && ctx.Err() == nil &&
 			p.isCurrent() {
 			p.s.deps.Logger.WarnContext(ctx, "a committed transaction cannot be published yet; will retry",
 				"transaction", p.record.ID, "error", err)
-			if explainAt = time.Now().Add(explainEvery); p.s.Coordinator.Explain(ctx, &p.record, cause) == nil {
+			explainAt = time.Now().Add(explainEvery)
+			if p.s.Coordinator.Explain(ctx, &p.record, cause) == nil {
 				explained = cause
 			}
 		}

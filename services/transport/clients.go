@@ -65,7 +65,8 @@ func (s *Source) VerifyClient(shown []*x509.Certificate) (expires time.Time, _ e
 		options.Intermediates.AddCert(c)
 	}
 	// Its holder could bypass all grants at the rpc port, so it must not pass for a limited user.
-	if options.Roots = m.roots; m.roots != nil && s.verifyBrokerCert(shown) == nil {
+	options.Roots = m.roots
+	if m.roots != nil && s.verifyBrokerCert(shown) == nil {
 		if _, err := shown[0].Verify(options); err == nil {
 			return expires, errors.New("it also identifies a broker: issue it for clientAuth only, or from " +
 				"another CA than tls_ca, or set broker_names")

@@ -59,7 +59,8 @@ func TestDialerClosesConnectionsOfMovedName(t *testing.T) {
 			if err := conn.Close(); errors.Is(err, net.ErrClosed) != c.closed {
 				t.Errorf("closing it again: %v", err)
 			}
-			if d.closeStale(t.Context(), time.Now()); len(d.conns) > 0 {
+			d.closeStale(t.Context(), time.Now())
+			if len(d.conns) > 0 {
 				t.Error("a closed connection is still tracked")
 			}
 		})
@@ -97,7 +98,8 @@ func TestDialerRarelyLooksUpBrokerWithSeveralAddresses(t *testing.T) {
 		t.Errorf("%d lookups in a minute, want 4", lookups)
 	}
 	gossip, lookups = nil, 0
-	if d.closeStale(t.Context(), now); lookups != 1 {
+	d.closeStale(t.Context(), now)
+	if lookups != 1 {
 		t.Errorf("%d lookups after gossip lost the broker, want 1", lookups)
 	}
 }

@@ -132,7 +132,8 @@ func (b *Builder) View(scratch *[]byte, o Options) ([]byte, error) {
 		return nil, err
 	}
 	out, ok := b.appendCompressed((*scratch)[:0], &h)
-	if *scratch = out; !ok {
+	*scratch = out // the next call reuses it, even if this batch stays uncompressed
+	if !ok {
 		out = b.buf
 	}
 	h.complete(out)

@@ -38,7 +38,8 @@ func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	r, erased := newPass(0).AddRange(Branch{}, 0, 0), DigestOf([]byte("a"))
 	erased.Position = storage.PositionOfKey([]byte("b"))
-	if r.Erase(erased, 5); r.Judge(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
+	r.Erase(erased, 5)
+	if r.Judge(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
 		t.Fatal("another key is erased")
 	}
 }
@@ -120,7 +121,8 @@ func TestSurvivorsAreTheRecordsThatJudgeKeeps(t *testing.T) {
 			r := p.AddRange(b, 7, 0)
 			for o := range storage.Offset(rng.IntN(6)) {
 				rec := batch.Record{Key: fmt.Append(nil, rng.IntN(4)), Tombstone: rng.IntN(3) == 0}
-				if r.Scan(rec.Key, 7+o, 1000); rec.Tombstone {
+				r.Scan(rec.Key, 7+o, 1000)
+				if rec.Tombstone {
 					r.NoteTombstone(rec.Key, 7+o)
 				}
 				scanned[Survivor{Range: r, Offset: 7 + o, MayPurge: rec.Tombstone}] = rec

@@ -46,7 +46,10 @@ func (s *Checks) End(c *Check) {
 	rest := slices.DeleteFunc(s.byPosition[c.position], func(other *Check) bool { return other == c })
 	if len(rest) > 0 {
 		s.byPosition[c.position] = rest
-	} else if delete(s.byPosition, c.position); len(s.byPosition) == 0 {
+		return
+	}
+	delete(s.byPosition, c.position)
+	if len(s.byPosition) == 0 {
 		*s = Checks{}
 	}
 }

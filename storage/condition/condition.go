@@ -153,7 +153,8 @@ func (c *Check) Examine(d *batch.Decoder, b []byte) error {
 		c.Unread.Cost += int(h.PlainBytes)
 	}
 	c.reads++
-	if c.Unread.To = h.Base; c.last.end != 0 {
+	c.Unread.To = h.Base
+	if c.last.end != 0 {
 		c.Unread.To = c.Unread.From
 	}
 	return nil

@@ -107,7 +107,8 @@ func (s *Scanner) Records(indexes []uint32) iter.Seq[*Match] {
 			if m.Offset = pass.Offset(); m.Offset != s.header.Base+storage.Offset(left[0]) {
 				continue
 			}
-			if m.ID, m.AppendTime, left = pass.ID(&m.Record), pass.AppendTime(), left[1:]; !yield(m) {
+			m.ID, m.AppendTime, left = pass.ID(&m.Record), pass.AppendTime(), left[1:]
+			if !yield(m) {
 				return
 			}
 		}

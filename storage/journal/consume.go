@@ -51,7 +51,8 @@ func (j *Journal) Await(ctx context.Context, delay time.Duration) error {
 func (j *Journal) Hurry() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if j.needed = j.seq; j.isNeeded() {
+	j.needed = j.seq
+	if j.isNeeded() {
 		j.signal(j.ready)
 	}
 }

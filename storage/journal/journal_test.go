@@ -484,8 +484,8 @@ func FuzzFileHeader(f *testing.F) {
 			return
 		}
 		again := make([]byte, blockSize)
-		if encodeFileHeader(again, id, size); !validFileBytes(size) ||
-			!bytes.Equal(again[:fileHeaderSize], b[:fileHeaderSize]) {
+		encodeFileHeader(again, id, size)
+		if !validFileBytes(size) || !bytes.Equal(again[:fileHeaderSize], b[:fileHeaderSize]) {
 			t.Errorf("header of %d bytes encodes to other bytes", size)
 		}
 	})

@@ -212,7 +212,8 @@ func (r *Recovered) scanGroups(files []*file) error {
 			}
 			g, ok := parseGroup(b, r.id)
 			if !ok {
-				if pos += blockSize; !isZero(b[:min(len(b), blockSize)]) { // torn or partly overwritten
+				pos += blockSize
+				if !isZero(b[:min(len(b), blockSize)]) { // torn or partly overwritten
 					f.used = pos
 				}
 				continue

@@ -89,10 +89,12 @@ func (j *Journal) writeZeros(f *file, zeros []byte, pos int64) error {
 	if err == nil && !f.direct {
 		err = f.f.Sync()
 	}
-	if close(f.zeroed); err == nil {
+	close(f.zeroed) // the writer must not wait forever after a failure
+	if err == nil {
 		return nil
 	}
-	if err = fmt.Errorf("overwrite %s: %w", f.name, err); !full {
+	err = fmt.Errorf("overwrite %s: %w", f.name, err)
+	if !full {
 		j.Fail(err)
 	}
 	return err
@@ -113,7 +115,9 @@ func (j *Journal) leaveStaleFile() error {
 	if j.current == nil || !j.current.isStale() || j.rotating {
 		return nil
 	}
-	if j.rotating = true; !j.hasRoom(nil, 2*blockSize, KindAppend) {
+	// Set first, so that hasRoom does not count the rest of the current file.
+	j.rotating = true
+	if !j.hasRoom(nil, 2*blockSize, KindAppend) {
 		j.rotating = false
 		j.signal(j.prep)
 		return j.prepErr

@@ -140,10 +140,12 @@ func decodeLeaf(leaf []byte, from storage.Offset, yield func(Entry) bool) error 
 		if n <= 0 || m <= 0 {
 			return errMalformed
 		}
-		if leaf = leaf[n+m:]; position != 0 {
+		leaf = leaf[n+m:]
+		if position != 0 {
 			e = Entry{e.Position + storage.Position(position), from}
 		}
-		if e.Offset += storage.Offset(offset); !yield(e) {
+		e.Offset += storage.Offset(offset)
+		if !yield(e) {
 			break
 		}
 	}

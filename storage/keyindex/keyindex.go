@@ -92,7 +92,8 @@ func (q *Query) IsIn(s Span) bool { return q.Len() > 0 && s.Holds(q.Next()) }
 
 // Skip rules out the next n offsets.
 func (q *Query) Skip(n uint64) {
-	if n = min(n, q.Len()); q.Backward {
+	n = min(n, q.Len())
+	if q.Backward {
 		q.To -= storage.Offset(n)
 	} else {
 		q.From += storage.Offset(n)

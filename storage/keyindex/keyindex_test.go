@@ -58,7 +58,8 @@ func TestTablesRunsAndMergesAgreeWithAScan(t *testing.T) {
 		random, slice := rand.New(rand.NewPCG(uint64(size), 0)), storage.Slice{Prefix: 5, Depth: 3}
 		log := make([]storage.Position, size)
 		for i := range log {
-			if log[i] = slice.First() + storage.Position(random.Uint64()>>3); i%3 == 2 {
+			log[i] = slice.First() + storage.Position(random.Uint64()>>3)
+			if i%3 == 2 {
 				log[i] = log[random.IntN(i)*random.IntN(2)]
 			}
 		}

@@ -108,7 +108,8 @@ func (r *runReader) readNode() error {
 		children[i] = n.child(i).Block
 		size += int(children[i].Bytes)
 	}
-	switch r.nodes = r.nodes[1:]; {
+	r.nodes = r.nodes[1:]
+	switch {
 	case n.kind == kindDirectory && at == r.Root && !slices.Contains(children, at):
 		r.nodes = children
 	case n.kind == kindDirectory || size == 0 || size > MaxReadBytes:

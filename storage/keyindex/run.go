@@ -50,7 +50,8 @@ func (r Run) findLeaf(q Query, load func(Block) ([]byte, error)) ([]byte, error)
 		if first >= end || !n.mayHold(q.Position) {
 			return nil, nil
 		}
-		if kind = n.kind; q.Backward {
+		kind = n.kind
+		if q.Backward {
 			first = end - 1
 		}
 		data, err = load(n.child(first).Block)

@@ -37,10 +37,12 @@ func (w *writer) add(e Entry) {
 	if len(w.keys) == 0 || w.keys[len(w.keys)-1] != e.Position {
 		w.keys = append(w.keys, e.Position)
 	}
-	if w.leaf, w.last = appendEntry(w.leaf, w.last, e, w.span.From), e; len(w.leaf) < leafBytes {
+	w.leaf, w.last = appendEntry(w.leaf, w.last, e, w.span.From), e
+	if len(w.leaf) < leafBytes {
 		return
 	}
-	if w.endLeaf(); len(w.keys) >= sectionKeys || len(w.leaves) >= sectionLeaves {
+	w.endLeaf()
+	if len(w.keys) >= sectionKeys || len(w.leaves) >= sectionLeaves {
 		w.endSection()
 	}
 }
@@ -60,7 +62,8 @@ func (w *writer) endSection() {
 
 func (w *writer) write(data []byte) Block {
 	b := Block{w.written, uint32(len(data)), crc32.Checksum(data, castagnoli)}
-	if w.written = b.End(); w.err == nil {
+	w.written = b.End()
+	if w.err == nil {
 		_, w.err = w.out.Write(data)
 	}
 	return b
@@ -68,7 +71,8 @@ func (w *writer) write(data []byte) Block {
 
 func (w *writer) finish() (Run, error) {
 	w.endLeaf()
-	if w.endSection(); len(w.sections) == 1 {
+	w.endSection()
+	if len(w.sections) == 1 {
 		return Run{w.span, w.sections[0].Block}, w.err
 	}
 	root := w.write(encodeNode(kindDirectory, w.sections, nil))

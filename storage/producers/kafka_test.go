@@ -80,11 +80,13 @@ func (w *kafkaWorld) deliver(r *kafkaRange, s storage.Slice, b *kafkaBatch) bool
 	w.now++
 	h := header(1, b.epoch, b.sequence, r.next)
 	h.Kafka, h.Pinned, h.Slice, h.Records, h.AppendTime = true, w.pinned, s, uint32(len(keys)), w.now
-	if h.Highest = 0; !w.pinned {
+	h.Highest = 0
+	if !w.pinned {
 		h.Lowest, h.Highest = slices.Min(keys), slices.Max(keys)
 	}
 	verdict, at := r.table.Classify(h)
-	switch w.seen[verdict]++; verdict {
+	w.seen[verdict]++
+	switch verdict {
 	case PartialDuplicate:
 		low, high := Halves(h)
 		return w.deliver(r, low, b) && w.deliver(r, high, b)

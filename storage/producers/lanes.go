@@ -72,7 +72,8 @@ func (t *Table) setLane(id storage.ProducerID, marks []Mark) {
 		t.lanes = map[storage.ProducerID][]Mark{}
 	}
 	t.laneMarks += len(marks) - len(t.lanes[id])
-	if t.lanes[id] = marks; len(marks) == 0 {
+	t.lanes[id] = marks
+	if len(marks) == 0 {
 		delete(t.lanes, id)
 	}
 }

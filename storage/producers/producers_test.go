@@ -99,7 +99,8 @@ func TestJoinExpiresIdleProducers(t *testing.T) {
 		table := NewTable()
 		for i := range uint64(5000) {
 			h := header(i+1, 0, 1, storage.Offset(2*i))
-			if h.AppendTime = storage.Time(i) * storage.Time(c.between); i == 4999 {
+			h.AppendTime = storage.Time(i) * storage.Time(c.between)
+			if i == 4999 {
 				h.AppendTime += storage.Time(c.ahead)
 			}
 			table.Record(storage.RangeID{}, h)

@@ -414,7 +414,8 @@ func (s *Store) awaitReservation(r *replica, need int64) error {
 		go func() { // outlives the call only if the disk hangs, which cannot be canceled
 			g.err = s.reserveUpTo(r, need)
 			r.mu.Lock()
-			if r.reservation = nil; g.late {
+			r.reservation = nil
+			if g.late {
 				s.lateReservations.Add(-1)
 			}
 			r.mu.Unlock()
@@ -479,7 +480,8 @@ func (s *Store) allocate(r *replica, have, want int64) error {
 	if client {
 		n := want - have
 		defer s.reserving.Add(-n)
-		if s.reserving.Add(n); !s.leavesReserve() {
+		s.reserving.Add(n) // leavesReserve counts this allocation and concurrent ones
+		if !s.leavesReserve() {
 			s.refusedBytes.Store(n)
 			return fmt.Errorf("only the disk reserve is free: %w", vfs.ErrNoSpace)
 		}

@@ -36,7 +36,8 @@ func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect, parts ...
 			return &faultfs.Fault{Effect: effect, Err: syscall.EIO}
 		})
 		judge := func(when string) {
-			if fired = fired || c.fs.Fired() > 0; t.Failed() {
+			fired = fired || c.fs.Fired() > 0
+			if t.Failed() {
 				t.Fatalf("operation %d (%s), effect %d, %s", n, what, effect, when)
 			}
 		}

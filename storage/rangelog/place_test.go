@@ -81,7 +81,8 @@ func (c *script) partPlaced() {
 	if c.over() {
 		return
 	}
-	if c.closeStore(); !c.open() || !c.check(c.s.Rejoin(context.Background(), segB)) {
+	c.closeStore()
+	if !c.open() || !c.check(c.s.Rejoin(context.Background(), segB)) {
 		return
 	}
 	c.s.SetLevel(journal.LevelPlaced)
@@ -220,7 +221,8 @@ func TestSegmentsOfOneGroupAreSyncedConcurrently(t *testing.T) {
 					return nil
 				}
 				begun.Done()
-				if begun.Wait(); op.Name == layout.FileName(segB) {
+				begun.Wait()
+				if op.Name == layout.FileName(segB) {
 					return failure
 				}
 				return nil
@@ -304,7 +306,8 @@ func TestFrozenPlacedAppendsAreRecovered(t *testing.T) {
 		c.check(err)
 		m := memfs.New(memfs.Options{Direct: true})
 		c.check(fs.WalkDir(archive, ".", func(name string, d fs.DirEntry, err error) error {
-			if c.check(err); d.IsDir() {
+			c.check(err)
+			if d.IsDir() {
 				return m.MkdirAll(name)
 			}
 			data, err := fs.ReadFile(archive, name)

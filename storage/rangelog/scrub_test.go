@@ -35,7 +35,8 @@ func journalHas(t *testing.T, m *memfs.FS, text string) bool {
 			t.Fatal(err)
 		}
 		b := make([]byte, testConfig().Journal.FileBytes)
-		if f.ReadAt(b, 0); bytes.Contains(b, []byte(text)) {
+		f.ReadAt(b, 0)
+		if bytes.Contains(b, []byte(text)) {
 			return true
 		}
 	}
@@ -72,7 +73,8 @@ func TestJournalIsScrubbedAfterStartAndDaily(t *testing.T) {
 		for i, wait := range []time.Duration{scrubDelay, scrubInterval} {
 			appendSecret(t, s, storage.Offset(i))
 			had := journalHas(t, m, secret)
-			if <-time.After(wait + time.Minute); !had || journalHas(t, m, secret) {
+			<-time.After(wait + time.Minute)
+			if !had || journalHas(t, m, secret) {
 				t.Errorf("after %v, the record is still there, or never was", wait)
 			}
 		}
@@ -144,7 +146,8 @@ func TestWriterWaitsForZerosInFlight(t *testing.T) {
 		<-time.After(time.Minute)
 		early := writes.Load()
 		close(release)
-		if work.Wait(); early != 1 || writes.Load() == 1 {
+		work.Wait()
+		if early != 1 || writes.Load() == 1 {
 			t.Errorf("%d of %d writes began before the zeros were written", early, writes.Load())
 		}
 	})
@@ -204,7 +207,8 @@ func TestCrashDuringScrub(t *testing.T) {
 			for i := range storage.Offset(7) { // one file is free again, and one in use
 				h, b := secretBatch(i)
 				c.check(c.s.Append(segA, h, b, c.acks(c.w.push(segA, c.w.now(segA).with(h, b)))))
-				if c.flush(); i == 5 {
+				c.flush()
+				if i == 5 {
 					c.checkpoint()
 				}
 			}
@@ -222,7 +226,8 @@ func TestCrashDuringScrub(t *testing.T) {
 			c.scrub()
 			c.extend(segA, 1, 100)
 			c.flush()
-			if c.m.OnOp(nil); journalHas(t, c.m, secret) {
+			c.m.OnOp(nil)
+			if journalHas(t, c.m, secret) {
 				t.Error("the scrub left a record")
 			}
 			if t.Failed() {

@@ -52,7 +52,8 @@ func TestPrimaryAssignsAndCommitsOffsets(t *testing.T) {
 	if p.Next() != 15 {
 		t.Errorf("next is %d after an append that was refused", p.Next())
 	}
-	if p.Confirm(2, 16); p.stopped == nil {
+	p.Confirm(2, 16)
+	if p.stopped == nil {
 		t.Error("an end beyond everything assigned does not stop the primary")
 	}
 	if _, err := p.AssignOffsets(1); !errors.Is(err, storage.ErrConflict) {

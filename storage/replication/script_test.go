@@ -246,7 +246,8 @@ func (s *script) doReplica(what string, a args) (string, error) {
 		}
 		var step Step
 		step, err = r.CheckAppend(from, storage.Offset(a.n(0)), a.end(1))
-		if said = [...]string{"", "queue; ", "wait; ", "now; "}[step]; step == StepQueue {
+		said = [...]string{"", "queue; ", "wait; ", "now; "}[step]
+		if step == StepQueue {
 			r.Extended(a.end(1))
 		}
 		if answer, ok := AnswerTo(err, r.Queued()); err != nil && ok {

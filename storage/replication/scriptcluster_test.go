@@ -101,7 +101,8 @@ func (s *script) doCluster(what string, a args) (string, error) {
 	default:
 		return "", errors.New("no such command")
 	}
-	if w.check(); w.broken != "" {
+	w.check()
+	if w.broken != "" {
 		return "", errors.New(w.broken)
 	}
 	return w.describe(w.trace[seen:]), nil

@@ -318,7 +318,8 @@ func (w *world) step() {
 func history(cfg simConfig, seed uint64) *world {
 	w := newWorld(cfg, seed)
 	for range cfg.steps {
-		if w.step(); w.broken != "" {
+		w.step()
+		if w.broken != "" {
 			return w
 		}
 	}

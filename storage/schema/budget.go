@@ -33,7 +33,8 @@ type Budget struct {
 // Grow passes the gate. Errors: *storage.LimitError.
 func (b *Budget) Grow() error {
 	if gate := b.Gate; gate != nil {
-		if b.Gate = nil; !gate.Pass() {
+		b.Gate = nil
+		if !gate.Pass() {
 			b.steps += LimitSteps.Max + 1
 		}
 	}
@@ -98,7 +99,8 @@ func (b *Budget) CheckJSON(text []byte, nesting storage.Limit) error {
 		case c == ',':
 			values++
 		case c == '{' || c == '[':
-			if values, depth = values+1, depth+1; depth > nesting.Max {
+			values, depth = values+1, depth+1
+			if depth > nesting.Max {
 				return nesting.Exceeded(0)
 			}
 		case c == '}' || c == ']':

@@ -118,7 +118,8 @@ func (d *Decoder) AppendJSON(dst, data []byte, headers []batch.RecordHeader, hea
 	}
 	var b Budget
 	dst, err = s.AppendJSON(dst, payload, &b)
-	if d.Steps += b.Steps(); err != nil {
+	d.Steps += b.Steps() // a failed attempt has cost this work too
+	if err != nil {
 		err = fmt.Errorf("%s: %w", Name{ID: s.ID}, err)
 	}
 	return dst, s, err

@@ -63,7 +63,8 @@ func (c Coordinator) change(ctx context.Context, id string, step func(Record) (R
 			if ctx.Err() == nil { // otherwise it may have waited behind commits that lack a quorum
 				wait.refusal, wait.refused = err, c.Now()
 			}
-			if serial = &seen.Serial; conflicts > 0 && c.Pause(ctx, conflicts-1) != nil {
+			serial = &seen.Serial
+			if conflicts > 0 && c.Pause(ctx, conflicts-1) != nil {
 				return seen, fmt.Errorf("%s: %w", storage.Text(err), ErrBusy)
 			}
 			conflicts++
@@ -118,7 +119,8 @@ func (c Coordinator) Init(
 		if r.Producer == 0 {
 			next.Identity = newIdentity(c.Random())
 		}
-		if next.LastBy = former; r.State == Idle {
+		next.LastBy = former
+		if r.State == Idle {
 			next.Last = 0
 		}
 		next.TimeoutMS, next.Owner, next.Bumps = timeoutMS, owner, false

@@ -29,7 +29,8 @@ func TestConversionExcludesTransactionsWithPartitions(t *testing.T) {
 		}
 		reach("before")
 		expect(t, when, c.WithElasticLock(t.Context(), target, func() error {
-			if reach("during"); when == "in doubt" {
+			reach("during")
+			if when == "in doubt" {
 				return storage.ErrOutcomeUnknown
 			}
 			count = 0

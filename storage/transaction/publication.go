@@ -198,7 +198,8 @@ func (c *round) add(to Destination, b Staged, keyless storage.Position) error {
 func (c *round) build(r *Record, options batch.Options) (outputs []Output, _ error) {
 	for _, part := range c.parts {
 		o := options
-		if o.Codec = part.codec; part.to.Partition != ByKey {
+		o.Codec = part.codec
+		if part.to.Partition != ByKey {
 			// The epoch keeps the record IDs of two partitions apart. A lane's range ignores it.
 			o.Pinned, o.Slice, o.Epoch = true, partition.WidestSlice(part.to.Partition), uint32(part.to.Partition)
 		}

@@ -277,7 +277,8 @@ func (r Record) finish(outcome Outcome, fence bool) Record {
 // afterRecovery returns r as a cluster recovery leaves it. Its producer may have got a later epoch,
 // or have ended later transactions in this one, so its identity is no longer valid.
 func (r Record) afterRecovery() Record {
-	if r.Recovered = true; r.State == Committing {
+	r.Recovered = true
+	if r.State == Committing {
 		return r
 	}
 	return r.finish(Aborted, true)

@@ -120,13 +120,14 @@ func newSimulation(ctx context.Context, seed uint64, stats map[string]int) *simu
 }
 
 func (s *simulation) startClient(name string) {
-	if s.clients[name] = s.spawn(false, func() {
+	s.clients[name] = s.spawn(false, func() {
 		if name == "sink" {
 			s.runSink()
 		} else {
 			s.runWorker(name)
 		}
-	}); name == s.owner {
+	})
+	if name == s.owner {
 		s.generation++
 	}
 }
@@ -210,11 +211,13 @@ func (s *simulation) write(p *producer, events []*event) (offset int64, err erro
 		}, e)
 		estimate, err := call(s, func(b *broker) (int64, error) {
 			r, err := b.coordinator().Add(s.ctx, id, who, addition)
-			if s.yield(); err != nil {
+			s.yield()
+			if err != nil {
 				return 0, err
 			}
 			h, duplicate, err := s.stage(data)
-			if s.yield(); err != nil || e.topic != s.changelog {
+			s.yield()
+			if err != nil || e.topic != s.changelog {
 				return -1, err
 			}
 			known := b.estimates[id]
@@ -224,7 +227,8 @@ func (s *simulation) write(p *producer, events []*event) (offset int64, err erro
 		if err != nil {
 			return 0, err
 		}
-		if p.sequences[e.topic]++; e.topic == s.changelog {
+		p.sequences[e.topic]++
+		if e.topic == s.changelog {
 			offset, e.acknowledged = estimate, estimate
 		}
 	}
@@ -261,7 +265,8 @@ func (s *simulation) checkReadable(events []*event) {
 func (s *simulation) checkMember(generation int) error {
 	s.yield()
 	stale := generation != s.generation
-	if s.yield(); stale {
+	s.yield()
+	if stale {
 		return errStaleMember
 	}
 	return nil
@@ -353,7 +358,8 @@ func (s *simulation) process(name string, w *worker) (err error) {
 	if s.mode == native {
 		s.await(OnSlices(inputTopic, "", []frontier.Position{{}}))
 	} else { // Streams restores its state before it asks for its position
-		if p = s.initProducer(name); !s.stateless {
+		p = s.initProducer(name)
+		if !s.stateless {
 			s.await(OnChangelog(s.changelog.Topic, 0))
 		}
 	}
@@ -363,7 +369,8 @@ func (s *simulation) process(name string, w *worker) (err error) {
 		}
 	}
 	w.checkpoint = int64(len(s.changelog.log))
-	if s.yield(); s.mode != native {
+	s.yield()
+	if s.mode != native {
 		s.await(OnGroup(inputTopic, ""))
 	}
 	for at := int(s.position); at < inputs && (generation == s.generation || s.chance(.7)); {
@@ -427,7 +434,8 @@ func (s *simulation) checkAppend(t *topic, value []byte) *event {
 	e := s.events[index]
 	require(e.topic == t && s.asked[e.attempt] != nil, "INV-X1: a record was published without a commit")
 	require(!e.stored, "INV-X2: a record was published twice")
-	if e.stored = true; e.count == 0 {
+	e.stored = true
+	if e.count == 0 {
 		key := [2]any{t, e.key}
 		require(e.input >= s.sunk[key], "INV-X3: a key of the sink is out of order")
 		s.sunk[key] = e.input + 1

@@ -98,9 +98,13 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 		if other.Native || other.ID == r.ID || other.State == Idle && now-other.Time > hour {
 			continue
 		}
-		if n := other.Partition; other.Owner != r.Owner {
+		n := other.Partition
+		if other.Owner != r.Owner {
 			costs[n] += foreign
-		} else if own[n] = true; other.State != Idle || now-other.Time < inUse {
+			continue
+		}
+		own[n] = true
+		if other.State != Idle || now-other.Time < inUse {
 			costs[n] += busy
 		} else {
 			costs[n] += idle

@@ -128,7 +128,8 @@ func TestCommitFailsAfterATimeoutOrALoss(t *testing.T) {
 	_, err := c.Abort(t.Context(), "a", begin(t, c, "a", who).Serial, TimedOut)
 	expect(t, "time out", err, nil)
 	_, err = c.End(t.Context(), "a", who, true, false)
-	if expect(t, "commit after the timeout", err, ErrFenced); !strings.Contains(err.Error(), "timeout of 1000 ms") {
+	expect(t, "commit after the timeout", err, ErrFenced)
+	if !strings.Contains(err.Error(), "timeout of 1000 ms") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
 	if next, err := c.End(t.Context(), "a", who, false, true); err != nil || next != initID(t, c, "a", who) {
@@ -137,7 +138,8 @@ func TestCommitFailsAfterATimeoutOrALoss(t *testing.T) {
 	who, s.lost = initID(t, c, "a", who), true
 	begin(t, c, "a", who)
 	_, err = c.End(t.Context(), "a", who, true, false)
-	if expect(t, "commit after a loss", err, ErrStagingLost); s.table.Find("a").Last != Aborted {
+	expect(t, "commit after a loss", err, ErrStagingLost)
+	if s.table.Find("a").Last != Aborted {
 		t.Errorf("the record is %+v", s.table.Find("a"))
 	}
 }
@@ -151,7 +153,8 @@ func TestCancelledAttemptReleasesItsPositions(t *testing.T) {
 		return ctx.Err()
 	}}
 	_, err := c.Transact(ctx, Request{ID: "a", Sequence: 1}, func(context.Context) (Plan, error) { return plan, nil })
-	if expect(t, "transact", err, context.Canceled); s.table.Find("a").Last != Aborted {
+	expect(t, "transact", err, context.Canceled)
+	if s.table.Find("a").Last != Aborted {
 		t.Errorf("the record is %+v", s.table.Find("a"))
 	}
 }
@@ -327,7 +330,8 @@ func TestProducerMovesAmongFewPartitionsAndNotToThatOfAnother(t *testing.T) {
 		isNear := func(n int32) bool { return n%brokers == broker || broker == brokers && n == taken }
 		r, err := c.Add(t.Context(), "x", who, Addition{Begins: true, IsNear: isNear})
 		expect(t, "begin", err, nil)
-		if used[r.Partition] = true; len(used) > brokers+1 || used[taken] {
+		used[r.Partition] = true
+		if len(used) > brokers+1 || used[taken] {
 			t.Fatalf("transaction %d: it has used the partitions %v, and the other ID has %d", i, used, taken)
 		}
 		who, err = c.End(t.Context(), "x", who, true, true)

@@ -326,7 +326,8 @@ func (b *broker) startPublisher(ctx context.Context, r Record) *publisher {
 	p.task = b.spawn(true, func() {
 		for !p.completed {
 			err := b.coordinator().Publish(ctx, publication, b)
-			if p.completed = err == nil; errors.Is(err, ErrStagingLost) {
+			p.completed = err == nil
+			if errors.Is(err, ErrStagingLost) {
 				require(b.table().Find(r.ID).Commit != r.Commit, "INV-X2: staged records were trimmed")
 				return
 			}
@@ -381,7 +382,8 @@ func (b *broker) StorePositions(_ context.Context, of *Record, positions []Posit
 	}
 	return b.submit(func() error {
 		marks, isNew := b.marks.With(of.Commit)
-		if b.marks = marks; isNew {
+		b.marks = marks
+		if isNew {
 			require(next >= b.position, "INV-X5: the position went back from %d to %d", b.position, next)
 			b.position = next
 		}

@@ -249,7 +249,8 @@ func checkAccess(w workspace) {
 			))
 		}
 	}
-	if slices.Sort(rules); !slices.Equal(rules, []string{
+	slices.Sort(rules)
+	if !slices.Equal(rules, []string{
 		"balancer egress broker tcp 4040 4041", "balancer ingress 10.2.0.0/24 tcp 4040 4040",
 		"broker egress 0.0.0.0/0 -1 <nil> <nil>", "broker ingress 10.0.0.0/16 tcp 4041 4041",
 		"broker ingress 10.1.0.0/24 tcp 22 22", "broker ingress 10.2.0.0/24 tcp 4040 4040",

@@ -270,7 +270,8 @@ func callIfReachable[Resp any](
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.offlineReason = silent; !c.warnedOffline {
+	c.offlineReason = silent
+	if !c.warnedOffline {
 		c.warnedOffline = true
 		diags.AddWarning("planned without a broker: "+silent,
 			"Name conflicts, policies, schemas and data loss were not checked. The apply needs a broker.")

@@ -98,7 +98,8 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	if g.cluster == nil || req.Plan.Raw.IsNull() {
 		return
 	}
-	if resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...); !req.State.Raw.IsNull() {
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
+	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 		g.cluster.markManaged("group", now.Topic.ValueString(), now.Group.ValueString())
 	}
@@ -193,7 +194,8 @@ func (g *group) exists(ctx context.Context, m groupModel, diags *diag.Diagnostic
 // Create implements resource.Resource.
 func (g *group) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var m groupModel
-	if resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	if m.Start.IsUnknown() {
@@ -210,7 +212,8 @@ func (g *group) Create(ctx context.Context, req resource.CreateRequest, resp *re
 // Read implements resource.Resource.
 func (g *group) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var m groupModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	if g.exists(ctx, m, &resp.Diagnostics) {
@@ -234,7 +237,8 @@ func (g *group) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 // Delete implements resource.Resource.
 func (g *group) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m groupModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	_, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group",

@@ -75,7 +75,8 @@ func (t *topic) planPartitions(ctx context.Context, next topicModel, diags *diag
 	case isMirror(found.GetTopic()) && n != has:
 		refuseResizingMirror(at, found.GetTopic(), diags)
 	case n > has:
-		if t.cluster.requireLevel(ctx, partition.Level, diags); n > 1 {
+		t.cluster.requireLevel(ctx, partition.Level, diags)
+		if n > 1 {
 			warnOfMovedKeys(at, name, diags)
 		}
 	case n == 0 && has > 0:

@@ -48,7 +48,8 @@ func wantDepths(t *testing.T, c *client.Client, want ...uint32) {
 			got = append(got, r.GetSlice().GetDepth())
 		}
 	}
-	if slices.Sort(got); !slices.Equal(got, want) {
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
 		t.Errorf("the ranges have the depths %v, want %v", got, want)
 	}
 }

@@ -222,7 +222,8 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 			return
 		}
 	}
-	if p.rejectUnsupportedSettings(ctx, next.set, diags); diags.HasError() {
+	p.rejectUnsupportedSettings(ctx, next.set, diags)
+	if diags.HasError() {
 		return
 	}
 	call := &v1.PreviewPolicyRequest{Name: next.name.ValueString(), Create: !next.name.Equal(now.name)}
@@ -305,7 +306,8 @@ func addSettingErrors(err error, diags *diag.Diagnostics) {
 // Create implements resource.Resource.
 func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	next := readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
-	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
+	p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	call := &v1.CreatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Nonce: rand.Text()}
@@ -324,7 +326,8 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 // Read implements resource.Resource. It keeps the state's spelling of equivalent values.
 func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var name types.String
-	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	found, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy",
@@ -352,7 +355,8 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 // Update implements resource.Resource.
 func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	now, next := readPolicyModel(ctx, req.State, &resp.Diagnostics), readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
-	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
+	p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString()}
@@ -378,8 +382,8 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 // Delete implements resource.Resource.
 func (p *policy) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var name types.String
-	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() ||
-		name.ValueString() == defaultPolicy {
+	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
+	if resp.Diagnostics.HasError() || name.ValueString() == defaultPolicy {
 		return
 	}
 	_, err := callWithRetry(ctx, p.cluster, callTimeout, "delete policy",

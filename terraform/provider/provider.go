@@ -74,7 +74,8 @@ func (malachi) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 // Configure implements provider.Provider.
 func (malachi) Configure(ctx context.Context, req provider.ConfigureRequest, resp *provider.ConfigureResponse) {
 	var m providerModel
-	if resp.Diagnostics.Append(req.Config.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.Config.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	c := &cluster{}

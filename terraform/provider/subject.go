@@ -124,7 +124,8 @@ func (s *subject) register(ctx context.Context, m *subjectModel, diags *diag.Dia
 // Create implements resource.Resource.
 func (s *subject) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var m subjectModel
-	if resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	var versions []int32
@@ -149,7 +150,8 @@ func (m subjectModel) newTakenError() error {
 // configured schema again would not make it the latest.
 func (s *subject) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var m subjectModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	var latest, own schemaclient.Version
@@ -157,7 +159,8 @@ func (s *subject) Read(ctx context.Context, req resource.ReadRequest, resp *reso
 	name, number := m.Subject.ValueString(), int32(m.Version.ValueInt64())
 	if !s.call(ctx, &resp.Diagnostics, "read schema", func(ctx context.Context, r *schemaclient.Client) (err error) {
 		latest, err = r.GetVersion(ctx, name, schemaclient.Latest, false)
-		if own = latest; err == nil && number != 0 && number != latest.Number {
+		own = latest
+		if err == nil && number != 0 && number != latest.Number {
 			own, err = r.GetVersion(ctx, name, number, false)
 		}
 		if err = unlessAbsent(err); err == nil && latest.ID != 0 {
@@ -177,7 +180,8 @@ func (s *subject) Read(ctx context.Context, req resource.ReadRequest, resp *reso
 		resp.Diagnostics.AddWarning(fmt.Sprintf("subject %q has version %d, which is later than the configured %d: "+
 			"copy its schema into the configuration, or delete it", name, latest.Number, own.Number), "")
 	}
-	if m.Compatibility = types.StringNull(); level != "" {
+	m.Compatibility = types.StringNull()
+	if level != "" {
 		m.Compatibility = types.StringValue(level)
 	}
 	s.cluster.markManaged("schema", name)
@@ -203,7 +207,8 @@ func (s *subject) Update(ctx context.Context, req resource.UpdateRequest, resp *
 // Delete implements resource.Resource. The deletion is soft, and also removes the subject's level.
 func (s *subject) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m subjectModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	s.call(ctx, &resp.Diagnostics, "delete subject", func(ctx context.Context, r *schemaclient.Client) error {

@@ -35,7 +35,8 @@ func (s *subject) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 	if s.cluster == nil || req.Plan.Raw.IsNull() {
 		return
 	}
-	if resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...); !req.State.Raw.IsNull() {
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
+	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 		s.cluster.markManaged("schema", now.Subject.ValueString())
 	}
@@ -82,7 +83,8 @@ func readFacts(ctx context.Context, r *schemaclient.Client, m subjectModel) (f s
 		return f, unlessAbsent(err)
 	}
 	found, err := r.Lookup(ctx, name, draft)
-	if f.registered = found.Number; unlessAbsent(err) != nil {
+	f.registered = found.Number
+	if unlessAbsent(err) != nil {
 		return f, err
 	}
 	if f.current, err = r.GetCompatibility(ctx, name, true); err != nil {
@@ -103,7 +105,8 @@ func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, dia
 	if !answered {
 		return
 	}
-	if s.cluster.requireLevel(ctx, schema.Level, diags); diags.HasError() {
+	s.cluster.requireLevel(ctx, schema.Level, diags)
+	if diags.HasError() {
 		return
 	}
 	exists := len(f.versions) > 0

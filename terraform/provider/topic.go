@@ -389,7 +389,8 @@ func rangesOf(t *v1.Topic) types.Int64 {
 // Read implements resource.Resource.
 func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var m topicModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	// One range is enough: the page bounds what a topic with thousands of them costs.
@@ -500,7 +501,8 @@ func patchLabels(current map[string]string, now, next types.Map) map[string]stri
 // the plan.
 func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m topicModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	// A plan cannot warn of -replace, so the apply reports the loss if it can count it.

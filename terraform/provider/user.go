@@ -135,7 +135,8 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 		return
 	}
 	var now, next types.String
-	if resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("name"), &next)...); !req.State.Raw.IsNull() {
+	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("name"), &next)...)
+	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &now)...)
 		u.cluster.markManaged("user", now.ValueString())
 	}
@@ -183,7 +184,8 @@ func reportUserExists(name string, diags *diag.Diagnostics) {
 // back a key or grant that was revoked in the meantime.
 func (u *user) put(ctx context.Context, plan tfsdk.Plan, version uint64, state *tfsdk.State, diags *diag.Diagnostics) {
 	var m userModel
-	if diags.Append(plan.Get(ctx, &m)...); diags.HasError() {
+	diags.Append(plan.Get(ctx, &m)...)
+	if diags.HasError() {
 		return
 	}
 	var resp *v1.PutUserResponse
@@ -221,7 +223,8 @@ func (u *user) Create(ctx context.Context, req resource.CreateRequest, resp *res
 // Update implements resource.Resource.
 func (u *user) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var now userModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &now)...); !resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
+	if !resp.Diagnostics.HasError() {
 		u.put(ctx, req.Plan, uint64(now.Version.ValueInt64()), &resp.State, &resp.Diagnostics)
 	}
 }
@@ -229,7 +232,8 @@ func (u *user) Update(ctx context.Context, req resource.UpdateRequest, resp *res
 // Read implements resource.Resource.
 func (u *user) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var m userModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	found, err := callWithRetry(ctx, u.cluster, callTimeout, "read user",
@@ -253,7 +257,8 @@ func (u *user) Read(ctx context.Context, req resource.ReadRequest, resp *resourc
 // Delete implements resource.Resource.
 func (u *user) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m userModel
-	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
 		return
 	}
 	deleted, err := callWithRetry(ctx, u.cluster, callTimeout, "delete user",

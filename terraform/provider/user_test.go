@@ -112,7 +112,8 @@ output "mode" {
 		t.Error("a stale plan brought back a revoked key")
 	}
 	w.apply(config)
-	if want.Version = stored().GetVersion(); !proto.Equal(stored(), want) {
+	want.Version = stored().GetVersion()
+	if !proto.Equal(stored(), want) {
 		t.Errorf("after the drift: stored %v, want %v", stored(), want)
 	}
 

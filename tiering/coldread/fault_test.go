@@ -71,7 +71,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 			t.Fatalf("%s: it took %v", what, took)
 		}
 		if err != nil {
-			if failed++; len(got) > 0 || !typed(err) {
+			failed++
+			if len(got) > 0 || !typed(err) {
 				t.Fatalf("%s: %d batches, %v", what, len(got), err)
 			}
 			if kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt) ||

@@ -141,14 +141,16 @@ func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *
 			r.ahead += s.n
 		}
 		f.slots = append(f.slots, s)
-		switch f.weight += s.n; c {
+		f.weight += s.n
+		switch c {
 		case footerChunk:
 			f.weight += s.n // parsed
 		case scanChunk:
 			f.weight = scanBuffer + o.Bytes - o.Data
 		}
 	}
-	if f.weight = min(f.weight, r.cfg.InFlightBytes); len(f.slots) == 0 {
+	f.weight = min(f.weight, r.cfg.InFlightBytes)
+	if len(f.slots) == 0 {
 		return nil
 	}
 	held := f.slots[0].ahead

@@ -199,7 +199,8 @@ func counted(r *Reader) (bytes, unread int64) {
 	defer r.mu.Unlock()
 	for e := range r.cache.byID.Values() {
 		n := e.b.cost(e.id)
-		if bytes += n; r.cache.unread.Peek(e.id) != nil {
+		bytes += n
+		if r.cache.unread.Peek(e.id) != nil {
 			unread += n
 		}
 	}

@@ -38,7 +38,8 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 	reported := 0
 	r, stop := start(t, Config{ChunkBytes: 64 << 10}, s)
 	r.deps.Rebuilt = func(o Object) {
-		if reported++; o != m.Object {
+		reported++
+		if o != m.Object {
 			t.Errorf("reported %+v", o)
 		}
 	}

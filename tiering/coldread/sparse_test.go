@@ -32,7 +32,8 @@ func TestTimeSeekUsesTheTimesOfSparseRecords(t *testing.T) {
 		}
 		file = append(file, data...)
 	}
-	if file = append(file, tally.Footer()...); tally.DataRecords != 4 {
+	file = append(file, tally.Footer()...)
+	if tally.DataRecords != 4 {
 		t.Errorf("the footer counts %d records", tally.DataRecords)
 	}
 	o := Object{Key: "o", Bytes: int64(len(file)), End: tally.End, Data: tally.Pos, Digest: tally.Digest}

@@ -81,8 +81,10 @@ func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
 		p.runCheck(ctx, "list", p.checkList)
 		p.runCheck(ctx, "clock", p.checkClock)
 	}
+	// The cleanup always runs, but its failure is reported only if no check has failed.
 	out := p.faults()
-	if p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp); len(out) == 0 {
+	p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp)
+	if len(out) == 0 {
 		out = p.faults()
 	}
 	return out

@@ -71,7 +71,8 @@ func (r Ref) suffix() string {
 func ParseKey(c storage.ClusterID, key string) (Ref, error) {
 	r := Ref{Cluster: c}
 	rest, groups := strings.CutPrefix(key, GroupsPrefix(c))
-	if r.Groups = groups; !groups {
+	r.Groups = groups
+	if !groups {
 		rest, _ = strings.CutPrefix(key, Prefix(c))
 	}
 	of, version, _ := strings.Cut(rest, "/")
@@ -236,7 +237,8 @@ func probeNewerVersions(ctx context.Context, b objectstore.Bucket, r Ref) (uint6
 			return 0, fmt.Errorf("look for newer manifests: %w", err)
 		}
 		for _, exists := range found {
-			if probed++; exists {
+			probed++
+			if exists {
 				best = probed
 			}
 		}

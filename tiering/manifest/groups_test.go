@@ -53,7 +53,8 @@ func TestFrozenGroups(t *testing.T) {
 		"elsewhere": func(g *Groups) { g.Groups[0].Frontier.Topic[0]++ },
 	} {
 		g := sampleGroups(4)
-		if spoil(g); g.Check() == nil {
+		spoil(g)
+		if g.Check() == nil {
 			t.Errorf("%s: it may be written", name)
 		}
 	}
@@ -97,7 +98,8 @@ func TestDelayedWriterCannotRegressGroups(t *testing.T) {
 					}
 					return []GroupPosition{placeAt("a", mine)}, nil
 				})
-			if last[who] = version; errors.Is(err, storage.ErrConflict) {
+			last[who] = version
+			if errors.Is(err, storage.ErrConflict) {
 				last[who] = 0
 				return
 			}

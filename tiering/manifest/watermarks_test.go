@@ -36,7 +36,8 @@ func TestWatermarksAreListedNewestFirstAcrossShortPages(t *testing.T) {
 		if err != nil {
 			continue // it was throttled
 		}
-		if listed++; !slices.Equal(got, want[:15]) {
+		listed++
+		if !slices.Equal(got, want[:15]) {
 			t.Fatalf("listed %v", got)
 		}
 	}

@@ -28,7 +28,8 @@ func TestPipelineIsOrderedAndBounded(t *testing.T) {
 						return err
 					}
 				})
-				if most = max(most, i+1-used); err != nil {
+				most = max(most, i+1-used)
+				if err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -53,7 +54,8 @@ func TestStoppedPipelineLeavesNoTask(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if p.Stop(); !errors.Is(err, failure) || running.Load() != 0 {
+		p.Stop()
+		if !errors.Is(err, failure) || running.Load() != 0 {
 			t.Errorf("%v, with %d tasks left", err, running.Load())
 		}
 	})

@@ -16,7 +16,8 @@ func TestCredentialsAreReloadedAtALimitedRate(t *testing.T) {
 		expect := func(want string, wantLoads int) {
 			t.Helper()
 			got, err := r.Get(func() (string, error) {
-				if loads++; file == "" {
+				loads++
+				if file == "" {
 					return "", errors.New("no file")
 				}
 				return file, nil

@@ -155,7 +155,8 @@ const maxPartsInFlight = 4
 // sendParts starts no part after a failure. It interrupts none either, because a store could keep
 // an interrupted part that arrives after the upload was aborted.
 func sendParts(ctx context.Context, up Upload, c Content, size int64) ([]Part, error) {
-	if size = choosePartSize(c.Size, size); c.Parts != nil {
+	size = choosePartSize(c.Size, size)
+	if c.Parts != nil {
 		size = c.Parts[0].Size
 	}
 	inFlight := maxPartsInFlight

@@ -38,7 +38,8 @@ func ParseKey(c storage.ClusterID, key string) (storage.RangeID, Ref, error) {
 		last, _ := strconv.ParseUint(parts[1], 10, 32)
 		hash, _ := hex.DecodeString(parts[2])
 		ref := Ref{First: uint32(first), Last: uint32(last)}
-		if copy(ref.Hash[:], hash); first <= last && ref.Key(c, r) == key {
+		copy(ref.Hash[:], hash)
+		if first <= last && ref.Key(c, r) == key {
 			return r, ref, nil
 		}
 	}

@@ -53,7 +53,8 @@ func Summarize(ref Ref, shift storage.Time, entries []Entry) (s Span, dataBytes 
 	s = Span{Page: ref, Last: entries[len(entries)-1].Seq, Entries: uint32(len(entries)), Shift: shift}
 	for i := range entries {
 		e := &entries[i]
-		if newest = max(newest, e.SealTime); s.Segments == 0 {
+		newest = max(newest, e.SealTime)
+		if s.Segments == 0 {
 			s.FirstSeal = newest
 		}
 		if e.HasData() {

@@ -82,7 +82,9 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if stop() && err == nil && !res.Close && c.in.Buffered() == 0 && t.put(c) {
 		return res, nil
 	}
-	if c.abort(); err != nil {
+	// The connection is not kept for another request, whether or not this one has succeeded.
+	c.abort()
+	if err != nil {
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return res, nil

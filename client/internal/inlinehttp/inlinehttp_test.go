@@ -87,7 +87,8 @@ func TestConnectionIsReusedUntilItEnds(t *testing.T) {
 	idle := func() *conn { return w.idle["http://broker"][0] }
 	arrived := func() bool { return !isQuiet(idle().socket) }
 	w.expect(t, "at first", 1)
-	if w.expect(t, "again", 1); w.dialed[0] != "broker:80" {
+	w.expect(t, "again", 1)
+	if w.dialed[0] != "broker:80" {
 		t.Errorf("dialed %s", w.dialed[0])
 	}
 	_ = w.served[0].Close()
@@ -143,7 +144,8 @@ func TestCanceledRequestIsNotSent(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, err := post(ctx, w, "http://broker")
-	if w.expect(t, "afterwards", 1); !errors.Is(err, context.Canceled) || w.requests.Load() != 2 {
+	w.expect(t, "afterwards", 1)
+	if !errors.Is(err, context.Canceled) || w.requests.Load() != 2 {
 		t.Errorf("the server has got %d requests: %v", w.requests.Load(), err)
 	}
 }

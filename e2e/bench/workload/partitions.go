@@ -89,7 +89,8 @@ func startTail(ctx context.Context, c target.Partitioned, options ...kgo.Opt) (_
 	t.reading.Go(func() error {
 		for {
 			fetches := t.client.PollFetches(ctx)
-			if t.records.Add(int64(fetches.NumRecords())); fetches.IsClientClosed() || ctx.Err() != nil {
+			t.records.Add(int64(fetches.NumRecords()))
+			if fetches.IsClientClosed() || ctx.Err() != nil {
 				return nil
 			}
 		}
@@ -205,7 +206,8 @@ func (g *grid) readBack(ctx context.Context, c target.Partitioned, perPartition 
 			return err
 		}
 		err = t.await(ctx, perPartition*int(g.partitions))
-		if t.close(); err != nil {
+		t.close()
+		if err != nil {
 			return fmt.Errorf("topic %s: %w", topic, err)
 		}
 	}

@@ -68,7 +68,8 @@ func (l largeCommit) measure(ctx context.Context, cfg Config, c target.Cluster) 
 	if err := g.Wait(); err != nil {
 		return nil, err
 	}
-	if m[report.PauseSeconds] = longest.Seconds(); l.kills {
+	m[report.PauseSeconds] = longest.Seconds()
+	if l.kills {
 		return m, nil
 	}
 	var r procReader

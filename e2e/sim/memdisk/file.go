@@ -50,7 +50,8 @@ type file struct {
 
 func (f *file) Read(p []byte) (int, error) {
 	n, err := f.ReadAt(p, f.position)
-	if f.position += int64(n); n > 0 && err == io.EOF {
+	f.position += int64(n)
+	if n > 0 && err == io.EOF {
 		err = nil
 	}
 	return n, err

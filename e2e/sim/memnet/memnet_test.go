@@ -47,7 +47,8 @@ func (p pair) wantRead(c net.Conn, want string, end error) {
 	p.Helper()
 	c.SetReadDeadline(time.Now().Add(time.Second))
 	got, err := io.ReadAll(c)
-	if p.wantError(err, end); string(got) != want {
+	p.wantError(err, end)
+	if string(got) != want {
 		p.Fatalf("read %q, want %q", got, want)
 	}
 }

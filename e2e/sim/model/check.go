@@ -91,7 +91,8 @@ func (t *Topic) Commit(read Read, certain bool) {
 
 // Rewind records that a reader starts again at the beginning, or may.
 func (t *Topic) Rewind(reader Reader, certain bool) {
-	if t.positions[reader].allowRedelivery(); certain {
+	t.positions[reader].allowRedelivery()
+	if certain {
 		delete(t.positions, reader)
 	}
 }
@@ -126,7 +127,8 @@ func (t *Topic) Check(read Read) error {
 		_, earlier := t.positions[read.Reader][r.ID]
 		r.visible = r.visible || read.Reader == Consumer && returned[r.ID]
 		mayComeLater := r.pending && !(r.visible && read.Reader == Consumer)
-		switch r.atRisk, keys[r.Key] = false, true; {
+		r.atRisk, keys[r.Key] = false, true
+		switch {
 		case r.marker && t.owesMarker(read, r):
 			return Violate("lost", "the %s of %s lacks the erase marker of key %s", read.Reader, t.Name, r.Key)
 		case returned[r.ID] || earlier || r.marker || mayComeLater || !read.covers(r.Key, r.ID):
@@ -239,7 +241,8 @@ func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
 			return o.ID < r.ID && o.fate == must && o.Value != "" && areOrdered(o, r, read.Reader) &&
 				!received && !returned[o.ID]
 		}
-		switch returned[s.ID] = true; {
+		returned[s.ID] = true
+		switch {
 		case r == nil, r.goesEverywhere() && !t.HasOnePlace(r.Key, Consumer):
 			continue
 		case repeated:

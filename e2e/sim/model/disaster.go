@@ -32,7 +32,8 @@ func (t *Topic) Lose(r *Record) {
 func (c *Cluster) LoseDisks(survives func(*Record) bool) {
 	for _, t := range c.Topics {
 		t.damaged = true
-		if t.permitRemovals(); !t.HasPolicy() { // a flush leaves it out
+		t.permitRemovals()
+		if !t.HasPolicy() { // a flush leaves it out
 			t.AllowEarlierPositions()
 		}
 		for _, r := range t.records {

@@ -234,7 +234,8 @@ func (t *Topic) SetLayout(partitions int, murmur2 bool) {
 	}
 	hasRecords := slices.ContainsFunc(t.records, func(r *Record) bool { return r.fate == must && !r.pending })
 	t.keysMoved = partitions > 0 && (t.keysMoved || hasRecords)
-	if t.layout++; partitions == 0 { // the next conversion assigns new offsets
+	t.layout++
+	if partitions == 0 { // the next conversion assigns new offsets
 		t.positions[KafkaGroup].allowRedelivery()
 		t.Renumber()
 		for _, r := range t.records {

@@ -90,7 +90,8 @@ func (t *Topic) Effective() Keeps {
 	if o.Cleanup != "" {
 		k.Compacts, deletes = strings.Contains(o.Cleanup, "compact"), strings.Contains(o.Cleanup, "delete")
 	}
-	if k.Age, k.Bytes = cmp.Or(o.Age, k.Age), cmp.Or(o.Bytes, k.Bytes); !deletes {
+	k.Age, k.Bytes = cmp.Or(o.Age, k.Age), cmp.Or(o.Bytes, k.Bytes)
+	if !deletes {
 		k.Age, k.Bytes = Unlimited, Unlimited
 	}
 	if !k.Compacts {

@@ -86,7 +86,8 @@ func (r *logReader) readToTail(f *fixture, h *history[logCall]) error {
 		}
 		atTail := len(page.GetRecords()) == 0 && page.GetAtTail()
 		h.end(from, okay, logCall{position: len(r.values), atTail: atTail})
-		if r.cursor = page.GetCursor(); atTail {
+		r.cursor = page.GetCursor()
+		if atTail {
 			return nil
 		}
 	}

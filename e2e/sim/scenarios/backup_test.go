@@ -358,7 +358,8 @@ func TestIdleClusterWritesOneWatermarkAMinute(t *testing.T) {
 			f.t.Errorf("%d PUTs in %d minutes", puts, minutes)
 		}
 		listed, err := f.Cluster.Bucket.List(f.ctx, f.Client.Cluster()+"/w1/", "", 100)
-		if f.must(err); len(listed.Objects) >= minutes {
+		f.must(err)
+		if len(listed.Objects) >= minutes {
 			f.t.Errorf("%d watermarks are kept", len(listed.Objects))
 		}
 		status := call(f, f.admin().GetTieringStatus, &v1.GetTieringStatusRequest{})

@@ -54,7 +54,8 @@ func (h *hopper) fetchPage() {
 	conn := connect.NewClient(connecthttp.NewTransport(h, f.Brokers()[h.rng.IntN(len(f.Brokers()))].URL()))
 	page, err := malachiv1connect.NewFetchServiceClient(conn).Fetch(ctx,
 		&v1.FetchRequest{Topic: topic, Cursor: h.cursor, Encoding: v1.Encoding_TEXT, FailOnGap: true})
-	if f.checkTemporary(ctx, err); err == nil {
+	f.checkTemporary(ctx, err)
+	if err == nil {
 		for _, r := range page.GetRecords() {
 			f.report(h.read.accept(r.GetKey().GetText(), r.GetValue().GetText()))
 		}
@@ -79,12 +80,14 @@ func (g *group) runMember(ctx context.Context, f *fixture, sdk *client.Client, r
 		defer g.mu.Unlock()
 		clear(uncommitted)
 	}})
-	if f.report(err); err != nil {
+	f.report(err)
+	if err != nil {
 		return
 	}
 	left := 1 + rng.IntN(50)
 	for r, err := range m.Records(ctx) {
-		if f.checkTemporary(ctx, err); err != nil || left == 0 {
+		f.checkTemporary(ctx, err)
+		if err != nil || left == 0 {
 			break
 		}
 		key := string(r.Key)
@@ -148,7 +151,8 @@ func TestConsumersAgreeThroughFaults(t *testing.T) {
 		})
 		u.end()
 		awaitGroup()
-		if members.stop(); len(g.committed) == 0 {
+		members.stop()
+		if len(g.committed) == 0 {
 			f.t.Error("no commit succeeded")
 		}
 		f.await("the cursor has reached the end", func() error {

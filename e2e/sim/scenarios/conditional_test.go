@@ -44,7 +44,8 @@ func (f *fixture) newUpdater(h *history[*keyCall], key string, b *world.Broker) 
 		value := fmt.Sprint(rng.Uint64())
 		req.Sequence++
 		req.Records = []*v1.Record{{Key: text(key), Value: text(value)}}
-		if req.Condition = (&v1.ProduceIfRequest_IfAbsent{IfAbsent: true}); found {
+		req.Condition = &v1.ProduceIfRequest_IfAbsent{IfAbsent: true}
+		if found {
 			req.Condition = &v1.ProduceIfRequest_IfLastId{IfLastId: last.ID}
 		}
 		from = h.now()
@@ -79,7 +80,8 @@ func (f *fixture) sendUntilKnown(req *v1.ProduceIfRequest, rng *rand.Rand) (*v1.
 func (f *fixture) checkStored(h *history[*keyCall], key string) {
 	ids, before, last := map[string]string{}, map[string]string{}, "" // by value
 	for r, err := range f.Client.History(f.within(world.Patience), topic, []byte(key), client.HistoryConfig{}) {
-		if f.must(err); ids[string(r.Value)] != "" {
+		f.must(err)
+		if ids[string(r.Value)] != "" {
 			f.t.Errorf("%s: %q is stored twice", key, r.Value)
 		}
 		ids[string(r.Value)], before[string(r.Value)], last = r.ID, last, r.ID

@@ -101,7 +101,8 @@ func TestCorruptReplicasAreRepaired(t *testing.T) {
 		f.rewriteReplica(victim, sealed[0], flipInBatches(5))
 		f.rewriteReplica(victim, sealed[1], func(data []byte) []byte { return data[:len(data)/3] })
 		f.must(victim.Data.FS().Remove(findReplica(victim, sealed[2])))
-		if victim.Start(); slices.ContainsFunc(sealed, func(s *v1.Segment) bool { return f.haveSameReplicas(s) }) {
+		victim.Start()
+		if slices.ContainsFunc(sealed, func(s *v1.Segment) bool { return f.haveSameReplicas(s) }) {
 			f.t.Fatal(errNoFault)
 		}
 		f.until("the replicas are identical again", func() bool { return f.haveSameReplicas(sealed...) })

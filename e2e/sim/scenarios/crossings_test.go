@@ -32,7 +32,8 @@ func (f *fixture) readCrossings() map[string]float64 {
 		f.must(err)
 		for _, m := range series.FindAllStringSubmatch(string(metrics), -1) {
 			n, err := strconv.ParseFloat(m[4], 64)
-			if f.must(err); m[1] != m[3] {
+			f.must(err)
+			if m[1] != m[3] {
 				sums[m[2]] += n
 			}
 			if m[2] == "fetch" {
@@ -106,7 +107,8 @@ func (f *fixture) checkPlainRecordsStayLocal() {
 			req := &v1.ProduceRequest{Topic: topic, Records: []*v1.Record{{
 				Value: &v1.Payload{Form: &v1.Payload_Data{Data: make([]byte, size)}},
 			}}}
-			if rand.Read(req.Records[0].GetValue().GetData()); idempotent {
+			rand.Read(req.Records[0].GetValue().GetData())
+			if idempotent {
 				req.Producer, req.Sequence = rand.Text(), 1
 			}
 			for range perZone {
@@ -140,7 +142,8 @@ func (f *fixture) checkIngestionAndReadLastStayLocal() {
 			req.Header = http.Header{"Content-Type": {"application/json"}, "Malachi-Zone": {"auto"}}
 			res, err := f.http.Do(req)
 			f.must(err)
-			if res.Body.Close(); res.StatusCode != http.StatusOK {
+			res.Body.Close()
+			if res.StatusCode != http.StatusOK {
 				f.t.Fatalf("%s: status %s", c.path, res.Status)
 			}
 		}
@@ -168,7 +171,8 @@ func (f *fixture) checkKafkaCrossings() {
 	var sent []*kgo.Record
 	for i := range int32(count) {
 		r := &kgo.Record{Partition: i % partitions, Value: make([]byte, size)}
-		if rand.Read(r.Value); i == count/2 {
+		rand.Read(r.Value)
+		if i == count/2 {
 			f.roll()
 		}
 		sent = append(sent, f.sendWithKafka([]*kgo.Record{r})...)
@@ -182,7 +186,8 @@ func (f *fixture) checkKafkaCrossings() {
 	}
 	got := f.readCrossings()
 	share := (got["read"] + got["fetch"] - before["read"] - before["fetch"]) / (3 * count * size)
-	if f.t.Logf("%.4f bytes crossed zones per byte read", share); share > 0.02 || got["all fetch"] < 3*count*size {
+	f.t.Logf("%.4f bytes crossed zones per byte read", share)
+	if share > 0.02 || got["all fetch"] < 3*count*size {
 		f.t.Errorf("bytes between zones: %v, and before the consumers %v", got, before)
 	}
 }

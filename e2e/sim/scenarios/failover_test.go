@@ -118,7 +118,8 @@ func TestClonedAndRolledBackDisksAreRejected(t *testing.T) {
 		clone := f.cloneBroker(original)
 		f.Sleep(4 * time.Second) // the cluster learns how far the original is
 		for _, b := range []*world.Broker{clone, original} {
-			if b.Stop(); b == original {
+			b.Stop()
+			if b == original {
 				b.CopyDisksFrom(clone)
 			}
 			for range 2 {
@@ -150,7 +151,8 @@ func TestCloneWaitsForPeerVerification(t *testing.T) {
 		for _, b := range others {
 			b.Start()
 		}
-		if f.requireRefusal(awaitExit(), "clone_or_rollback"); f.hasLogged(clone, "waiting for a quorum") {
+		f.requireRefusal(awaitExit(), "clone_or_rollback")
+		if f.hasLogged(clone, "waiting for a quorum") {
 			f.t.Error("the clone has started its Raft replicas")
 		}
 		u.grow()

@@ -159,7 +159,8 @@ func (p *partition) commit(b *kgo.Broker) bool {
 	p.mu.Lock()
 	c, fresh := commitCall{commit: true, offset: p.end, outcome: unknown}, p.end > p.committed
 	p.committed = p.end
-	if p.mu.Unlock(); !fresh {
+	p.mu.Unlock()
+	if !fresh {
 		return false
 	}
 	req := kmsg.OffsetCommitRequest{Group: "g", Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{{
@@ -200,7 +201,8 @@ func TestKafkaOffsetsAndCommitsNeverGoBack(t *testing.T) {
 			w.start(func(*rand.Rand) bool {
 				r := &kgo.Record{Value: fmt.Append(nil, sent.Add(1))}
 				err := producer.ProduceSync(f.ctx, r).FirstErr()
-				if f.report(err); err == nil {
+				f.report(err)
+				if err == nil {
 					p.checkPlace(r)
 				}
 				return err == nil
@@ -228,7 +230,8 @@ func TestKafkaOffsetsAndCommitsNeverGoBack(t *testing.T) {
 				read += len(p.fetch(b, &offset))
 				return p.checkEnd(b) && offset == p.getEnd()
 			})
-			if p.fetchCommit(b); read != int(sent.Load()) {
+			p.fetchCommit(b)
+			if read != int(sent.Load()) {
 				f.t.Errorf("read %d of %d records", read, sent.Load())
 			}
 		}

@@ -191,7 +191,8 @@ func TestOutageIsNotAMissingOffset(t *testing.T) {
 		p := ask[*kmsg.OffsetFetchResponse](f, f.Brokers()[0], &kmsg.OffsetFetchRequest{
 			Group: "g", Topics: []kmsg.OffsetFetchRequestTopic{{Topic: topic, Partitions: []int32{0}}},
 		}).Topics[0].Partitions[0]
-		if f.requireError(kerr.ErrorForCode(p.ErrorCode), kerr.NotCoordinator); p.Offset != -1 || *p.Metadata != "" {
+		f.requireError(kerr.ErrorForCode(p.ErrorCode), kerr.NotCoordinator)
+		if p.Offset != -1 || *p.Metadata != "" {
 			f.t.Errorf("got the offset %d with %q, want none", p.Offset, *p.Metadata)
 		}
 	})

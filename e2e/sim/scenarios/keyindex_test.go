@@ -23,7 +23,8 @@ func TestKeyIndexReplacesTheScanOnEveryBroker(t *testing.T) {
 			for k := range records {
 				records[k] = client.Record{Key: fmt.Append(nil, (i*500+k)%20_000), Value: make([]byte, 100)}
 			}
-			if f.must(f.Client.Produce(f.ctx, topic, records...)); i%15 == 10 {
+			f.must(f.Client.Produce(f.ctx, topic, records...))
+			if i%15 == 10 {
 				f.roll()
 			}
 		}

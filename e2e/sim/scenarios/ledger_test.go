@@ -190,7 +190,8 @@ func (l *ledger) startLoad() *load {
 		w.group.Go(func() {
 			for w.ctx.Err() == nil {
 				enough, err := l.write(f.ctx, sdk, key)
-				if f.report(err); err != nil {
+				f.report(err)
+				if err != nil {
 					return
 				} else if enough {
 					_ = pause.For(w.ctx, 2*workInterval)
@@ -214,14 +215,17 @@ func (l *ledger) startLoad() *load {
 
 func (u *load) follow(ctx context.Context, sdk *client.Client) {
 	consumer, err := sdk.Consume(u.topic, client.ConsumeConfig{})
-	if u.f.report(err); err != nil {
+	u.f.report(err)
+	if err != nil {
 		return
 	}
 	for r, err := range consumer.Records(ctx) {
-		if u.mu.Lock(); err == nil {
+		u.mu.Lock()
+		if err == nil {
 			err = u.followed.accept(string(r.Key), string(r.Value))
 		}
-		if u.mu.Unlock(); err != nil && ctx.Err() == nil {
+		u.mu.Unlock()
+		if err != nil && ctx.Err() == nil {
 			u.f.t.Errorf("follow %s: %v", u.topic, err)
 			return
 		}

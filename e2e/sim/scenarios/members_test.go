@@ -52,7 +52,8 @@ func (f *fixture) blankDisks(b *world.Broker) (old string) {
 	old = idOf(b)
 	b.BlankDisks()
 	b.Start()
-	if f.await("/readyz succeeds", func() error { return f.getReadyz(b) }); idOf(b) == old {
+	f.await("/readyz succeeds", func() error { return f.getReadyz(b) })
+	if idOf(b) == old {
 		f.t.Fatalf("the blank disk is broker %s again", old)
 	}
 	return old
@@ -126,7 +127,8 @@ func TestEveryBrokerCanBeReplaced(t *testing.T) {
 		old, moved := added[0], added[3]
 		old.Stop()
 		moved.CopyDisksFrom(old)
-		if f.start(moved); moved.ID() != old.ID() {
+		f.start(moved)
+		if moved.ID() != old.ID() {
 			f.t.Errorf("broker %s was moved, and is broker %s", old.ID(), moved.ID())
 		}
 		u.checkChange()
@@ -185,7 +187,8 @@ func TestBrokerRejoinsAfterLongOutage(t *testing.T) {
 			late.ExactJoin = true
 			late.Config.BootstrapExpect, late.Config.Founders, late.Config.Join = 0, nil, []string{dead.Config.RPC}
 			f.until("its votes have moved", func() bool { return !f.isVoter(late, others[0]) })
-			if u.grow(); order != "alone" {
+			u.grow()
+			if order != "alone" {
 				f.PowerLoss(others...)
 			}
 			switch order {
@@ -268,7 +271,8 @@ func TestPredecessorWithTheOnlyReplicaIsKept(t *testing.T) {
 		witness := f.pickAny()
 		next.Config.Slot = old.Config.Slot
 		next.Start()
-		if f.until("the votes have moved", func() bool { return !f.isVoter(old, witness) }); f.getReadyz(next) == nil {
+		f.until("the votes have moved", func() bool { return !f.isVoter(old, witness) })
+		if f.getReadyz(next) == nil {
 			f.t.Error("the new broker is ready, although a segment exists only on the old one")
 		}
 		if b := f.describeBroker(idOf(old)); b.GetAdministrativeState() != "active" || b.GetSlot() != old.Config.Slot ||

@@ -170,7 +170,8 @@ func TestEveryReaderDecodesAndLosesNoRecord(t *testing.T) {
 			f.requireTexts(f.readLastDecoded(&v1.Filter{Contains: text(contains)}, 1), found...)
 		}
 		plain := call(f, f.fetcher().Fetch, &v1.FetchRequest{Topic: topic, MaxRecords: 1})
-		if f.requireTexts(plain.GetRecords(), string(order(id, 1))); plain.GetDecoding() != nil {
+		f.requireTexts(plain.GetRecords(), string(order(id, 1)))
+		if plain.GetDecoding() != nil {
 			f.t.Error("a plain read has a report")
 		}
 	})
@@ -583,7 +584,8 @@ func TestOutsideRegistryDecodesAndItsOutageLosesNothing(t *testing.T) {
 		if reason := records[3].GetValueSchema().GetError(); !strings.Contains(reason, "does not answer") {
 			f.t.Errorf("the reason is %q", reason)
 		}
-		if f.must(write(order(id, 4))); !client.AsError("", write(order(late, 5))).Temporary() {
+		f.must(write(order(id, 4)))
+		if !client.AsError("", write(order(late, 5))).Temporary() {
 			f.t.Error("a schema that cannot be looked up is not a temporary error")
 		}
 		other.start(other.Brokers()...)

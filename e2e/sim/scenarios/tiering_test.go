@@ -99,7 +99,8 @@ func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 			f.Sleep(4 * time.Second)
 			u.grow() // writes do not wait for the bucket
 			f.PowerLoss(b)
-			if u.grow(); bucket.Heal() == 0 {
+			u.grow()
+			if bucket.Heal() == 0 {
 				f.t.Fatal(errNoFault)
 			}
 			f.start(b)
@@ -135,16 +136,19 @@ func (g *groupProgress) work(f *fixture, most int) {
 	}
 	m, err := f.Client.ConsumeGroup(topic, g.name, client.GroupConfig{
 		ExitAtEnd: true, MaxRecords: 7, OnGap: func(gap client.Gap) {
-			if count(g.gaps, gap.Range); !gap.Lost {
+			count(g.gaps, gap.Range)
+			if !gap.Lost {
 				f.t.Errorf("group %s: %+v", g.name, gap)
 			}
 		},
 	})
-	if f.report(err); err != nil {
+	f.report(err)
+	if err != nil {
 		return
 	}
 	for r, err := range m.Records(f.within(world.Patience)) {
-		if f.report(err); err != nil || most == 0 { // this record stays unprocessed
+		f.report(err)
+		if err != nil || most == 0 { // this record stays unprocessed
 			break
 		}
 		most--

@@ -92,7 +92,8 @@ func (f *fixture) callOnTopic(h *topicHistory, api malachiv1connect.AdminService
 		c.verb = "read"
 		res, err = api.DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: h.name})
 	}
-	if c.outcome = classify(err); err == nil && res != nil {
+	c.outcome = classify(err)
+	if err == nil && res != nil {
 		// Other calls may have changed the returned topic, so it counts as a separate read.
 		t := res.GetTopic()
 		h.end(from, okay, topicCall{"read", t.GetUid(), t.GetLabels()["by"], t.GetMetaVersion(), okay})

@@ -206,7 +206,8 @@ func TestTransferIsWholeAfterACrashAtEachStep(t *testing.T) {
 				unacknowledged[n]++
 			}
 		}
-		if f.t.Log(unacknowledged); len(unacknowledged) < 2 {
+		f.t.Log(unacknowledged)
+		if len(unacknowledged) < 2 {
 			f.t.Error("the crashes were not on both sides of the commit")
 		}
 	})
@@ -256,7 +257,8 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 		"trim": {func(f *fixture) {
 			day(f)
 			all := &v1.TrimTopicRequest{Topic: topic, All: true}
-			if call(f, f.admin().TrimTopic, all); call(f, f.admin().TrimTopic, all).GetOffsets() > 0 {
+			call(f, f.admin().TrimTopic, all)
+			if call(f, f.admin().TrimTopic, all).GetOffsets() > 0 {
 				f.t.Error("a second trim has deleted something")
 			}
 		}, ""},
@@ -381,7 +383,8 @@ func TestTransactionThatNeedsADeletedPolicyIsRefused(t *testing.T) {
 		}
 		native := &v1.TransactRequest{Producer: "p", Sequence: 1, Writes: writeText("c", other)}
 		_, err := f.Client.Transactions().Transact(f.ctx, native)
-		if f.requireReason(err, v1.Reason_POLICY_UNRESOLVED); classify(err) != refused || len(f.listUnfinished()) > 0 {
+		f.requireReason(err, v1.Reason_POLICY_UNRESOLVED)
+		if classify(err) != refused || len(f.listUnfinished()) > 0 {
 			f.t.Fatalf("after %v, these are unfinished: %v", err, f.listUnfinished())
 		}
 		call(f, f.admin().CreatePolicy, &v1.CreatePolicyRequest{Name: "gone"})
@@ -405,7 +408,8 @@ func TestPlainWriteToATransactionalTopicNeedsNoBucket(t *testing.T) {
 		f.Kill(f.Running()...) // the broker forgets the producers
 		f.start(f.Brokers()...)
 		f.must(f.Client.Produce(f.within(30*time.Second), topic, client.Record{Key: []byte("0"), Value: []byte("b")}))
-		if f.Cluster.Bucket.Heal(); !f.hasLogged(nil, "cannot load producers") {
+		f.Cluster.Bucket.Heal()
+		if !f.hasLogged(nil, "cannot load producers") {
 			f.t.Fatal(errNoFault)
 		}
 		f.requireValues(topic, "ab")

@@ -71,7 +71,8 @@ func TestEachZoneCanFailInTurn(t *testing.T) {
 	simulateZones(t, true, func(z *zoned) {
 		for i, zone := range z.zones {
 			z.PowerLoss(zone...)
-			if z.checkAvailable(); i == 0 {
+			z.checkAvailable()
+			if i == 0 {
 				z.Sleep(zone[0].Config.ReplaceAfter)
 				z.until("its voters are replaced, if enough brokers are left", func() bool {
 					return len(z.Running()) < 3 ||

@@ -241,7 +241,8 @@ func readUsedPart(files *memfs.FS, name string) ([]byte, error) {
 	}
 	size, err := f.Size()
 	for data := make([]byte, min(size, chunk)); size > chunk && err == nil; size -= chunk {
-		if _, err = f.ReadAt(data, size-chunk); bytes.Count(data, []byte{0}) < chunk {
+		_, err = f.ReadAt(data, size-chunk)
+		if bytes.Count(data, []byte{0}) < chunk {
 			break
 		}
 	}

@@ -89,7 +89,8 @@ func (f *fixture) checkRecords() {
 		f.check(err)
 		got = append(got, string(r.Value))
 	}
-	if slices.Sort(got); !slices.Equal(got, f.acknowledged) {
+	slices.Sort(got)
+	if !slices.Equal(got, f.acknowledged) {
 		f.t.Fatalf("read %v, want %v", got, f.acknowledged)
 	}
 }

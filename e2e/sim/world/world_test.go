@@ -71,7 +71,8 @@ func TestRecordsSurviveTheReplacementOfEveryDisk(t *testing.T) {
 			old := b.ID()
 			b.BlankDisks()
 			b.Start()
-			if f.check(f.AwaitSettled()); b.ID() == old {
+			f.check(f.AwaitSettled())
+			if b.ID() == old {
 				f.t.Error("the broker has kept its ID")
 			}
 			f.checkRecords()
@@ -104,7 +105,8 @@ func TestBrokerRecoversFromDiskFaults(t *testing.T) {
 				set(b, true)
 				f.check(f.Await("the fault to show", func(context.Context) error {
 					f.produce()
-					if f.flush(); b.Ready() == nil {
+					f.flush()
+					if b.Ready() == nil {
 						return errors.New("the broker is ready")
 					}
 					return nil
@@ -125,7 +127,8 @@ func TestRecordsAreVisibleInFilesAndObjects(t *testing.T) {
 		bucket := f.Cluster.Bucket
 		bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put, Times: 2})
 		f.produce()
-		if f.flush(); bucket.Heal() != 2 {
+		f.flush()
+		if bucket.Heal() != 2 {
 			f.t.Error("the injected errors had no effect")
 		}
 		objects, err := bucket.Objects(f.newContext())

@@ -16,7 +16,8 @@ func (a *assessment) checkCommits() {
 	stuck := 0
 	for r := range a.Transactions.Unfinished("") {
 		if r.State == transaction.Committing && a.Now-r.Decided > maxCommitSeconds*1e9 {
-			if stuck++; oldest == nil || r.Decided < oldest.Decided {
+			stuck++
+			if oldest == nil || r.Decided < oldest.Decided {
 				oldest = r
 			}
 		}

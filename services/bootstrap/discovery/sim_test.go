@@ -281,7 +281,8 @@ func (s *setting) decide(w world, i int) (event, world) {
 				}
 			}
 		}
-		if b.again = true; s.bucket {
+		b.again = true
+		if s.bucket {
 			b.known |= w.recorded
 		}
 		if !s.lateAnswers {

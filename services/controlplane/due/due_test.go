@@ -75,7 +75,8 @@ func TestConditionsOmitOnlyRoutineChanges(t *testing.T) {
 		s := &shards{State: root.State{Brokers: []root.Broker{{ID: 1}}, Buckets: []root.Bucket{{URL: "mem:/a"}}}}
 		q := NewQueue(new(watch.Hub).Watch(), 0)
 		q.Take(ReadConditions(s))
-		if c.change(s); q.Take(ReadConditions(s)).All != c.all {
+		c.change(s)
+		if q.Take(ReadConditions(s)).All != c.all {
 			t.Errorf("%s: a full scan is due: %t", name, !c.all)
 		}
 	}

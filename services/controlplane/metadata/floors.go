@@ -133,7 +133,8 @@ func (r *frameReader) readFloors(st *state) error {
 		if kind, err := r.peek(); err != nil || kind != frameFloors {
 			return err
 		}
-		if r.have = false; len(r.buf)%floorBytes != 0 {
+		r.have = false // consumes the frame that peek has read
+		if len(r.buf)%floorBytes != 0 {
 			return corrupt("malformed frame of offset floors")
 		}
 		for b := range slices.Chunk(r.buf, floorBytes) {

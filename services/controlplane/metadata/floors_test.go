@@ -84,7 +84,8 @@ func TestSuccessorStartsAboveTheDeletedTopic(t *testing.T) {
 			for i := range m.st.rules().wholeTombstones {
 				m.st.addTombstone(&Tombstone{UID: storage.TopicUID{1, byte(i), byte(i >> 8)}, DeleteTime: 400})
 			}
-			if m.st.compactTombstones(math.MaxInt64); !m.st.compacted.Has(uid(9)) {
+			m.st.compactTombstones(math.MaxInt64)
+			if !m.st.compacted.Has(uid(9)) {
 				t.Fatal("the tombstone was not compacted")
 			}
 			return m
@@ -152,7 +153,8 @@ func TestDeletionThatARecoveryFindsLeavesAFloor(t *testing.T) {
 	topic, _ := m.View().Topic("orders")
 	deleted, b := *topic, m.View().Rebuild(LevelFloors)
 	deleted.State, deleted.DeleteNonce = TopicDeleting, nonce(2)
-	if b.Put(&deleted); b.st.floorOf("orders") < partition.Jump {
+	b.Put(&deleted)
+	if b.st.floorOf("orders") < partition.Jump {
 		t.Errorf("the floor %d is not above the offsets that the lost brokers used", b.st.floorOf("orders"))
 	}
 }

@@ -34,7 +34,8 @@ func (t *Topic) FindHeirs(r *Range, later []*Segment) (heirs []*Range) {
 		if seen[r.ID] || slices.ContainsFunc(later, func(s *Segment) bool { return s.CountWithData() > 0 }) {
 			return
 		}
-		if seen[r.ID] = true; r.State != RangeSealed {
+		seen[r.ID] = true
+		if r.State != RangeSealed {
 			heirs = append(heirs, r)
 		}
 		for _, id := range r.Children {

@@ -260,7 +260,8 @@ func (s *state) recoverKafkaGroups(v *View) {
 		return true
 	})
 	v.st.groups.Ascend(func(e groupEntry) bool {
-		if e.idleSince = 0; e.group.IsKafka() {
+		e.idleSince = 0
+		if e.group.IsKafka() {
 			s.storeGroup(e)
 		}
 		return true

@@ -88,7 +88,8 @@ func (l Lineage) sealedByRestore(id storage.RangeID) (out []storage.RangeID) {
 	known := false
 	for _, r := range l.ranges {
 		if r.ID.Timeline == id.Timeline {
-			if known = true; r.Restored {
+			known = true
+			if r.Restored {
 				out = append(out, r.ID)
 			}
 		}

@@ -66,7 +66,8 @@ func TestHoldRaisesTheLevelOfARebuiltVnode(t *testing.T) {
 	topic, _ := m.View().Topic("orders")
 	held, b := *topic, m.View().Rebuild(storage.FirstLevel)
 	held.Hold.End = 1
-	if b.Put(&held); b.st.level != keep.Level {
+	b.Put(&held)
+	if b.st.level != keep.Level {
 		t.Errorf("level %d, want %d", b.st.level, keep.Level)
 	}
 }

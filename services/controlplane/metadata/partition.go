@@ -172,7 +172,8 @@ func (t *Topic) Partition(number int32) (p Partition) {
 		return append(p, head)
 	}
 	for r := head; r.Partition.Number == number; r = t.Range(r.Parents[0].Range) {
-		if p = append(p, r); len(r.Parents) == 0 {
+		p = append(p, r)
+		if len(r.Parents) == 0 {
 			break
 		}
 	}

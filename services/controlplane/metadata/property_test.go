@@ -537,7 +537,8 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 	added, dropped := 0, 0
 	for _, b := range now.Replicas {
 		if !slices.Contains(old.Replicas, b) {
-			if added++; !slices.Contains(old.Incoming(), b) {
+			added++
+			if !slices.Contains(old.Incoming(), b) {
 				t.Fatalf("the copy of %s on %s was never to come", now.ID, b)
 			}
 		}

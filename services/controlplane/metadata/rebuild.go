@@ -45,7 +45,8 @@ func (v *View) WithArc(cluster storage.ClusterID, vnode uint32, ringVersion uint
 	}
 	var holders []*View
 	for _, view := range append([]*View{v}, older...) {
-		if holders = append(holders, view); view.Outgoing() != nil {
+		holders = append(holders, view)
+		if view.Outgoing() != nil {
 			holders = append(holders, view.Outgoing())
 		}
 	}

@@ -75,7 +75,8 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	for i, b := range []storage.BrokerID{brokerB, brokerC, brokerD} {
 		c := change(id, uint64(5+i), ReplicaDrop, b)
 		refused(t, m, c, OutcomeConflict)
-		if c.Gone = true; b == brokerD {
+		c.Gone = true
+		if b == brokerD {
 			refused(t, m, c, OutcomeConflict)
 			continue
 		}

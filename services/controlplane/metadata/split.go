@@ -121,7 +121,8 @@ func (s *state) copyTopics(ownerOf func(name string) *state) {
 	})
 	s.byUID.Ascend(func(e uidEntry) bool {
 		owner := ownerOf(e.topic.Name)
-		if owner.put(e.topic); e.topic.IsStaging() {
+		owner.put(e.topic)
+		if e.topic.IsStaging() {
 			owner.transactions = s.transactions
 		}
 		if marks, ok := s.marks.Get(marksEntry{topic: e.uid}); ok {
@@ -158,12 +159,14 @@ func (c *TakeArc) applyTo(s *state) Result {
 	case have == 0:
 		s.incoming = nil
 	}
-	if s.incoming = append(s.incoming, c); end < c.Size {
+	s.incoming = append(s.incoming, c)
+	if end < c.Size {
 		return Result{Outcome: OutcomeOK}
 	}
 	// The limit is the vnode's level and not the binary's, so that all replicas decide alike.
 	loaded, err := loadArc(s.incoming, max(s.level, LevelSplit))
-	if s.incoming = nil; err != nil {
+	s.incoming = nil // the chunks are dropped even if they are invalid
+	if err != nil {
 		return reject(OutcomeInvalid, "the chunks are not a valid snapshot of an arc")
 	}
 	loaded.level = max(loaded.level, s.level)

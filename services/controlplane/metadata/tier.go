@@ -261,7 +261,8 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_
 		other.Closed = slices.Clone(r.Closed)
 		for k, seg := range r.Closed {
 			now, d := *seg, seg.Details()
-			if d.DeleteTime = right(d.DeleteTime); d.Folded != nil {
+			d.DeleteTime = right(d.DeleteTime)
+			if d.Folded != nil {
 				d.Folded = correctFoldedTimes(&now, *d.Folded, right)
 			} else {
 				now.CreateTime, now.SealTime = right(now.CreateTime), right(now.SealTime)

@@ -16,7 +16,8 @@ func TestNoDetachedCallOutlivesStop(t *testing.T) {
 			<-time.After(time.Second)
 			ended = ctx.Err()
 		})
-		if calls.stop(); ended != context.Canceled {
+		calls.stop()
+		if ended != context.Canceled {
 			t.Errorf("the call ended with %v", ended)
 		}
 		if calls.start(time.Hour, func(context.Context) {}) {

@@ -77,7 +77,8 @@ func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 			if !change.Initialize && change.ConfigChangeId != version {
 				continue // it was refused
 			}
-			switch version = e.Index; change.Type {
+			version = e.Index
+			switch change.Type {
 			case raftpb.AddNode:
 				nodes[change.ReplicaID] = change.Address
 			case raftpb.RemoveNode:

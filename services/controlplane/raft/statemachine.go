@@ -85,7 +85,8 @@ func (a *adapter[S]) Update(entries []sm.Entry) ([]sm.Entry, error) {
 func (a *adapter[S]) setState(state *S) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.state = state; a.visible {
+	a.state = state
+	if a.visible {
 		a.machine.Publish(state)
 	}
 }

@@ -201,7 +201,8 @@ func TestAcceptResumesAfterDescriptorExhaustion(t *testing.T) {
 	tr, messages, _ := serve(t, p)
 	closed := &exhaustedListener{listen(t, nil).listeners[0], 3}
 	closed.Close()
-	if tr.(*tcpTransport).accept(closed); closed.times > 0 {
+	tr.(*tcpTransport).accept(closed)
+	if closed.times > 0 {
 		t.Fatal("the accept loop ended before its listener reported that it is closed")
 	}
 	c, err := tr.GetConnection(t.Context(), address)

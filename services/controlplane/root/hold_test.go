@@ -96,7 +96,8 @@ func (w *holdWorld) randomPolicyCommand(confirmed bool) Command {
 	}
 	binary.BigEndian.PutUint64(c.Nonce[:], st.PolicyVersion)
 	_, exists := st.NamedPolicy(c.Name)
-	if c.Create = !exists; exists && r.IntN(30) == 0 {
+	c.Create = !exists
+	if exists && r.IntN(30) == 0 {
 		return &DeletePolicy{Name: c.Name, Nonce: c.Nonce, ExpectVersion: c.ExpectVersion}
 	}
 	ages := []*tiering.Limit[time.Duration]{{}, age(2 * time.Hour), age(8 * time.Hour)}
@@ -176,7 +177,8 @@ func (w *holdWorld) judge(c Change, before, after *metadata.Topic, confirmed boo
 		w.promises[after.Name] = nil
 	case lost != 0:
 		w.promises[after.Name] = append(w.promises[after.Name], promise{lost, w.now + day})
-		if w.held++; r.HoldEnd != w.now+day {
+		w.held++
+		if r.HoldEnd != w.now+day {
 			w.Fatalf("topic %s is reported as held until %d", after.Name, r.HoldEnd)
 		}
 	}

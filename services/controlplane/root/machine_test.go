@@ -407,7 +407,8 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 		}
 		if len(done) > 0 {
 			old := done[rapid.IntRange(0, len(done)-1).Draw(t, "late")]
-			if apply(t, twice, old); !bytes.Equal(state, snapshot(t, twice)) {
+			apply(t, twice, old)
+			if !bytes.Equal(state, snapshot(t, twice)) {
 				t.Fatalf("a late copy of %T changed the state", old)
 			}
 		}

@@ -22,7 +22,8 @@ func TestTableHasEveryPolicyFieldOfTheProtos(t *testing.T) {
 		for i := range descriptor.Fields().Len() {
 			got = append(got, string(descriptor.Fields().Get(i).Name()))
 		}
-		if slices.Sort(got); !slices.Equal(got, want) {
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
 			t.Errorf("%s and Settings differ:\n%v\n%v", descriptor.FullName(), got, want)
 		}
 	}

@@ -29,7 +29,8 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 	views := map[uint32]*metadata.View{}
 	for i := range next.Ring.Vnodes {
 		v := &next.Ring.Vnodes[i]
-		if views[v.ID] = local(v.ID); v.Split == nil {
+		views[v.ID] = local(v.ID)
+		if v.Split == nil {
 			continue
 		}
 		source, loaded := views[v.Split.Source], views[v.ID].Initialized()
@@ -43,7 +44,8 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 		if part == nil || !loaded && !slices.Contains(recovered, v.ID) {
 			continue // the split resumes when the brokers run
 		}
-		if views[v.Split.Source] = rest; !loaded {
+		views[v.Split.Source] = rest
+		if !loaded {
 			views[v.ID] = part
 		}
 	}

@@ -142,7 +142,8 @@ func (r *Router) findThrough(n *node, uid storage.TopicUID) (t *metadata.Topic, 
 			continue
 		}
 		if view, frozen = r.Cached(t.Name); view != holder {
-			if t = nil; view != nil {
+			t = nil
+			if view != nil {
 				t = view.TopicByUID(uid)
 			}
 		}

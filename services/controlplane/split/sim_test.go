@@ -204,7 +204,8 @@ func (s *sim) deliver(faults bool) {
 		return
 	}
 	want := apply(s.oracle, p.cmd)
-	if want.RingVersion = got.RingVersion; !reflect.DeepEqual(got, want) {
+	want.RingVersion = got.RingVersion
+	if !reflect.DeepEqual(got, want) {
 		s.t.Fatalf("vnode %d answers %T with %+v, and the oracle with %+v", p.vnode, p.cmd, got, want)
 	}
 	if got.Outcome == metadata.OutcomeOK && !got.Already {

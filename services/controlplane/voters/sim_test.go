@@ -162,7 +162,8 @@ func (w *simWorld) lead(g *simGroup) *Replica {
 		g.leader = nil
 	case g.leader == nil || !slices.Contains(live, *g.leader):
 		first := slices.MaxFunc(live, func(a, b Replica) int { return g.log[a] - g.log[b] })
-		if g.leader = &first; g.log[first] < g.committed {
+		g.leader = &first
+		if g.log[first] < g.committed {
 			panic(broken(fmt.Sprintf("group %d has lost a committed command", g.i)))
 		}
 	}
@@ -213,14 +214,16 @@ func (w *simWorld) step(g *simGroup) bool {
 		return false
 	}
 	if d := g.delayed; d != nil && w.r.IntN(2) == 0 {
-		if g.delayed = nil; d.version == g.m.Version {
+		g.delayed = nil
+		if d.version == g.m.Version {
 			w.counts["late changes"]++
 			w.change(g, *d)
 			return true
 		}
 	}
 	ch, waits := Plan(g.m, w.sight(g))
-	if g.waits = waits; ch.Kind == None {
+	g.waits = waits
+	if ch.Kind == None {
 		return false
 	}
 	w.checkMove(g, ch)
@@ -268,7 +271,8 @@ func (w *simWorld) change(g *simGroup, ch decision) {
 			g.log[r] = g.committed
 		}
 	}
-	if g.passing = small && len(g.m.Voters) < Wanted; ch.Kind != Follow {
+	g.passing = small && len(g.m.Voters) < Wanted
+	if ch.Kind != Follow {
 		w.counts["changes of voters"]++
 		w.note("group %d: %s %s -> voters %s", g.i, ch.Kind, w.broker(ch.Broker), w.names(g.m.Voters))
 	}
@@ -443,7 +447,8 @@ func (w *simWorld) fail() {
 	}
 	b := able[w.r.IntN(len(able))]
 	w.failed = b
-	if b.up, b.disk = false, w.r.IntN(2) == 0; b.disk {
+	b.up, b.disk = false, w.r.IntN(2) == 0
+	if b.disk {
 		w.note("stop %s", b)
 		return
 	}

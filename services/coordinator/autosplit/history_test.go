@@ -53,7 +53,8 @@ func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 				Rates: func(storage.TopicUID) Rates { return rates }, Split: func(storage.RangeID) { splits++ },
 			})
 			for _, s := range c.of {
-				if now = (traffic.Volume{Bytes: [2]uint64{s.low, s.upper}}); name == "records" {
+				now = traffic.Volume{Bytes: [2]uint64{s.low, s.upper}}
+				if name == "records" {
 					now = traffic.Volume{Records: now.Bytes}
 				}
 				for range s.seconds {

@@ -255,7 +255,8 @@ func TestSessionChecksSkipGroupsWithoutMembers(t *testing.T) {
 		}
 		check()
 		c.lookups = 0
-		if check(); c.lookups > 0 {
+		check()
+		if c.lookups > 0 {
 			t.Errorf("%d lookups of a group without members", c.lookups)
 		}
 	}

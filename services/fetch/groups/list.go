@@ -55,7 +55,8 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	}
 	if more {
 		last := groups[len(groups)-1]
-		if after = last.Name; req.GetTopic() == "" {
+		after = last.Name
+		if req.GetTopic() == "" {
 			after = last.Topic.Name + "/" + last.Name
 		}
 		out.NextPageToken = rpc.PageToken(kind, after)
@@ -105,7 +106,8 @@ func (s *Service) readTopicGroups(
 			return nil, false, err
 		}
 		for _, g := range page {
-			if after = g.Name; visible(topic, g.Name) {
+			after = g.Name
+			if visible(topic, g.Name) {
 				groups = append(groups, g)
 			}
 		}
@@ -153,7 +155,8 @@ func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup,
 	for i, g := range groups {
 		all.Go(func() error {
 			lag := measureGroup(g.Topic, g.Group, s.deps.Fetch.ReadEnds(ctx, g.Topic))
-			if summaries[i].Lag = encodeLag(lag.total); lag.total.Incomplete {
+			summaries[i].Lag = encodeLag(lag.total)
+			if lag.total.Incomplete {
 				return nil
 			}
 			if age, err := s.measureAge(ctx, g.Topic, lag); err == nil {

@@ -56,7 +56,8 @@ func (o *occupancy) applyChanges() {
 	for _, v := range o.records.Vnodes() {
 		o.records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
 			id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
-			if o.byKey[id.Key()] = id; len(g.Members) > 0 {
+			o.byKey[id.Key()] = id
+			if len(g.Members) > 0 {
 				o.occupied[id] = true
 			}
 			return true

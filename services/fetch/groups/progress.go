@@ -95,7 +95,8 @@ func (c *sampler) scanMemberships() {
 			continue
 		}
 		m := left[name]
-		if delete(left, name); m == nil || m.stamp != record.Stamp {
+		delete(left, name)
+		if m == nil || m.stamp != record.Stamp {
 			c.indexMembership(name, m, false)
 			m = &assignment{record.Stamp, record.ListAssigned()}
 			c.indexMembership(name, m, true)
@@ -118,8 +119,11 @@ func (c *sampler) indexMembership(name string, m *assignment, add bool) {
 				c.assigned[topic] = map[string]bool{}
 			}
 			c.assigned[topic][name] = true
-		} else if delete(c.assigned[topic], name); len(c.assigned[topic]) == 0 {
-			delete(c.assigned, topic)
+		} else {
+			delete(c.assigned[topic], name)
+			if len(c.assigned[topic]) == 0 {
+				delete(c.assigned, topic)
+			}
 		}
 		if t, ok := c.records.CachedTopic(topic); ok {
 			c.groups.Schedule(t.UID, due.Again)

@@ -15,7 +15,8 @@ func TestIdleGroupsAreNotSampled(t *testing.T) {
 	changes := newSampler(c)
 	s.sampleProgress(t.Context(), changes)
 	c.lookups, c.now = 0, c.now.Add(time.Minute)
-	if s.sampleProgress(t.Context(), changes); c.lookups > 0 {
+	s.sampleProgress(t.Context(), changes)
+	if c.lookups > 0 {
 		t.Errorf("%d lookups of an unchanged group", c.lookups)
 	}
 	if got := describeBills(t, s).GetMembers()[0].GetStalledMs(); got != time.Minute.Milliseconds() {
@@ -51,7 +52,8 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 			t.Errorf("after %s, the samples are %v", after, members)
 		}
 		c.lookups = 0
-		if s.sampleProgress(t.Context(), changes); c.lookups > 0 {
+		s.sampleProgress(t.Context(), changes)
+		if c.lookups > 0 {
 			t.Errorf("after %s, %d lookups without a change", after, c.lookups)
 		}
 	}

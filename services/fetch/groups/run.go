@@ -94,7 +94,8 @@ func (s *Service) dueChanges(
 					arranged[g.Group] = g.Topic
 				}
 			})
-			if of[g.Group] = g; !yield(g.Group) {
+			of[g.Group] = g
+			if !yield(g.Group) {
 				return
 			}
 		}

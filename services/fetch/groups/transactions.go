@@ -66,7 +66,8 @@ func (s *Service) awaitGained(ctx context.Context, m *member, cursor group.Place
 	defer cancel()
 	for since := cursor.Generation; ; {
 		gained := group.ListGained(m.group, m.id, since)
-		if since = m.group.Generation; len(gained) == 0 {
+		since = m.group.Generation
+		if len(gained) == 0 {
 			return true, nil
 		}
 		err := s.deps.Await(wait, transaction.OnSlices(m.topic.UID, m.name, gained))

@@ -145,7 +145,8 @@ func (c *CSV) findColumn(name, purpose string) (int, error) {
 func (c *CSV) readRow() error {
 	for {
 		line, err := c.lines.Next()
-		if c.line = c.lines.Line(); err != nil {
+		c.line = c.lines.Line() // an error needs its line number too
+		if err != nil {
 			if errors.Is(err, storage.ErrTooLarge) { // the skipped text may have opened a quote
 				err = fatalError{err}
 			}

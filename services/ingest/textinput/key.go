@@ -121,7 +121,8 @@ func findField(object []byte, path string) (_ []byte, isObject bool) {
 		return nil, false
 	}
 	for _, candidate := range candidates[:len(candidates)-1] {
-		if _, path, _ = strings.Cut(path, "."); candidate != nil {
+		_, path, _ = strings.Cut(path, ".")
+		if candidate != nil {
 			if value, _ := findField(candidate, path); value != nil {
 				return value, true
 			}

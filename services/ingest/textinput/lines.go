@@ -68,7 +68,8 @@ func (l *Lines) Next() ([]byte, error) {
 			l.n++
 			return nil, err
 		}
-		if l.document = CheckNotDocument(head); l.anyCR {
+		l.document = CheckNotDocument(head)
+		if l.anyCR {
 			l.r = bufio.NewReaderSize(&crLines{r: l.r}, lineBuffer)
 		}
 	}

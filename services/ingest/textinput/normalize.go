@@ -81,7 +81,8 @@ func trimLines(text []byte) (_ []byte, line int, err error) {
 				return nil, 1, err
 			}
 		}
-		if out = append(out, trimmed...); ended {
+		out = append(out, trimmed...)
+		if ended {
 			out = append(out, '\n')
 		}
 	}

@@ -284,7 +284,8 @@ func (w *Cluster) Segment(id storage.SegmentID) *metadata.Segment {
 
 // called counts a broker call or metadata command. The caller must hold mu.
 func (w *Cluster) called() {
-	if w.Calls++; w.OnCall != nil {
+	w.Calls++
+	if w.OnCall != nil {
 		w.OnCall(w.Calls)
 	}
 }

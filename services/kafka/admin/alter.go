@@ -68,7 +68,8 @@ func (s service) plan(
 		return set, err
 	}
 	if text, given := c[override.NameCleanup]; given {
-		if c[override.NameCleanupText] = text; text == set.Cleanup.String() {
+		c[override.NameCleanupText] = text
+		if text == set.Cleanup.String() {
 			c[override.NameCleanupText] = override.Inherit
 		}
 	}

@@ -68,7 +68,8 @@ func listUsers(
 		for _, u := range page.GetUsers() {
 			visit(u)
 		}
-		if req.Page.PageToken = page.GetNextPageToken(); req.GetPage().GetPageToken() == "" {
+		req.Page.PageToken = page.GetNextPageToken()
+		if req.GetPage().GetPageToken() == "" {
 			return err
 		}
 	}

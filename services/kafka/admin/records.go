@@ -36,7 +36,8 @@ func (s service) deleteRecords(
 			if err == nil {
 				trimmed, err = kafka.FindPartition(t, p.Partition)
 			}
-			if result.ErrorCode, _ = c.Report(ctx, err); err == nil {
+			result.ErrorCode, _ = c.Report(ctx, err)
+			if err == nil {
 				result.LowWatermark = trimmed.Start()
 			} else if result.ErrorCode == kerr.PolicyViolation.Code { // the response has no message
 				c.Warn(ctx, "refused to delete records for a Kafka client", "topic", asked.Topic, "error", err)

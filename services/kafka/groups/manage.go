@@ -89,7 +89,9 @@ func (s *Service) collectCoordinated(ctx context.Context, c *kafka.Call) (map[st
 		}
 		return err == nil
 	}
-	if all.KafkaGroups(add); err == nil {
+	// A failure in add sets err and ends the iteration.
+	all.KafkaGroups(add)
+	if err == nil {
 		all.KafkaGroupTopics(func(name, _ string) bool { return add(name, membership.Record{}) })
 	}
 	return records, err
@@ -191,7 +193,8 @@ func (s *Service) describeGroups(
 		if req.IncludeAuthorizedOperations && err == nil {
 			out.AuthorizedOperations = c.ListGroupOperations(name)
 		}
-		if out.State, out.ProtocolType = string(state), r.ProtocolType; state == classic.Stable {
+		out.State, out.ProtocolType = string(state), r.ProtocolType
+		if state == classic.Stable {
 			out.Protocol = r.Protocol
 		}
 		for _, m := range r.Members {

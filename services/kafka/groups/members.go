@@ -168,7 +168,8 @@ func (s *Service) join(
 	*req = kmsg.JoinGroupRequest{Group: req.Group, MemberID: req.MemberID} // frees the rest for the wait
 	r := s.awaitJoin(ctx, c, req.Group, j)
 	res.MemberID = cmp.Or(r.MemberID, req.MemberID)
-	if res.ErrorCode = report(ctx, c, req.Group, r.Err); r.Err != nil {
+	res.ErrorCode = report(ctx, c, req.Group, r.Err)
+	if r.Err != nil {
 		return nil //nolint:nilerr // the response has the error
 	}
 	res.Generation, res.LeaderID, res.SkipAssignment = r.Generation, r.Leader, r.Assigned

@@ -55,7 +55,8 @@ func prepareTopic(
 	if w.err == nil && version >= topicIDVersion {
 		w.name, w.err = c.NameTopic(ctx, w.id)
 	}
-	if w.stored = new(group.Group); w.err == nil {
+	w.stored = new(group.Group)
+	if w.err == nil {
 		w.err = authorizeOffsets(ctx, c, w.name, name, others...)
 	}
 	return w

@@ -120,7 +120,8 @@ func (s *Service) sweep(ctx context.Context, before map[uint64]bool) map[uint64]
 		if record.CountMembers() > 0 || anyTopic[name] != "" {
 			continue
 		}
-		if unused[record.Stamp] = true; before[record.Stamp] {
+		unused[record.Stamp] = true
+		if before[record.Stamp] {
 			jobs.Try(ctx, jobs.Subject{Name: name}, func() {
 				_ = s.deleteRecord(ctx, name) // retried next time
 			})

@@ -52,7 +52,8 @@ func (im *Importer) decompress(codec byte, data []byte) ([]byte, error) {
 		if err == nil && n <= storage.MaxBatchBytes && size > len(im.buffer) {
 			continue
 		}
-		switch im.Decoded += size; {
+		im.Decoded += size // a refused batch has cost this work too
+		switch {
 		case n > storage.MaxBatchBytes:
 			return nil, storage.LimitBatch.Exceeded(0)
 		case err != nil:

@@ -65,7 +65,8 @@ func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64, f
 			continue
 		}
 		if f.AppendTime { // clients give all records of a batch its time
-			if r.Time, attributes = d.AppendTime(), flagAppendTime; toMillis(r.Time) != w.firstTime {
+			r.Time, attributes = d.AppendTime(), flagAppendTime
+			if toMillis(r.Time) != w.firstTime {
 				w = writer{out: w.finish(attributes)}
 			}
 		}

@@ -125,7 +125,8 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	if codec == codecNone {
 		return im.build(new(workspace), src, options, keyless)
 	}
-	if options.Codec = batch.CodecS2; codec == codecZstd || codec == codecGzip {
+	options.Codec = batch.CodecS2
+	if codec == codecZstd || codec == codecGzip {
 		options.Codec = batch.CodecZstd // the producer prefers size to speed
 	}
 	w := workspaces.Get().(*workspace)

@@ -76,7 +76,8 @@ func TestAddDropsExpiredMarks(t *testing.T) {
 			Kind: batch.KindData, Producer: storage.ProducerID{1, i}, Records: 1, AppendTime: storage.Time(i),
 		})
 	}
-	if marks.Add(table, 7); len(marks.byProducer) != 3 {
+	marks.Add(table, 7)
+	if len(marks.byProducer) != 3 {
 		t.Errorf("%d producers are kept, want 3", len(marks.byProducer))
 	}
 }

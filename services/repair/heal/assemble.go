@@ -45,8 +45,9 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	from := c.openSources(ctx, seg)
 	defer func() { have.Unreachable = from.unreachable }()
 	h, raw, err := from.readHeader()
-	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) {
+	if w == nil && errors.Is(err, storage.ErrCorrupt) {
 		// The records are readable from the object without the header.
+		var at int
 		if at, err = from.findFirstBatch(err); err == nil {
 			h, raw = segment.Header{Base: seg.Base}, make([]byte, at)
 		}

@@ -69,7 +69,8 @@ func TestOnlyReplicasThatChangedAreChecked(t *testing.T) {
 			synctest.Wait()
 			m.lookups.Store(0)
 			c.change(m)
-			if <-time.After(10 * finishEvery); m.lookups.Load() != c.want {
+			<-time.After(10 * finishEvery)
+			if m.lookups.Load() != c.want {
 				t.Errorf("%s: %d lookups, want %d", name, m.lookups.Load(), c.want)
 			}
 		})

@@ -73,7 +73,8 @@ func TestReplicaIsNotDroppedUntilItIsSaved(t *testing.T) {
 		u.finishReplica(t.Context(), id)
 		finished := s.dropped
 		s.dropped = false
-		if u.dropReassigned(t.Context(), id); finished != want || s.dropped != want {
+		u.dropReassigned(t.Context(), id)
+		if finished != want || s.dropped != want {
 			t.Errorf("%T: dropped as lost: %t, as reassigned: %t", keeper, finished, s.dropped)
 		}
 	}

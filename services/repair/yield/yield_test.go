@@ -13,7 +13,8 @@ func TestRestIsProportionalBoundedAndOnlyForWrites(t *testing.T) {
 		expect := func(when string, worked, want time.Duration) {
 			t.Helper()
 			now := time.Now()
-			if p.Rest(t.Context(), now.Add(-worked)); time.Since(now) != want {
+			p.Rest(t.Context(), now.Add(-worked))
+			if time.Since(now) != want {
 				t.Errorf("%s: rested for %v, want %v", when, time.Since(now), want)
 			}
 		}
@@ -41,7 +42,8 @@ func TestBusyOnlyAboveATrickle(t *testing.T) {
 		} {
 			for i := range 50 {
 				<-time.After(c.every)
-				if appended += c.bytes; p.Busy() != c.busy && i > 10 {
+				appended += c.bytes
+				if p.Busy() != c.busy && i > 10 {
 					t.Fatalf("%d bytes every %v: busy is not %t", c.bytes, c.every, c.busy)
 				}
 			}

@@ -167,7 +167,8 @@ func (a *attempt) step(ctx context.Context, out *intrav1.AppendIfResponse) error
 // search examines the newest batch that the index does not rule out, or waits until it is readable.
 func (a *attempt) search(ctx context.Context) error {
 	q := &a.check.Unread
-	if a.deps.Narrow(ctx, a.id.Range, q); q.Len() == 0 {
+	a.deps.Narrow(ctx, a.id.Range, q)
+	if q.Len() == 0 {
 		return nil
 	}
 	readable := false

@@ -45,7 +45,9 @@ func (r *Remote) ReadEnds(ctx context.Context, ids []storage.SegmentID) []End {
 		} else {
 			err = r.wrapError(ctx, err)
 		}
-		if ends = append(ends, got...); err != nil {
+		// The ends that were read before an error are kept. The other segments get the error.
+		ends = append(ends, got...)
+		if err != nil {
 			return append(ends, slices.Repeat([]End{{Err: err}}, len(ids)-len(ends))...)
 		}
 	}

@@ -53,7 +53,8 @@ func (p *Puller) ReadRaw(
 		if err != nil {
 			return nil, 0, err
 		}
-		if retry = true; data == nil {
+		retry = true
+		if data == nil {
 			data = piece
 		} else {
 			data = append(data, piece...)

@@ -88,7 +88,8 @@ func (h *slowHolder) pullConcurrently(p *Puller, n int) []error {
 	for i := range errs {
 		all.Go(func() {
 			data, _, err := p.ReadRaw(context.Background(), storage.SegmentID{}, 0, 4<<20)
-			if errs[i] = err; err == nil && !bytes.Equal(data, h.file) {
+			errs[i] = err
+			if err == nil && !bytes.Equal(data, h.file) {
 				errs[i] = errors.New("wrong data")
 			}
 		})

@@ -57,7 +57,8 @@ func TestHungDiskHoldsBoundedMemory(t *testing.T) {
 		for _, durable := range hung {
 			durable.Done()
 		}
-		if synctest.Wait(); s.held.Load() != others {
+		synctest.Wait()
+		if s.held.Load() != others {
 			t.Errorf("%d bytes are still counted", s.held.Load()-others)
 		}
 	})
@@ -93,7 +94,8 @@ func TestHungDiskHoldsBoundedUnaryCalls(t *testing.T) {
 		for _, durable := range hung {
 			durable.Done()
 		}
-		if synctest.Wait(); len(hung) != room || s.held.Load() != maxHeldBytes-room*minCharge {
+		synctest.Wait()
+		if len(hung) != room || s.held.Load() != maxHeldBytes-room*minCharge {
 			t.Errorf("%d calls were queued, and %d bytes are counted", len(hung), s.held.Load())
 		}
 	})

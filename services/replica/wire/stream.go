@@ -112,7 +112,8 @@ func (s *stream) readResponses() (err error) {
 			return fmt.Errorf("response without a request: %w", storage.ErrCorrupt)
 		}
 		answers, err := checkAnswers(res, r.appends)
-		if r.done(answers, err); err != nil {
+		r.done(answers, err) // the request has left the queue, so nothing else would complete it
+		if err != nil {
 			return err
 		}
 		s.responded = true

@@ -75,7 +75,8 @@ type decoder struct {
 
 // open returns a reader of the decompressed data, which is valid until the next call.
 func (d *decoder) open(encoding string, data []byte) (_ io.Reader, err error) {
-	switch d.src.Reset(data); {
+	d.src.Reset(data)
+	switch {
 	case encoding == Gzip:
 		return &d.gzip, d.gzip.Reset(&d.src)
 	case encoding == Zstd && d.zstd != nil:
@@ -111,7 +112,8 @@ func (p Pool) Measure(encoding string, data, out []byte, most int64) (int64, err
 	n := 0
 	for n < len(out) {
 		m, err := r.Read(out[n:])
-		if n += m; errors.Is(err, io.EOF) {
+		n += m
+		if errors.Is(err, io.EOF) {
 			return int64(n), nil
 		} else if err != nil {
 			return int64(n), err

@@ -24,7 +24,8 @@ func TestZstdWindowIsReused(t *testing.T) {
 	for range 10 {
 		decode()
 	}
-	if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc >= maxZstdWindow {
+	runtime.ReadMemStats(&after)
+	if after.TotalAlloc-before.TotalAlloc >= maxZstdWindow {
 		t.Errorf("10 frames allocate %d bytes", after.TotalAlloc-before.TotalAlloc)
 	}
 }

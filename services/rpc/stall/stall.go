@@ -77,7 +77,8 @@ func (c timeoutConn) Write(b []byte) (n int, err error) {
 				return n, err
 			}
 			m, err := c.Conn.Write(b[n:end])
-			if n += m; err == nil {
+			n += m // a write that times out can have sent a part
+			if err == nil {
 				break
 			}
 			if !errors.Is(err, os.ErrDeadlineExceeded) || isStalled(began, c.closing) {

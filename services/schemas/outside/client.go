@@ -230,7 +230,8 @@ func (c client) collect(ctx context.Context, f *fetched, references []reference)
 		if f.named[r.Name] {
 			continue
 		}
-		if f.named[r.Name] = true; len(f.named) > schema.LimitReferences.Max {
+		f.named[r.Name] = true
+		if len(f.named) > schema.LimitReferences.Max {
 			return schema.LimitReferences.Exceeded(0)
 		}
 		d, err := c.getVersion(ctx, r.Subject, r.Version, "?deleted=true")

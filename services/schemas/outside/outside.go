@@ -120,7 +120,8 @@ func (r *Registry) startLookup(ctx context.Context, name schema.Name) <-chan sin
 			found, err = r.client.fetch(ctx, name)
 			return err
 		})
-		if e.err = err; errors.Is(err, storage.ErrUnavailable) {
+		e.err = err
+		if errors.Is(err, storage.ErrUnavailable) {
 			return nil, err
 		} else if err == nil {
 			e.bytes += found.bytes

@@ -117,7 +117,8 @@ func (c *call) findNamed(ctx context.Context, mayBeCached bool) (t *registry.Tab
 	if err != nil {
 		return nil, 0, err
 	}
-	if t = c.Store.CachedSchemas(); mayBeCached {
+	t = c.Store.CachedSchemas()
+	if mayBeCached {
 		if e, err := t.FindEntry(name); err == nil && newSight(t).hasSchema(ctx, e.ID) {
 			return t, e.ID, nil
 		}
@@ -244,7 +245,8 @@ func (c *call) listSchemas(ctx context.Context) (any, error) {
 		if err != nil {
 			return nil, err
 		}
-		if list, size = append(list, d), size+d.countBytes(); size > LimitListed.Max {
+		list, size = append(list, d), size+d.countBytes()
+		if size > LimitListed.Max {
 			return nil, fmt.Errorf("ask for fewer with offset and limit: %w", LimitListed.Exceeded(0))
 		}
 	}

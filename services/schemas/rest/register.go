@@ -248,7 +248,8 @@ func (c *call) describeCheck(ctx context.Context, source *schema.Source, failure
 		answer.Warnings = c.listWarnings(ctx, source)
 	}
 	if c.isSet("verbose") {
-		if answer.Messages = []string{}; failure != nil {
+		answer.Messages = []string{}
+		if failure != nil {
 			answer.Messages = []string{failure.Error()}
 		}
 	}

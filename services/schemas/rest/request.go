@@ -87,7 +87,8 @@ func (c *call) owner() uint64 { return uint64(metadata.OwnerOf(c.ticket.User()))
 
 // cutPage applies offset and limit.
 func cutPage[T any](c *call, all []T) []T {
-	if all = all[min(c.offset, len(all)):]; c.limit >= 0 {
+	all = all[min(c.offset, len(all)):]
+	if c.limit >= 0 {
 		all = all[:min(c.limit, len(all))]
 	}
 	return all

@@ -110,7 +110,8 @@ func TestMissingObjectIsReuploaded(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.Store.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Get})
-		if w.Brokers[BrokerB].Service.Audit.Scrub(t.Context()); w.Topic(topic.UID).Segment(seg.ID).Object == nil {
+		w.Brokers[BrokerB].Service.Audit.Scrub(t.Context())
+		if w.Topic(topic.UID).Segment(seg.ID).Object == nil {
 			t.Fatal("no answer was taken for absence")
 		}
 		w.Store.Heal()
@@ -159,7 +160,8 @@ func TestCorruptFooterIsRewritten(t *testing.T) {
 					return w.Topic(topic.UID).Segment(seg.ID).Object.Attempt > 1
 				})
 				for _, b := range w.Brokers {
-					if b.Service.Audit.Scrub(t.Context()); b.Service.Status().Missing != 0 {
+					b.Service.Audit.Scrub(t.Context())
+					if b.Service.Status().Missing != 0 {
 						t.Error("an object that can be read is reported as missing")
 					}
 				}

@@ -130,7 +130,8 @@ func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error
 	if err != nil {
 		return err
 	}
-	if s.findings.setMissing(seg, !seen); seen {
+	s.findings.setMissing(seg, !seen)
+	if seen {
 		return nil
 	}
 	if b := s.auditorOf(seg); b != s.topics.Self {
@@ -217,7 +218,8 @@ func (s *Service) FindMissing(
 			if seen {
 				continue
 			}
-			if out = append(out, seg); len(seg.Replicas) > 0 {
+			out = append(out, seg)
+			if len(seg.Replicas) > 0 {
 				copies++
 			}
 			if copies == missingQueueSize {

@@ -60,7 +60,8 @@ func (p *findings) cacheResult(key string, err error, now time.Time) {
 func (p *findings) setCorrupt(seg *metadata.Segment, damaged bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if delete(p.corrupt, seg.ID); damaged && len(p.corrupt) < maxTrackedBadObjects {
+	delete(p.corrupt, seg.ID)
+	if damaged && len(p.corrupt) < maxTrackedBadObjects {
 		p.corrupt[seg.ID] = seg.Object.Attempt
 	}
 }
@@ -69,7 +70,8 @@ func (p *findings) setCorrupt(seg *metadata.Segment, damaged bool) {
 func (p *findings) setMissing(seg *metadata.Segment, missing bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if delete(p.missing, seg.ID); missing && len(p.missing) < maxTrackedBadObjects {
+	delete(p.missing, seg.ID)
+	if missing && len(p.missing) < maxTrackedBadObjects {
 		p.missing[seg.ID] = seg.Object.Attempt
 	}
 }

@@ -44,7 +44,8 @@ func (s *backwardScans) note(seg *metadata.Segment, now time.Time) int {
 	if after := s.visits.Peek(segmentStart{seg.ID.Range, seg.End.Next()}); now.Sub(after.at) < stepTimeout {
 		this.steps = min(after.steps+1, coldread.MaxObjectsAhead)
 	}
-	if s.visits.Put(segmentStart{seg.ID.Range, seg.Base}, this); s.visits.Len() > maxVisits {
+	s.visits.Put(segmentStart{seg.ID.Range, seg.Base}, this)
+	if s.visits.Len() > maxVisits {
 		s.visits.RemoveOldest()
 	}
 	return int(min(int64(1)<<this.steps/4, coldread.MaxObjectsAhead))

@@ -259,7 +259,8 @@ func (bs *Buckets) watchRequests(o Opened) *requestFaults {
 		Watch(func(op string, err error, took time.Duration))
 	}); ok {
 		w.Watch(func(op string, err error, took time.Duration) {
-			if faults.observe(op, err, time.Now()); bs.deps.Observe != nil {
+			faults.observe(op, err, time.Now())
+			if bs.deps.Observe != nil {
 				bs.deps.Observe(op, err, took)
 			}
 		})

@@ -161,7 +161,8 @@ func (o *File) chooseRange(off, want int64) (from, n int64) {
 	if o.ahead == 0 && o.size <= 2*readAtLeast {
 		return 0, o.size
 	}
-	if from = off; o.ahead == 0 {
+	from = off
+	if o.ahead == 0 {
 		from = min(off, o.size-readAtLeast)
 	}
 	return from, min(max(want, readAtLeast, o.ahead), o.size-from)

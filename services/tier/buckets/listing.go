@@ -41,7 +41,8 @@ func (bs *Buckets) CheckRestorable(ctx context.Context, b *Bucket) error {
 		}
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if c.err, c.until = err, time.Now().Add(listedFor); err != nil {
+		c.err, c.until = err, time.Now().Add(listedFor)
+		if err != nil {
 			c.until = time.Now().Add(unlistedFor)
 		}
 		return nil, err

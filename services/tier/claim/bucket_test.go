@@ -79,7 +79,8 @@ func TestStoreThatRefusesEveryClaimCostsOneEpochPerRenewal(t *testing.T) {
 		store, register := memstore.New(memstore.Config{}), &record{}
 		store.Inject(memstore.Fault{Kind: memstore.Precondition412, Op: memstore.Put, Times: 100})
 		b := Hold(store, storage.ClusterID{1}, register, wait, time.Now)
-		if b.Renew(t.Context()); register.last.Epoch != 2 || b.Fault() == nil {
+		b.Renew(t.Context())
+		if register.last.Epoch != 2 || b.Fault() == nil {
 			t.Errorf("the renewal has reached epoch %d, with the error %v", register.last.Epoch, b.Fault())
 		}
 	})

@@ -338,7 +338,8 @@ func TestRolledBackClusterCannotWrite(t *testing.T) {
 	p.kill()
 	p = old.start()
 	w.pass(t, 3*wait)
-	if w.want(t, ""); !errors.Is(p.CheckWritable(), ErrTaken) {
+	w.want(t, "")
+	if !errors.Is(p.CheckWritable(), ErrTaken) {
 		t.Errorf("set back: %v, want ErrTaken", p.CheckWritable())
 	}
 	p.kill()

@@ -63,7 +63,8 @@ func TestPassKeepsTheLastRecordOfEachKey(t *testing.T) {
 		f.must(err)
 		f.compact()
 		f.expect("a", "", "b", "-c", "d")
-		if f.checkConsumer(f.drain(behind)); len(behind.records) != 6 || len(behind.gaps) > 0 {
+		f.checkConsumer(f.drain(behind))
+		if len(behind.records) != 6 || len(behind.gaps) > 0 {
 			t.Fatalf("an earlier cursor reads %+v", behind)
 		}
 		// The producer table must have moved to a later segment.
@@ -105,7 +106,8 @@ func TestPassWaitsForTheUploadsOfAllAncestors(t *testing.T) {
 		f.must(f.service().RequestPass(t.Context(), name))
 		Pass(30 * time.Minute)
 		f.expect("a", "a", "a", "-a")
-		if f.expectActivity("is not uploaded yet"); f.service().Counters.Failures.Load() > 0 {
+		f.expectActivity("is not uploaded yet")
+		if f.service().Counters.Failures.Load() > 0 {
 			t.Fatal("a pass has tried to use records that are not uploaded")
 		}
 	})
@@ -119,7 +121,8 @@ func TestFullKeyMapTakesSeveralPasses(t *testing.T) {
 		f.write(slices.Concat(keys, keys)...)
 		f.StartAll()
 		f.compact()
-		if f.expect(keys...); f.service().Counters.Passes.Load() != 6 {
+		f.expect(keys...)
+		if f.service().Counters.Passes.Load() != 6 {
 			t.Fatalf("%d passes", f.service().Counters.Passes.Load())
 		}
 	})
@@ -134,7 +137,8 @@ func TestReplacedObjectsWaitForTheGracePeriodAndTheManifest(t *testing.T) {
 		Pass(10 * time.Minute)
 		old := f.KeyOf(f.topic().Ranges()[0].Closed[0])
 		f.compact()
-		if f.MustSweep(); f.Object(old) == nil {
+		f.MustSweep()
+		if f.Object(old) == nil {
 			t.Fatal("an object was deleted within its grace period")
 		}
 		f.write("b")
@@ -212,14 +216,17 @@ func TestSlowConsumerLearnsOfRemovedTombstones(t *testing.T) {
 		f.expect("b", "c")
 		for c, want := range map[*consumer]bool{slow: true, late: false} {
 			at, err := frontier.Parse(c.cursor, f.uid)
-			if f.must(err); (metadata.Lineage{Topic: f.topic()}).MayMissDelete(&at) != want {
+			f.must(err)
+			if (metadata.Lineage{Topic: f.topic()}).MayMissDelete(&at) != want {
 				t.Errorf("resetting a group to %+v must be refused: %v", at, want)
 			}
 		}
-		if f.checkConsumer(f.drain(late)); len(late.gaps) > 0 {
+		f.checkConsumer(f.drain(late))
+		if len(late.gaps) > 0 {
 			t.Errorf("a consumer that never saw the value has the gaps %v", late.gaps)
 		}
-		if f.drain(slow); !slices.Equal(slow.gaps, []v1.Gap_Kind{v1.Gap_COMPACTED}) {
+		f.drain(slow)
+		if !slices.Equal(slow.gaps, []v1.Gap_Kind{v1.Gap_COMPACTED}) {
 			t.Errorf("a consumer that missed a tombstone has the gaps %v", slow.gaps)
 		}
 	})
@@ -500,7 +507,8 @@ func TestErasureReportsABucketThatItCannotSearch(t *testing.T) {
 		f.Await("uploaded", f.Tiered)
 		other.Inject(memstore.Fault{Kind: memstore.Denied403})
 		f.erase("a")
-		if f.awaitRequests(); f.findErasure(1).UnreachedBuckets != 1 {
+		f.awaitRequests()
+		if f.findErasure(1).UnreachedBuckets != 1 {
 			t.Fatalf("the erasure is %+v", f.findErasure(1))
 		}
 	})
@@ -516,7 +524,8 @@ func TestCopyOfATopicWaitsForItsErasures(t *testing.T) {
 		for _, want := range []error{storage.ErrConflict, nil} {
 			_, err := f.Brokers[BrokerA].Service.Restore.Topic(t.Context(), "mem:/", f.Cluster, f.uid,
 				restore.Options{As: "copy", WithoutPolicies: true})
-			if f.awaitRequests(); !errors.Is(err, want) {
+			f.awaitRequests()
+			if !errors.Is(err, want) {
 				t.Fatalf("got %v, want %v", err, want)
 			}
 		}
@@ -543,7 +552,8 @@ func TestErasureDoesNotJoinSegmentsOfDifferentDays(t *testing.T) {
 		sealed := f.topic().Ranges()[0].Closed[0].SealTime
 		f.StartAll()
 		f.erase("a")
-		if f.awaitRequests(); f.topic().Ranges()[0].Closed[0].SealTime != sealed {
+		f.awaitRequests()
+		if f.topic().Ranges()[0].Closed[0].SealTime != sealed {
 			t.Fatal("old records would escape a trim")
 		}
 	})

@@ -43,7 +43,8 @@ func TestMillionUpdatesAreReadWithFewRequests(t *testing.T) {
 		before := f.Store.Calls(memstore.Get)
 		records := len(f.drain(&consumer{}).records)
 		gets := f.Store.Calls(memstore.Get) - before
-		if t.Logf("%d records in %d GETs", records, gets); records != 1000 || gets > 5 {
+		t.Logf("%d records in %d GETs", records, gets)
+		if records != 1000 || gets > 5 {
 			t.Fail()
 		}
 	})
@@ -62,7 +63,8 @@ func TestPassesWriteAtMostTwoBytesPerAppendedByte(t *testing.T) {
 				}
 				counters := &f.service().Counters
 				ratio := float64(counters.WrittenBytes.Load()) / float64(appended)
-				if t.Logf("%.2f in %d passes", ratio, counters.Passes.Load()); ratio > 2 || counters.Passes.Load() < 3 {
+				t.Logf("%.2f in %d passes", ratio, counters.Passes.Load())
+				if ratio > 2 || counters.Passes.Load() < 3 {
 					t.Fail()
 				}
 			})
@@ -93,7 +95,8 @@ func TestFirstPassReadsEachSegmentTwice(t *testing.T) {
 		f.StartAll()
 		f.compact()
 		ratio := float64(f.service().Counters.ReadBytes.Load()) / float64(stored)
-		if t.Logf("%.2f bytes read per byte", ratio); ratio > 2.1 {
+		t.Logf("%.2f bytes read per byte", ratio)
+		if ratio > 2.1 {
 			t.Fail()
 		}
 	})
@@ -144,7 +147,8 @@ func TestPassesOverlapTheirRequests(t *testing.T) {
 				for ; f.service().Counters.Passes.Load() == 0; trips++ {
 					Pass(roundTrip)
 				}
-				if t.Logf("%.2f round trips per segment", trips/segments); trips/segments > 0.25 {
+				t.Logf("%.2f round trips per segment", trips/segments)
+				if trips/segments > 0.25 {
 					t.Fail()
 				}
 			})

@@ -123,7 +123,8 @@ func (s *Service) appendMarkers(
 			return nil, err
 		default:
 			home, others := holders.PlanErasure()
-			if marked = others; home {
+			marked = others
+			if home {
 				marked = append(marked, t.Partitions.HomeOf(key))
 			}
 		}

@@ -30,7 +30,8 @@ func TestRecoveryKeepsHolds(t *testing.T) {
 			Nonce: f.NextNonce(), ExpectVersion: f.Root.PolicyVersion, Time: now,
 			Change: root.Settings{RetentionMaxAge: new(tiering.Max(2 * time.Hour))},
 		})
-		if f.Root = *next; res.Outcome != root.OutcomeOK {
+		f.Root = *next
+		if res.Outcome != root.OutcomeOK {
 			t.Fatal(res)
 		}
 		f.StartAll()

@@ -76,7 +76,8 @@ func TestSlowConsumerLearnsOfRemovedMarkers(t *testing.T) {
 		f.skipDays(1)
 		f.expect("other", "-deleted")
 		for c, want := range map[*consumer][]v1.Gap_Kind{slow: {v1.Gap_COMPACTED}, prompt: nil, late: nil} {
-			if f.drain(c); !slices.Equal(c.gaps, want) {
+			f.drain(c)
+			if !slices.Equal(c.gaps, want) {
 				t.Errorf("consumer %+v: want the gaps %v", c, want)
 			}
 		}

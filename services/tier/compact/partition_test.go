@@ -60,7 +60,8 @@ func TestPartitionSimulation(t *testing.T) {
 				s.shrinks, s.Policy.Compaction = seed%4 > 0, seed%4 > 0
 				s.Compact = compact.Config{MaxKeys: 4 << s.rng.IntN(6)}
 				s.StartAll()
-				if s.write("k0"); seed%3 == 0 {
+				s.write("k0")
+				if seed%3 == 0 {
 					s.loseHistory()
 				}
 				for range 8 {
@@ -252,7 +253,8 @@ func (s *partitioned) checkKey(key string, want []string) {
 		}
 		req.Cursor, moved = page.GetCursor(), page.GetCursor() != req.GetCursor()
 	}
-	if slices.Sort(got); !slices.Equal(got, slices.Sorted(slices.Values(want))) {
+	slices.Sort(got)
+	if !slices.Equal(got, slices.Sorted(slices.Values(want))) {
 		s.T.Fatalf("key %s has %v, want %v", key, got, want)
 	}
 }

@@ -38,7 +38,8 @@ func (f *fixture) repartition(n int) { f.repartitionAt(n, time.Unix(0, 0)) }
 func (f *fixture) repartitionAt(n int, at time.Time) {
 	for {
 		round, err := resize.ToPartitions(n)(f.topic())
-		if f.must(err); len(round.Steps) == 0 {
+		f.must(err)
+		if len(round.Steps) == 0 {
 			return
 		}
 		f.MustApply(&metadata.ReplaceRanges{
@@ -73,7 +74,8 @@ func (f *fixture) expectLast(key, want string) {
 	}
 	f.must(err)
 	for _, r := range page.GetRecords() {
-		if got = string(r.GetValue().GetData()); r.GetTombstone() {
+		got = string(r.GetValue().GetData())
+		if r.GetTombstone() {
 			got = "deleted"
 		}
 	}
@@ -335,7 +337,8 @@ type slowAppender struct {
 func (a *slowAppender) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (storage.RangeID, storage.Offset, error) {
-	if <-time.After(time.Second); r.Partition.Number == a.blocked {
+	<-time.After(time.Second)
+	if r.Partition.Number == a.blocked {
 		return storage.RangeID{}, 0, storage.ErrUnavailable
 	}
 	return a.Appender.Checkpoint(ctx, t, r)
@@ -380,7 +383,8 @@ func TestRecoveryKeepsTheNewestOverrides(t *testing.T) {
 		f.KillAll()
 		newer := retain(7)
 		for survivor, want := range map[*metadata.View]int64{older: -1, newer: 7} {
-			if f.recoverFrom(survivor, nil); f.topic().Overrides.Millis.Value != want {
+			f.recoverFrom(survivor, nil)
+			if f.topic().Overrides.Millis.Value != want {
 				t.Errorf("recovered %+v, want %d", f.topic().Overrides, want)
 			}
 		}

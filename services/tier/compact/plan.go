@@ -134,7 +134,8 @@ func (p *plan) addRange(r *metadata.Range) {
 	for _, from := range r.Parents {
 		p.addRange(p.topic.Range(from.Range))
 		parent := p.byID[from.Range]
-		if branch.Conversions = parent.branch.Conversions; parent.Partition.Pinned != r.Partition.Pinned {
+		branch.Conversions = parent.branch.Conversions
+		if parent.Partition.Pinned != r.Partition.Pinned {
 			branch.Conversions++
 		} else if r.Partition.Pinned && r.Slice != parent.Slice {
 			p.resized[branch.Conversions] = true
@@ -245,7 +246,8 @@ func (p *plan) findScanEnd(r *rangePlan) {
 			}
 		}
 	}
-	if r.scanEnd = min(r.horizon, end); r.lagging && r.Compaction.Wanted > end {
+	r.scanEnd = min(r.horizon, end)
+	if r.lagging && r.Compaction.Wanted > end {
 		p.waiting = "some records are younger than the topic's " + override.NameCompactionLag
 	}
 }

@@ -68,7 +68,8 @@ func (p *pass) eachSegment(
 			}
 			seg = page.At(page.IndexAt(from))
 		}
-		if from = seg.End.Next(); !seg.HasData() {
+		from = seg.End.Next()
+		if !seg.HasData() {
 			continue
 		}
 		var err error

@@ -61,13 +61,15 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	work, byRules := map[storage.RangeID]*rangeWork{}, map[*compaction.RangePass]*rangeWork{}
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
-		if byRules[w.rules] = w; p.plan.mayHaveMovedKeys(r) {
+		byRules[w.rules] = w
+		if p.plan.mayHaveMovedKeys(r) {
 			w.rules.KeepTombstonesOf(valued)
 			if !p.plan.policy.TombstoneRetention.On || (r.purge > 0 && valued == nil) {
 				w.rules.KeepTombstones()
 			}
 		}
-		if work[r.ID] = w; !p.plan.compacts || rules.Full() {
+		work[r.ID] = w
+		if !p.plan.compacts || rules.Full() {
 			continue
 		}
 		err := p.eachSegment(ctx, r.Range, r.FirstDirty(), r.scanEnd, nil, func(seg object) error {
@@ -133,7 +135,8 @@ func (p *pass) scanSegment(ctx context.Context, rules *compaction.Pass, w *range
 			return nil
 		}
 		bytes := estimateKept(h, rec)
-		if w.rules.Scan(rec.Key, p.decoder.Offset(), bytes); rules.Full() {
+		w.rules.Scan(rec.Key, p.decoder.Offset(), bytes)
+		if rules.Full() {
 			return errScanEnded
 		}
 		if rec.Tombstone {

@@ -222,7 +222,8 @@ func (s *simulation) loseCluster() {
 		return
 	}
 	uploads := 0
-	if s.Do(func() { uploads = len(s.uploaded) }); uploads == 0 {
+	s.Do(func() { uploads = len(s.uploaded) })
+	if uploads == 0 {
 		return
 	}
 	view := s.View()
@@ -273,7 +274,8 @@ func (f *fixture) recoverFrom(v *metadata.View, bucketErr error) {
 		Self: BrokerA, Disk: blankDisk{}, Now: storage.Time(time.Now().UnixNano()),
 		Timeline: storage.Timeline(f.serial * 0x9e3779b97f4a7c15), Nonce: f.NextNonce(),
 	})
-	if f.must(err); len(merged.Skipped) > 0 && bucketErr == nil {
+	f.must(err)
+	if len(merged.Skipped) > 0 && bucketErr == nil {
 		f.T.Fatal(merged.Skipped)
 	}
 	var image bytes.Buffer

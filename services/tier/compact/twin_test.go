@@ -195,7 +195,8 @@ func (f *fixture) drain(c *consumer) *consumer {
 	f.Do(func() { b.Stale = nil })
 	for {
 		moved, err := c.fetch(b, 100)
-		if f.must(err); !moved {
+		f.must(err)
+		if !moved {
 			return c
 		}
 	}
@@ -205,7 +206,8 @@ func (f *fixture) drain(c *consumer) *consumer {
 func table(records []record) map[string]string {
 	out := map[string]string{}
 	for _, r := range records {
-		if out[r.key] = r.value; r.tombstone || r.key == "" {
+		out[r.key] = r.value
+		if r.tombstone || r.key == "" {
 			delete(out, r.key)
 		}
 	}
@@ -251,7 +253,8 @@ func (f *fixture) check() []record {
 		default:
 			f.T.Fatalf("record %+v is missing", w)
 		}
-		if later[w.key] = w.key != ""; w.erasure > 0 {
+		later[w.key] = w.key != ""
+		if w.erasure > 0 {
 			erasedBy[w.key] = w.erasure
 		}
 	}

@@ -74,7 +74,8 @@ func (h *history) foldRun() {
 	for _, seg := range run {
 		h.last.Entries = append(h.last.Entries, seg.PageEntry())
 	}
-	if h.last.Range = r.ID; len(h.last.Entries) > benchRun {
+	h.last.Range = r.ID
+	if len(h.last.Entries) > benchRun {
 		run = r.Closed[len(r.Closed)-2*benchRun-1 : len(r.Closed)-benchRun]
 	}
 	file, ref, err := h.last.Encode()

@@ -192,7 +192,8 @@ func (s *Service) foldRun(ctx context.Context, t *metadata.Topic, run []*metadat
 		return err
 	}
 	ref, err := s.buckets.WritePage(ctx, b, &page.Page{Range: rng, Entries: entries})
-	if b.Folds.Observe(time.Now(), err); err != nil {
+	b.Folds.Observe(time.Now(), err) // the breaker tracks both failures and successes
+	if err != nil {
 		return err
 	}
 	// A bucket move may have missed the new page.

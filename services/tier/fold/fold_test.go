@@ -79,7 +79,8 @@ func TestNothingIsFoldedOrEvictedBelowTheLevel(t *testing.T) {
 		}
 		w.Do(func() { w.Root.Level = metadata.LevelFold })
 		w.Await("folded", func() bool { return w.CountFolded(evicted) == 4 && w.CountFolded(kept) == 4 })
-		if Pass(3 * time.Minute); local() != 2 {
+		Pass(3 * time.Minute)
+		if local() != 2 {
 			t.Errorf("%d local copies, want the newest two", local())
 		}
 	})

@@ -59,7 +59,8 @@ func (p planner) groupRuns(entries []*metadata.Segment) (out [][]*metadata.Segme
 			if !p.isEligible(seg) || size+seg.Count() > p.cfg.PageEntries || !canShare(like, seg) {
 				break
 			}
-			if size += seg.Count(); seg.State != metadata.SegmentFolded {
+			size += seg.Count()
+			if seg.State != metadata.SegmentFolded {
 				plain++
 			}
 			if seg.Place() != nil && (like == nil || !hasData(like)) {

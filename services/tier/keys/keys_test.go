@@ -57,7 +57,8 @@ func TestIndexSimulation(t *testing.T) {
 				})
 				tiertest.Pass(15 * time.Minute) // for the last evictions
 				for minutes := 0; !w.isExact(); minutes++ {
-					if tiertest.Pass(time.Minute); minutes == 30 {
+					tiertest.Pass(time.Minute)
+					if minutes == 30 {
 						t.Fatalf("the index of %v stays incomplete: %+v", w.retained(), w.rng().Keys)
 					}
 				}
@@ -134,18 +135,21 @@ func TestOpenSegmentIsIndexedAfterWritesAndSavedAfterItsSeal(t *testing.T) {
 		w.start(brokers...)
 		tiertest.Pass(time.Minute)
 		w.polls.Store(0)
-		if tiertest.Pass(time.Minute); w.polls.Load() > 0 {
+		tiertest.Pass(time.Minute)
+		if w.polls.Load() > 0 {
 			t.Errorf("an idle segment was polled %d times", w.polls.Load())
 		}
 		open, primary := w.rng().Open, w.service(brokers[0])
 		made := segmenttest.BuildKeyed(t, open.ID, open.Base, batches, w.RecordKey)
 		w.Do(func() { w.Made[open.ID] = made })
 		primary.NotifyWritten(open.ID)
-		if tiertest.Pass(time.Second); primary.CountLocalBacklog(w.topic.UID) > 0 {
+		tiertest.Pass(time.Second)
+		if primary.CountLocalBacklog(w.topic.UID) > 0 {
 			t.Error("new records were not indexed")
 		}
 		w.Seal(w.topic, 0, batches, brokers...)
-		if tiertest.Pass(2 * time.Second); len(w.listFiles(brokers[0])) != 1 {
+		tiertest.Pass(2 * time.Second)
+		if len(w.listFiles(brokers[0])) != 1 {
 			t.Errorf("after the seal, the index has the files %v", w.listFiles(brokers[0]))
 		}
 	})
@@ -157,7 +161,8 @@ func TestIndexSurvivesSweepsAndRestartsUntilItIsTurnedOff(t *testing.T) {
 		w.MustSweep()
 		w.reads.Store(0)
 		w.start(brokers...)
-		if tiertest.Pass(time.Minute); !w.isExact() || w.reads.Load() > 0 {
+		tiertest.Pass(time.Minute)
+		if !w.isExact() || w.reads.Load() > 0 {
 			t.Fatalf("the index is inexact, or has made %d reads", w.reads.Load())
 		}
 		countParts := func() (files, objects int) {
@@ -187,7 +192,8 @@ func TestStalePolicyDropsNoRun(t *testing.T) {
 		for _, b := range brokers { // before another job refreshes the cache
 			w.service(b).changeRuns(t.Context(), w.rng().ID)
 		}
-		if tiertest.Pass(time.Minute); w.rng().Keys.Version != before {
+		tiertest.Pass(time.Minute)
+		if w.rng().Keys.Version != before {
 			t.Fatal("the runs have changed")
 		}
 	})
@@ -209,11 +215,13 @@ func TestLookupStopsAtALossThatIsNewerThanTheIndex(t *testing.T) {
 		w.setIndex(false)
 		tiertest.Pass(time.Minute)
 		w.setIndex(true)
-		if w.awaitIndexed(); !w.isExact() {
+		w.awaitIndexed()
+		if !w.isExact() {
 			t.Fatal("the rebuilt index stops before the loss")
 		}
 		s, q := w.service(brokers[0]), keyindex.Query{Span: w.retained(), Position: 1}
-		if s.narrowInBucket(t.Context(), w.rng(), &q); q.From != seg.Base {
+		s.narrowInBucket(t.Context(), w.rng(), &q)
+		if q.From != seg.Base {
 			t.Fatalf("without the metadata, the rebuilt index skips to %d instead of %d", q.From, seg.Base)
 		}
 	})
@@ -279,7 +287,8 @@ func TestReplacedRunCannotBeListedAgain(t *testing.T) {
 		}
 		newest.Version = old.Version + 2
 		beyond := newest
-		if beyond.To += 1000; set(newest.Version, beyond) == nil || set(newest.Version, newest, newest) == nil {
+		beyond.To += 1000
+		if set(newest.Version, beyond) == nil || set(newest.Version, newest, newest) == nil {
 			t.Fatal("a malformed list was accepted")
 		}
 	})
@@ -319,12 +328,8 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 		}
 		most = max(most, len(r.Keys.Runs))
 	}
-	if t.Logf(
-		"at most %d runs; each entry is written %d times",
-		most,
-		written/segments,
-	); most > 8 ||
-		written > 15*segments {
+	t.Logf("at most %d runs; each entry is written %d times", most, written/segments)
+	if most > 8 || written > 15*segments {
 		t.Fail()
 	}
 }
@@ -408,7 +413,8 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 		for i := 1; i < 100; i++ {
 			warm = max(warm, get(i*7*segments/100))
 		}
-		if t.Logf("%d runs: %d GETs cold, at most %d warm", len(w.rng().Keys.Runs), cold, warm); cold > 21 || warm > 4 {
+		t.Logf("%d runs: %d GETs cold, at most %d warm", len(w.rng().Keys.Runs), cold, warm)
+		if cold > 21 || warm > 4 {
 			t.Fail()
 		}
 	})

@@ -35,7 +35,8 @@ func TestLargeTablesAreWrittenOutWhenMemoryIsShort(t *testing.T) {
 			files         int
 		}{{maxEntries - held, 0, 0}, {maxEntries, held, 0}, {maxEntries, held - 1, 1}} {
 			local.entries.Store(held + c.others)
-			if local.step(t.Context(), seg.ID, int(c.share)); len(w.listFiles(brokers[0])) != c.files {
+			local.step(t.Context(), seg.ID, int(c.share))
+			if len(w.listFiles(brokers[0])) != c.files {
 				t.Fatalf("%+v: the files are %v", c, w.listFiles(brokers[0]))
 			}
 		}

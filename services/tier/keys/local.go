@@ -206,7 +206,8 @@ func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneede
 		}
 		l.clear(ctx, x)
 		l.mu.Lock()
-		if delete(l.byTopic[uid], id); len(l.byTopic[uid]) == 0 {
+		delete(l.byTopic[uid], id)
+		if len(l.byTopic[uid]) == 0 {
 			delete(l.byTopic, uid)
 		}
 		l.mu.Unlock()

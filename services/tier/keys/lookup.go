@@ -112,7 +112,8 @@ func (s *Service) narrowInReplicas(ctx context.Context, r *metadata.Range, q *ke
 			n, q.Cost = resp.GetSkipped(), q.Cost+int(resp.GetCost())
 		}
 		size := spans[broker][0].GetTo() - spans[broker][0].GetFrom()
-		if q.Skip(min(n, size)); n < size {
+		q.Skip(min(n, size))
+		if n < size {
 			return false
 		}
 		skippable[broker], spans[broker] = n-size, spans[broker][1:]
@@ -158,7 +159,8 @@ func (s *Service) SkipOtherKeys(
 		q := keyindex.Query{Span: span, Position: storage.Position(req.GetPosition()), Backward: req.GetBackward()}
 		s.local.narrow(ctx, storage.SegmentID{Range: id, Seq: m.GetSeq()}, &q)
 		out.Cost += uint64(q.Cost)
-		if out.Skipped += span.Len() - q.Len(); q.Len() > 0 || time.Since(began) > peerTimeout/2 {
+		out.Skipped += span.Len() - q.Len()
+		if q.Len() > 0 || time.Since(began) > peerTimeout/2 {
 			break
 		}
 		out.Cost += probeCost

@@ -148,7 +148,8 @@ func (s *Service) buildRun(
 	}
 	if table.Len() == 0 {
 		seg := r.SegmentAt(span.From)
-		if s.unreadable.add(seg.ID); seg.Place() != nil {
+		s.unreadable.add(seg.ID)
+		if seg.Place() != nil {
 			s.avoidFormerBucket(r.ID, seg.Place().Bucket, err)
 		}
 		return keyindex.Run{}, fmt.Errorf("index offset %d: %w", span.From, errors.Join(err, storage.ErrUnavailable))

@@ -75,7 +75,8 @@ func (w *world) start(ids ...storage.BrokerID) {
 	w.stop(ids...)
 	for _, id := range ids {
 		b := w.Brokers[id]
-		if b.Start(); w.disks[id] == nil {
+		b.Start()
+		if w.disks[id] == nil {
 			w.disks[id] = memfs.New(memfs.Options{})
 		}
 		s := New(Deps{
@@ -96,7 +97,8 @@ func (w *world) start(ids ...storage.BrokerID) {
 			Read: func(
 				ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(int) []byte,
 			) ([]reader.Batch, storage.End, error) {
-				if w.reads.Add(1); len(seg.Replicas) > 0 {
+				w.reads.Add(1)
+				if len(seg.Replicas) > 0 {
 					return w.readReplica(seg, from)
 				}
 				got, err := b.Service.Buckets.Read(ctx, seg, from, seg.End, maxBytes, alloc)
@@ -157,7 +159,8 @@ func (w *world) lookUp(id storage.BrokerID, key []byte, span keyindex.Span, back
 		}
 		want.Skip(1)
 	}
-	if w.service(id).Narrow(w.T.Context(), w.id, &got); got.Len() < want.Len() {
+	w.service(id).Narrow(w.T.Context(), w.id, &got)
+	if got.Len() < want.Len() {
 		w.T.Fatalf("key %s: the index narrows %v to %v, but a scan to %v", key, span, got.Span, want.Span)
 	}
 	return got.Span == want.Span

@@ -148,7 +148,9 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	defer u.groupChecks.Schedule(t.UID, due.Again) // a check in the meantime saw the previous backup
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if delete(u.groups, t.UID); err == nil {
+	// After a failure, the version in the bucket is unknown, and the next attempt looks it up.
+	delete(u.groups, t.UID)
+	if err == nil {
 		u.groups[t.UID] = &groupBackup{to: to, version: version, at: now, groups: groups}
 	}
 	return err
@@ -188,7 +190,8 @@ func (s *Service) putGroups(
 	}
 	for range 3 { // the coordinator and a flush may write concurrently
 		version, err = manifest.WriteGroups(ctx, b, s.buckets.Cluster, t.UID, last, read)
-		if last = 0; !errors.Is(err, storage.ErrConflict) {
+		last = 0 // a retry must look up the highest version
+		if !errors.Is(err, storage.ErrConflict) {
 			break
 		}
 	}

@@ -51,7 +51,8 @@ func (w *workQueue) add(
 		w.buckets[at] = q
 	}
 	w.topics[uid] = &queuedTopic{}
-	if q.uids = append(q.uids, uid); q.workers < workersPerBucket {
+	q.uids = append(q.uids, uid)
+	if q.workers < workersPerBucket {
 		q.workers++
 		w.workers.Go(ctx, func() { w.drain(ctx, at, q, job) })
 	}

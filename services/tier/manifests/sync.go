@@ -137,7 +137,8 @@ func (s *Service) runRemoval(ctx context.Context, uid storage.TopicUID) {
 	s.warn(ctx, "failed to delete the objects of expired segments; will retry", t.Name, err)
 	s.syncer.mu.Lock()
 	defer s.syncer.mu.Unlock()
-	if delete(s.syncer.failedRemovals, uid); err != nil {
+	delete(s.syncer.failedRemovals, uid)
+	if err != nil {
 		backoff.Trip(time.Now(), err)
 		s.syncer.failedRemovals[uid] = backoff
 	}

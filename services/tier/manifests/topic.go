@@ -44,7 +44,8 @@ func (s *Service) syncTopic(
 	}
 	all := s.currentBuckets(t, first)
 	left, err := s.formerBuckets(hasty, t, all, known)
-	if next = storage.Never; err != nil {
+	next = storage.Never
+	if err != nil {
 		next = due.Again
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
@@ -144,7 +145,8 @@ func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Pl
 		if url == last {
 			return // the common case
 		}
-		if last = url; !slices.Contains(out, s.topics.Place(url)) {
+		last = url
+		if !slices.Contains(out, s.topics.Place(url)) {
 			out = append(out, s.topics.Place(url))
 		}
 	}

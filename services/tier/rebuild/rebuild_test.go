@@ -50,7 +50,8 @@ func TestBadPageIsRebuiltFromFooters(t *testing.T) {
 			PageFaults(t)[name](w.Store)
 			w.Do(func() { w.Root.TieringPaused = true })
 			bad := len(unreadablePages(b, w.Orders))
-			if Pass(time.Minute); bad == 0 || w.Topic(w.Orders.UID) != w.Orders {
+			Pass(time.Minute)
+			if bad == 0 || w.Topic(w.Orders.UID) != w.Orders {
 				t.Fatalf("%s: %d bad pages, or a repair while tiering is paused", name, bad)
 			}
 			w.Do(func() { w.Root.TieringPaused = false })
@@ -77,7 +78,8 @@ func TestRebuildKeepsSegmentsWithoutObjects(t *testing.T) {
 		b.Own = memstore.New(memstore.Config{}) // as with an unshared directory
 		b.Start()
 		unreadablePages(b, w.Orders)
-		if Pass(time.Minute); w.Topic(w.Orders.UID) != w.Orders {
+		Pass(time.Minute)
+		if w.Topic(w.Orders.UID) != w.Orders {
 			t.Fatal("a broker that sees another bucket has changed the topic")
 		}
 		b.Kill()
@@ -111,11 +113,13 @@ func TestRebuildIsRetriedSoonAfterAnOutage(t *testing.T) {
 		DeleteKeysWith(t, w.Store, PageOfSeq5)
 		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.List})
 		unreadablePages(b, w.Orders)
-		if Pass(10 * time.Second); len(unreadablePages(b, w.Orders)) != 1 {
+		Pass(10 * time.Second)
+		if len(unreadablePages(b, w.Orders)) != 1 {
 			t.Fatal("the page was rebuilt without a listing")
 		}
 		w.Store.Heal()
-		if Pass(time.Minute); len(unreadablePages(b, w.Orders)) > 0 {
+		Pass(time.Minute)
+		if len(unreadablePages(b, w.Orders)) > 0 {
 			t.Error("the page is not rebuilt a minute after the outage")
 		}
 	})

@@ -93,7 +93,8 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		for _, old := range before.topics {
 			was, resolved := before.state.PolicyOf(old)
 			now, _ := after.state.PolicyOf(old)
-			if now.Version = was.Version; keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || resolved && now != was {
+			now.Version = was.Version
+			if keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || resolved && now != was {
 				t.Fatalf("seed %d: an existing topic has changed from %+v to %+v", seed, was, now)
 			}
 		}

@@ -259,7 +259,8 @@ func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadat
 	for _, t := range topics {
 		was, _ := c.Before.PolicyOf(t)
 		will, _ := c.After.PolicyOf(t)
-		if will.Version = was.Version; will != was {
+		will.Version = was.Version // only the settings are compared
+		if will != was {
 			return &harmError{"the settings of the existing topic " + t.Name + " would change"}
 		}
 	}

@@ -212,7 +212,8 @@ func (s *Service) Summarize(
 	if err == nil && !whole && want.Topic != "" {
 		out.Notices, err = s.restoreSchemas(ctx, url, cluster, true)
 	}
-	if slices.Sort(out.Policies); err != nil || !whole {
+	slices.Sort(out.Policies)
+	if err != nil || !whole {
 		return out, err
 	}
 	here, err := s.readTarget(ctx)

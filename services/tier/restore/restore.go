@@ -385,7 +385,8 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 	}
 	refused, first := map[string]bool{}, error(nil)
 	_, err := s.deps.ControlPlane.ImportTopic(ctx, t, ranges, groups, func(name string, why error) {
-		if refused[name] = true; first == nil {
+		refused[name] = true
+		if first == nil {
 			first = fmt.Errorf("the first, %.250q: %w", name, why)
 		}
 	})

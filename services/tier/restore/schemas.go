@@ -63,7 +63,8 @@ func (s *Service) restoreSchemas(
 	}
 	var merged registry.Merged
 	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(here *registry.Table) (next *registry.Table, err error) {
-		if next, merged, err = here.Merge(src.table); isPreview {
+		next, merged, err = here.Merge(src.table)
+		if isPreview {
 			return here, err
 		}
 		return next, err
@@ -199,7 +200,8 @@ func (m *merger) mergeSchemas(v *metadata.View, b *metadata.Rebuild) error {
 		return nil
 	}
 	table, merged := registry.Combine(append([]*registry.Table{own}, m.schemas...)...)
-	if m.out.Notes = append(m.out.Notes, describeLeftOut(merged)...); table.Version() > own.Version() {
+	m.out.Notes = append(m.out.Notes, describeLeftOut(merged)...)
+	if table.Version() > own.Version() {
 		m.notef("the schema registry returns to the state of its newest backup")
 	}
 	table, err := table.ApplyEdit(table.PlanEdit(table, m.Now))

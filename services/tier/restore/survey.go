@@ -151,7 +151,8 @@ func (s *Survey) readBucket(ctx context.Context, at *surveyedBucket, open OpenFu
 		if err := reads.Add(0, func(ctx context.Context) func() error {
 			found, notes, err := s.readTopic(ctx, Source{Bucket: b, URL: at.url}, uid, earlier)
 			return func() error {
-				if s.notes = append(s.notes, notes...); found != nil {
+				s.notes = append(s.notes, notes...)
+				if found != nil {
 					s.topics[uid] = found
 				}
 				return err

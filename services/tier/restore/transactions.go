@@ -111,7 +111,8 @@ func (out *RecoveredTransactions) add(before, after *metadata.View) {
 		}
 	}
 	for t := range after.Topics {
-		if out.HasStaging = out.HasStaging || t.IsStaging(); t.Transactions == 0 {
+		out.HasStaging = out.HasStaging || t.IsStaging()
+		if t.Transactions == 0 {
 			continue
 		}
 		used := Transacted{Topic: t.Name, Roles: t.Transactions}

@@ -175,7 +175,10 @@ func (s *Service) evictOldest(ctx context.Context, all []localCopy, room uint64)
 			return func() error {
 				if err == nil {
 					count, bytes = count+1, bytes+j.seg.Object.Bytes
-				} else if started -= j.seg.Object.Bytes; !errors.Is(err, storage.ErrConflict) {
+					return nil
+				}
+				started -= j.seg.Object.Bytes
+				if !errors.Is(err, storage.ErrConflict) {
 					why = err
 					// One bad object does not affect the others.
 					failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) &&

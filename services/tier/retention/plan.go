@@ -18,7 +18,8 @@ func makePlan(ctx context.Context, t *metadata.Topic, in tiering.Input, read pag
 	var first error
 	in.ReadPage = func(id storage.SegmentID) []tiering.Segment {
 		p, err := read(ctx, t.FoldedAt(id))
-		if first = cmp.Or(first, err); err != nil {
+		first = cmp.Or(first, err)
+		if err != nil {
 			return nil
 		}
 		out := make([]tiering.Segment, p.Len())

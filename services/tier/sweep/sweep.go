@@ -336,7 +336,8 @@ func (s *Service) sweepLocalLoop(ctx context.Context) {
 		began, changes := time.Now(), queue.Take(nil)
 		topics := due.Join(changes, again)
 		replicas, succeeded := s.sweepTopics(ctx, topics)
-		if again = changes; !succeeded {
+		again = changes
+		if !succeeded {
 			again = topics
 		} else if topics.All {
 			queue.FullScanInterval = due.WalkInterval(replicas, due.FullScanInterval)

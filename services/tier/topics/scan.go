@@ -68,7 +68,8 @@ func (v *View) countConditionChanges() uint64 {
 			now.unfit = append(now.unfit, b.ID)
 		}
 	}
-	if c.readAt = time.Now(); !reflect.DeepEqual(now, c.latest) {
+	c.readAt = time.Now()
+	if !reflect.DeepEqual(now, c.latest) {
 		c.latest, c.changes = now, c.changes+1
 	}
 	return c.changes

@@ -112,7 +112,8 @@ func TestUploadsWaitForABurstOfSealsToEnd(t *testing.T) {
 			s.topics.ControlPlane, s.deps.Disk = plane, crowdedDisk{room: c.room}
 			for scan := 1; plane.searches == 0; scan++ {
 				s.refreshQueue(sealUpTo(min(scan, c.scans) * c.sealsPerScan))
-				if s.startUploads(t.Context(), nil); (plane.searches == 0) != (scan <= c.delayed) {
+				s.startUploads(t.Context(), nil)
+				if (plane.searches == 0) != (scan <= c.delayed) {
 					t.Fatalf("%s: %d searches for uploads after scan %d", name, plane.searches, scan)
 				}
 				<-time.After(topics.PollInterval)

@@ -84,11 +84,13 @@ func TestRebalanceRemovesMembersThatOnlyHeartbeat(t *testing.T) {
 	want(t, g.Heartbeat(Caller{ID: "a", Generation: 1}, 4*second), ErrRebalancing)
 	want(t, g.CheckCommit(Caller{ID: "a", Generation: 1}, 4*second), nil)
 	g.Tick(5 * second)
-	if flush(g); r.Leader != "new" || len(r.Members) != 1 {
+	flush(g)
+	if r.Leader != "new" || len(r.Members) != 1 {
 		t.Fatalf("%+v", r)
 	}
 	want(t, g.Heartbeat(Caller{ID: "new", Generation: r.Generation}, 9*second), nil)
-	if g.Tick(10 * second); g.State() != Empty {
+	g.Tick(10 * second)
+	if g.State() != Empty {
 		t.Error("a leader that does not sync stays")
 	}
 }
@@ -174,7 +176,8 @@ func TestStaticMemberRebalancesOnlyIfItsTopicsChange(t *testing.T) {
 	}
 	for topics, state := range map[string]State{ab + "user data": Stable, ba: Stable, a: Joining} {
 		g := loadStable(newMember("leader", ""), subscribe("old", ab))
-		if join(g, subscribe("", topics)); g.State() != state {
+		join(g, subscribe("", topics))
+		if g.State() != state {
 			t.Errorf("with the topics %q, the group is %s", topics, g.State())
 		}
 	}

@@ -33,7 +33,8 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	m, err := g.checkJoin(j)
 	isNew := j.ID == ""
 	if err == nil && isNew {
-		if j.ID = j.NewID; j.Instance == "" && j.ConfirmsID {
+		j.ID = j.NewID
+		if j.Instance == "" && j.ConfirmsID {
 			g.offered[j.ID], err = now+OfferTime, ErrIDRequired
 		}
 	}
@@ -229,7 +230,8 @@ func (g *Group) Sync(s Sync, w Waiter, now storage.Time) {
 		g.outbox = append(g.outbox, delivery{w, Reply{Err: err}})
 		return
 	}
-	if g.await(m, w, now); g.state == Stable {
+	g.await(m, w, now)
+	if g.state == Stable {
 		g.answer(m, g.describeGeneration(m), now)
 	}
 }

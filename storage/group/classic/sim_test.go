@@ -92,7 +92,8 @@ func (w *world) send(c *client) {
 		}
 		w.unanswered++
 		w.serve(sent, func(r Reply) {
-			if w.unanswered--; c.request == sent.request && !w.fails(100) {
+			w.unanswered--
+			if c.request == sent.request && !w.fails(100) {
 				w.receive(c, r)
 			}
 		})
@@ -131,7 +132,8 @@ func (w *world) serve(c client, reply Waiter) {
 }
 
 func (w *world) receive(c *client, r Reply) {
-	switch c.wakes = w.now + storage.Time(w.rng.Int64N(int64(second))); {
+	c.wakes = w.now + storage.Time(w.rng.Int64N(int64(second)))
+	switch {
 	case errors.Is(r.Err, ErrFenced) && !w.splitBrain:
 		w.t.Fatalf("%+v is fenced, but has no successor", c.Caller)
 	case errors.Is(r.Err, ErrIDRequired):
@@ -174,7 +176,8 @@ func (w *world) disturb(c *client) {
 func (w *world) run(d storage.Time) {
 	for end := w.now + d; w.now < end; w.now += second / 10 {
 		for _, c := range w.clients {
-			if w.disturb(c); w.now >= c.wakes {
+			w.disturb(c)
+			if w.now >= c.wakes {
 				w.send(c)
 			}
 		}
@@ -234,14 +237,16 @@ func simulate(t *testing.T, seed uint64) {
 	)
 	for i := range 1 + w.rng.IntN(5) {
 		c := &client{protocols: []Protocol{{Name: "range"}, {Name: "sticky"}}}
-		if w.clients = append(w.clients, c); w.rng.IntN(2) == 0 {
+		w.clients = append(w.clients, c)
+		if w.rng.IntN(2) == 0 {
 			c.Instance = fmt.Sprint("static-", i)
 		}
 	}
 	w.run(200 * second)
 	w.faulty = false
 	w.run(second)
-	if w.restart(1); w.coordinators[0].Stamp() != w.stored().Stamp {
+	w.restart(1)
+	if w.coordinators[0].Stamp() != w.stored().Stamp {
 		w.restart(0)
 	}
 	w.run(80 * second)
@@ -258,12 +263,14 @@ func simulate(t *testing.T, seed uint64) {
 		}
 	}
 	w.run(20 * second)
-	if w.wantSettled(w.stored()); w.stored().Generation != settled.Generation {
+	w.wantSettled(w.stored())
+	if w.stored().Generation != settled.Generation {
 		t.Fatal("the restart of static members caused a rebalance")
 	}
 
 	w.clients = nil
-	if w.run(20 * second); len(w.stored().Members) > 0 || !w.coordinators[0].IsIdle() || w.unanswered != 0 {
+	w.run(20 * second)
+	if len(w.stored().Members) > 0 || !w.coordinators[0].IsIdle() || w.unanswered != 0 {
 		t.Fatalf("%d requests have no answer, and %+v is left", w.unanswered, w.stored())
 	}
 }

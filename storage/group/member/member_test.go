@@ -117,7 +117,8 @@ func TestRebalanceRestartsCrashSearchOnlyForAcquiredRanges(t *testing.T) {
 		t.Helper()
 		got := 0
 		for range 2 * narrowing {
-			if s.MarkDelivered(Item{Slice: r, End: 1}); s.NextPrecaution() == Announce {
+			s.MarkDelivered(Item{Slice: r, End: 1})
+			if s.NextPrecaution() == Announce {
 				got++
 			}
 		}

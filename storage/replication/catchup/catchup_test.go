@@ -147,11 +147,13 @@ func TestOfflineFollowerGetsOnlyProbes(t *testing.T) {
 	w.down = true
 	w.run(time.Second)
 	w.sent, w.probes = 0, 0
-	if w.run(time.Minute); w.sent > 0 || w.probes > 60 || w.probes < 59 {
+	w.run(time.Minute)
+	if w.sent > 0 || w.probes > 60 || w.probes < 59 {
 		t.Errorf("%d bytes and %d probes in a minute", w.sent, w.probes)
 	}
 	w.down = false
-	if w.run(3 * time.Second); !w.caughtUp() {
+	w.run(3 * time.Second)
+	if !w.caughtUp() {
 		t.Error("it has returned, but has not caught up")
 	}
 }
@@ -162,7 +164,8 @@ func TestFollowerWithAFullDiskGetsOneSmallWindowPerSecond(t *testing.T) {
 	w.full = true
 	w.run(5 * time.Second)
 	w.sent = 0
-	if w.run(time.Minute); w.sent == 0 || w.sent > 60*WindowCalls*minRequestBytes {
+	w.run(time.Minute)
+	if w.sent == 0 || w.sent > 60*WindowCalls*minRequestBytes {
 		t.Errorf("%d bytes in a minute", w.sent)
 	}
 }
@@ -175,12 +178,14 @@ func TestUnopenedReplicasGetNoDataAndDelayNoOthers(t *testing.T) {
 		w.Remove(s)
 		w.Park(s, w.now)
 	}
-	if w.run(time.Minute); w.sent != 10*50_000 || w.probes > 70 {
+	w.run(time.Minute)
+	if w.sent != 10*50_000 || w.probes > 70 {
 		t.Errorf("%d bytes and %d probes", w.sent, w.probes)
 	}
 	w.missing[99] = 1
 	w.Interrupt(99, w.now)
-	if w.run(2 * firstProbeDelay); w.missing[99] > 0 {
+	w.run(2 * firstProbeDelay)
+	if w.missing[99] > 0 {
 		t.Error("a live segment waits for the backoff of the others")
 	}
 }
@@ -210,7 +215,8 @@ func TestCatchUpCompletesAfterAnyFaults(t *testing.T) {
 				w.run(time.Duration(r.IntN(2000)) * time.Millisecond)
 			}
 			w.down, w.full, w.unopened, w.rate = false, false, nil, 1e8
-			if w.run(10 * time.Second); !w.caughtUp() {
+			w.run(10 * time.Second)
+			if !w.caughtUp() {
 				t.Errorf("still missing: %v", w.missing)
 			}
 		})

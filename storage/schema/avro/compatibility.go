@@ -81,7 +81,8 @@ func (r *resolver) findBranch(reader, writer *node) error {
 		for _, p := range r.order[before:] { // they can rest on the one that has failed
 			delete(r.assumed, p)
 		}
-		if r.order = r.order[:before]; branch.matches(writer) {
+		r.order = r.order[:before]
+		if branch.matches(writer) {
 			failure = err
 		}
 	}

@@ -161,7 +161,8 @@ func (d *decoder) readItem(n *node, index int) error {
 		return inElement(index, d.read(n.items))
 	}
 	err := d.readString(false)
-	if d.print(":"); err == nil {
+	d.print(":")
+	if err == nil {
 		err = d.read(n.items)
 	}
 	return schema.InField("[*]", err)

@@ -212,7 +212,8 @@ func (e *encoder) parseBytes(n *node, value any) ([]byte, error) {
 	if e.inDefault && isText {
 		var b []byte
 		for _, c := range text {
-			if b = append(b, byte(c)); c > math.MaxUint8 {
+			b = append(b, byte(c))
+			if c > math.MaxUint8 {
 				return nil, n.want()
 			}
 		}
@@ -363,7 +364,8 @@ func (e *encoder) writeDefault(f *field) error {
 	was := e.inDefault
 	e.inDefault = true
 	err := e.write(f.node, f.fallback)
-	switch e.inDefault = was; {
+	e.inDefault = was
+	switch {
 	case !errors.Is(err, storage.ErrInvalid):
 		return err
 	case f.hasDefault:

@@ -40,7 +40,8 @@ func (h hasher) addType(n *node, tree any) {
 		if of, _ := object["type"].(string); kinds[of] > kindString {
 			object = nil // it is the definition
 		}
-		if h.add("named", n.name, omit(object, "type")); !h.seen[n] {
+		h.add("named", n.name, omit(object, "type"))
+		if !h.seen[n] {
 			h.seen[n] = true
 			h.addDefinition(n)
 		}

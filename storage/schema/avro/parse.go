@@ -191,7 +191,8 @@ func (p *parser) define(k kind, object map[string]any, namespace string) (*node,
 		return n, parseSymbols(n, object)
 	default:
 		size, ok := parseCount(object["size"])
-		if n.size = size; !ok {
+		n.size = size
+		if !ok {
 			return nil, schema.Mismatchf("the size of %s must be 0 to %d", name, storage.LimitRecord.Max)
 		}
 		n.logical = findLogical(n, object)

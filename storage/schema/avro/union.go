@@ -94,7 +94,8 @@ func (m *unionMarker) markAmbiguous(n *node) {
 	for _, branch := range n.branches {
 		repeated |= seen & branch.classify()
 		seen |= branch.classify()
-		if names[branch.name] = true; branch.kind == kindRecord {
+		names[branch.name] = true
+		if branch.kind == kindRecord {
 			twin := m.findTwin(branch)
 			twins[twin] = append(twins[twin], branch)
 			n.records++

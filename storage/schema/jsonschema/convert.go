@@ -62,7 +62,8 @@ func (c *converter) convertSchema(from *library.Schema) *node {
 	}
 	n.scope = c.convertScope(findResource(from))
 	if from.Ref != nil {
-		if n.allOf = []*node{c.convertSchema(from.Ref)}; from.DraftVersion < 2019 {
+		n.allOf = []*node{c.convertSchema(from.Ref)}
+		if from.DraftVersion < 2019 {
 			return n // these drafts ignore the other keywords
 		}
 	}
@@ -99,7 +100,8 @@ func (c *converter) convertAny(from any) (n *node) {
 	case *library.Schema:
 		return c.convertSchema(from)
 	case bool:
-		if n = c.addNode(); !from {
+		n = c.addNode()
+		if !from {
 			n.types = 0
 		}
 	case []string:

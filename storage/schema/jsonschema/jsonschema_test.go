@@ -238,7 +238,8 @@ func FuzzCompile(f *testing.F) {
 	f.Add(orderSchema, order)
 	f.Fuzz(func(t *testing.T, text, record string) {
 		s, err := Compile(&schema.Source{Text: text})
-		if checkError(t, err); err != nil {
+		checkError(t, err)
+		if err != nil {
 			return
 		}
 		checkError(t, validate(s, record))

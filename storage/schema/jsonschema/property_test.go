@@ -132,7 +132,8 @@ func (g generator) setKeyword(object map[string]any, keyword string, depth int) 
 	case "patternProperties":
 		v = map[string]any{pick(g, "^a", "b$", "^c"): child()}
 	case "prefixItems", "allOf", "anyOf", "oneOf":
-		if v = []any{child(), child()}; keyword == "prefixItems" && g.draft != draft2020 {
+		v = []any{child(), child()}
+		if keyword == "prefixItems" && g.draft != draft2020 {
 			keyword = "items"
 		}
 	case "then", "else":
@@ -222,7 +223,8 @@ func checkSoundness(t *testing.T, seed uint64) (proved bool) {
 	root := g.drawRoot()
 	texts := [2]string{g.format(root)}
 	for range 20 {
-		if g.change(root, true); g.format(root) != texts[0] {
+		g.change(root, true)
+		if g.format(root) != texts[0] {
 			break
 		}
 	}

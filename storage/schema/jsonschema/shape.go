@@ -64,7 +64,9 @@ func (d *describer) describe(n *node) *shape.Type {
 	}
 	parts, err := appendParts(nil, &d.budget, n)
 	t := &shape.Type{Kind: shape.JSON}
-	if d.known[n] = t; err != nil || n == nil {
+	// Registered before its parts are described, because a schema can refer to itself.
+	d.known[n] = t
+	if err != nil || n == nil {
 		return t
 	}
 	s := summarize(parts)

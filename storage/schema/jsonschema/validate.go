@@ -89,7 +89,8 @@ func (e *evaluator) matches(n *node, v value, seen []bool) (bool, error) {
 	quiet := e.quiet
 	e.quiet = true
 	err := e.check(n, v, own)
-	if e.quiet = quiet; err == errNoMatch {
+	e.quiet = quiet
+	if err == errNoMatch {
 		return false, nil
 	}
 	copy(seen, own)
@@ -205,7 +206,8 @@ func (e *evaluator) checkUnevaluated(n *node, v value, seen []bool, keyword stri
 		return err
 	}
 	for i, child := range v.children() {
-		if mark(seen, i); own[i] {
+		mark(seen, i)
+		if own[i] {
 			continue
 		}
 		if err := e.checkChild(rest, child, keyword); err != nil && v[0].kind == typeArray {
@@ -323,7 +325,8 @@ func (e *evaluator) checkArray(n *node, v value, seen []bool) error {
 		if matches, err := e.matches(n.contains, element, nil); err != nil {
 			return err
 		} else if matches {
-			if count++; n.containsMarks {
+			count++
+			if n.containsMarks {
 				mark(seen, i)
 			}
 		}

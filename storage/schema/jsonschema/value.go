@@ -145,7 +145,8 @@ func (p *parser) readString() string {
 		}
 	}
 	quoted := p.rest[:end+1]
-	if p.rest = p.rest[end+1:]; !escaped {
+	p.rest = p.rest[end+1:]
+	if !escaped {
 		return quoted[1:end]
 	}
 	text, _ := jsontext.AppendUnquote(nil, quoted) // it is valid

@@ -146,7 +146,8 @@ func (u *unit) loadImports() (exports map[string]bool, _ error) {
 		if err != nil {
 			return nil, fmt.Errorf("import %.200q: %w", name, err)
 		}
-		if maps.Copy(u.visible, u.exports[name]); public[i] {
+		maps.Copy(u.visible, u.exports[name])
+		if public[i] {
 			maps.Copy(exports, u.exports[name])
 		}
 	}

@@ -111,7 +111,8 @@ func (b *builder) addScope(from scope, parent *message) []*message {
 	var all, written []*message
 	for i := range from.Messages().Len() {
 		m := b.addMessage(from.Messages().Get(i), parent)
-		if all = append(all, m); !b.types[m.name].isImplied {
+		all = append(all, m)
+		if !b.types[m.name].isImplied {
 			written = append(written, m)
 		}
 	}

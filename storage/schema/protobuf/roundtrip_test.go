@@ -18,7 +18,8 @@ import (
 func appendRandomFields(b []byte, r *rand.Rand, m *message, depth int) []byte {
 	for n := r.IntN(5); n > 0 && depth > 0 && len(m.fields) > 0; n-- {
 		f, bits := m.fields[r.IntN(len(m.fields))], uint64(int64(r.Uint64())>>r.IntN(80))
-		switch b = protowire.AppendTag(b, f.number, f.wire); {
+		b = protowire.AppendTag(b, f.number, f.wire)
+		switch {
 		case f.kind == protoreflect.GroupKind:
 			b = protowire.AppendTag(appendRandomFields(b, r, f.message, depth-1), f.number, protowire.EndGroupType)
 		case f.message != nil:

@@ -127,7 +127,8 @@ func (m *merger) renumberReferences(e Entry) {
 	for i, r := range e.References {
 		for _, v := range m.into.FindSubject(r.Subject).Versions {
 			if v.ID == r.ID {
-				if e.References[i].Version = v.Number; v.Number == r.Version {
+				e.References[i].Version = v.Number
+				if v.Number == r.Version {
 					break
 				}
 			}

@@ -98,7 +98,8 @@ func (t *Table) Prepare(d *Draft, compile Compiler) (*Registration, error) {
 	}
 	plan := t.planCheck(d.Subject)
 	r := &Registration{d.Subject, newEntry(d.Type, c.Source.Text, c.References, d.Owner), d.Number, plan.digest()}
-	if r.Entry.ID = d.ID; d.ID != 0 {
+	r.Entry.ID = d.ID
+	if d.ID != 0 {
 		r.Entry.ImportedGUID = d.GUID
 	}
 	if _, found := t.FindRegistered(r); found {
@@ -162,7 +163,8 @@ func (c *collector) collect(references []Reference) error {
 		if c.named[r.Name] { // the first version with a name wins, as in Confluent's clients
 			continue
 		}
-		if c.named[r.Name] = true; len(c.named) > schema.LimitReferences.Max {
+		c.named[r.Name] = true
+		if len(c.named) > schema.LimitReferences.Max {
 			return schema.LimitReferences.Exceeded(0)
 		}
 		e, err := c.table.FindEntry(schema.Name{ID: r.ID})

@@ -143,7 +143,8 @@ func (s *Subject) Find(number int32, withDeleted bool) (Version, error) {
 		if v.Deleted && !withDeleted {
 			continue
 		}
-		if err = ErrVersionNotFound; v.Number == number || number == Latest {
+		err = ErrVersionNotFound
+		if v.Number == number || number == Latest {
 			return v, nil
 		}
 	}

@@ -67,7 +67,8 @@ func (s *shard) refuse(d Draft, want error) {
 func (s *shard) remove(subject string, number int32, permanently bool, want error) {
 	s.t.Helper()
 	next, _, err := s.Delete(subject, number, permanently)
-	if s.expect(err, want); err == nil {
+	s.expect(err, want)
+	if err == nil {
 		s.Table = next
 	}
 }
@@ -135,7 +136,8 @@ func TestLevelsChooseTheVersionsAndTheDirection(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if slices.Sort(accepted); strings.Join(accepted, " ") != want {
+		slices.Sort(accepted)
+		if strings.Join(accepted, " ") != want {
 			t.Errorf("level %04b accepts %v, want %s", level, accepted, want)
 		}
 	}
@@ -241,7 +243,8 @@ func TestSharedSchemaKeepsNothingOfItsFirstUser(t *testing.T) {
 	)
 	s.refuse(Draft{Subject: "part", Owner: 2, Text: record("Part")}, nil)
 	s.register("whole", record("R", "p:Part", "a", "b", "c"), Reference{Name: "Part", Subject: "part", Version: 1})
-	if s.purge("first"); s.owners[1] != idBytes {
+	s.purge("first")
+	if s.owners[1] != idBytes {
 		t.Errorf("the first user still holds %d bytes", s.owners[1])
 	}
 }
@@ -279,7 +282,8 @@ func (s *simulation) step() {
 		return
 	}
 	stored, err := s.ApplyEdit(s.PlanEdit(next, 0)) // as every replica does
-	if s.expect(err, nil); !proto.Equal(NewTable().PlanEdit(stored, 0), NewTable().PlanEdit(next, 0)) {
+	s.expect(err, nil)
+	if !proto.Equal(NewTable().PlanEdit(stored, 0), NewTable().PlanEdit(next, 0)) {
 		s.t.Fatal("an edit gives another table than its command")
 	}
 	s.Table, s.past = stored, append(s.past, stored)
@@ -377,7 +381,8 @@ func TestSimulation(t *testing.T) {
 			s := simulation{shard: newShard(t), rng: rand.New(rand.NewPCG(seed, 0)), meanings: map[schema.ID]string{}}
 			s.past = []*Table{s.Table}
 			for i := range 300 {
-				if s.step(); i%5 == 0 {
+				s.step()
+				if i%5 == 0 {
 					s.checkTable()
 				}
 			}

@@ -116,7 +116,8 @@ func (t *Table) putEntry(e *Entry) {
 // putSubject edits an unpublished table, and retires the schemas that have lost their last use.
 func (t *Table) putSubject(s *Subject) {
 	old := t.FindSubject(s.Name)
-	if t.subjects.ReplaceOrInsert(s); s.isEmpty() {
+	t.subjects.ReplaceOrInsert(s)
+	if s.isEmpty() {
 		t.subjects.Delete(s)
 	}
 	t.account(old.Owner, -old.countBytes(), -old.countBytes())
@@ -379,7 +380,8 @@ func (t *Table) Delete(subject string, number int32, permanently bool) (_ *Table
 		case !permanently && v.Deleted:
 			failure = ErrDeleted
 		default:
-			if v.Deleted, deleted, numbers = true, append(deleted, v), append(numbers, v.Number); permanently {
+			v.Deleted, deleted, numbers = true, append(deleted, v), append(numbers, v.Number)
+			if permanently {
 				continue
 			}
 		}

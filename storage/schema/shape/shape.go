@@ -106,7 +106,8 @@ func (t *Type) ListAlternatives() (list []*Type) {
 		if seen[t] {
 			return
 		}
-		if seen[t] = true; t.Kind != Union && t.Kind != Null {
+		seen[t] = true
+		if t.Kind != Union && t.Kind != Null {
 			list = append(list, t)
 		}
 		for _, branch := range t.Branches {
@@ -138,7 +139,8 @@ func Merge(alternatives []*Type) *Type {
 	merged := &Type{Kind: alternatives[0].Kind, Scale: alternatives[0].Scale, Items: &Type{Kind: Union}}
 	byName := map[string]*Type{}
 	for _, t := range alternatives {
-		if merged.Precision = max(merged.Precision, t.Precision); t.Items != nil {
+		merged.Precision = max(merged.Precision, t.Precision)
+		if t.Items != nil {
 			merged.Items.Branches = append(merged.Items.Branches, t.Items)
 		}
 		for _, f := range t.Fields {

@@ -114,7 +114,8 @@ func TestFailedSyncIsReportedToEveryLaterCaller(t *testing.T) {
 	file := New(fs, 4, func(error) {}).Add("a", f, true)
 	fs.Inject(func(faultfs.Op) error { return vfs.ErrNoSpace })
 	first := file.Sync()
-	if fs.Reset(); first == nil || file.Sync() == nil {
+	fs.Reset()
+	if first == nil || file.Sync() == nil {
 		t.Errorf("a second fsync succeeded after %v", first)
 	}
 }

@@ -63,7 +63,8 @@ func (s *Store) syncObject(key string, justWritten bool) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.witnesses.Put(dir, key); s.witnesses.Len() > maxWitnesses {
+	s.witnesses.Put(dir, key)
+	if s.witnesses.Len() > maxWitnesses {
 		s.witnesses.RemoveOldest()
 	}
 	return nil

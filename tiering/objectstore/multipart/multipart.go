@@ -123,7 +123,8 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 		if err != nil {
 			return nil, err
 		}
-		if parts = append(parts, page...); !more {
+		parts = append(parts, page...)
+		if !more {
 			return parts, nil
 		}
 		if len(page) == 0 || len(parts) > objectstore.MaxParts {

@@ -144,7 +144,8 @@ func (l *limiter) admitWaiters() {
 		if next == nil {
 			return
 		}
-		if l.overtaken++; queue == &l.background {
+		l.overtaken++
+		if queue == &l.background {
 			l.overtaken = 0
 		}
 		w, _ := queue.Remove(next).(waiter)

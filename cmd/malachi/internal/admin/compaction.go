@@ -121,7 +121,8 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 	}
 	setting, activity := "off", cmp.Or(describePass(st), st.GetError(), st.GetWaitsFor())
 	if st.GetEnabled() {
-		if setting = "on"; st.GetPassRequested() {
+		setting = "on"
+		if st.GetPassRequested() {
 			activity = cmp.Or(activity, "a pass is requested")
 		}
 	}

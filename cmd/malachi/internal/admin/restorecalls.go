@@ -192,7 +192,8 @@ func adoptTopics(ctx context.Context, s *session.Session, std terminal.Streams, 
 		running.Go(func() error {
 			resp, err := session.AskFor(ctx, s, session.LongCall, "adopt topic "+name, api.AdoptTopic,
 				&v1.AdoptTopicRequest{Topic: name})
-			if faults[i] = err; resp.GetSegments() > 0 {
+			faults[i] = err
+			if resp.GetSegments() > 0 {
 				copied.Add(resp.GetSegments())
 				sayAboveProgress(std.Err, fmt.Sprintf("%s: copied %s, %s",
 					name, terminal.Count(resp.GetSegments(), "segment"), terminal.Count(resp.GetBytes(), "byte")))

@@ -148,7 +148,8 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 			}
 		}
 		done, failed, err := flushTopics(ctx, s, std, names)
-		if left = errors.Join(left, failed); err != nil {
+		left = errors.Join(left, failed)
+		if err != nil {
 			return errors.Join(left, err)
 		}
 		if len(args) == 0 {

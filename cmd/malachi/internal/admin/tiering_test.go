@@ -105,7 +105,8 @@ func TestRestorePlanWarnsOfTornTransactions(t *testing.T) {
 			t.Errorf("%q is missing from:\n%s", want, got)
 		}
 	}
-	if plan.Topics = plan.Topics[:1]; warnOfTornTransactions(plan) != "" {
+	plan.Topics = plan.Topics[:1]
+	if warnOfTornTransactions(plan) != "" {
 		t.Error("a plan without such topics has the warning")
 	}
 }

@@ -23,7 +23,8 @@ func TestLabelUpdateIsRetriedOnlyAfterUnrelatedChanges(t *testing.T) {
 		req := &v1.UpdateTopicRequest{ExpectMetaVersion: c.expect}
 		describe := func() (*v1.DescribeTopicResponse, error) { return &v1.DescribeTopicResponse{Topic: topic}, nil }
 		send := func() (*v1.UpdateTopicResponse, error) {
-			if topic, sends = c.now, sends+1; req.GetExpectMetaVersion() != 2 {
+			topic, sends = c.now, sends+1
+			if req.GetExpectMetaVersion() != 2 {
 				return nil, &client.Error{Reason: v1.Reason_CONFLICT}
 			}
 			return &v1.UpdateTopicResponse{}, nil

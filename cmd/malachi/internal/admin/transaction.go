@@ -52,7 +52,8 @@ segments. CAUSE says why a committing transaction is not published yet.`,
 				return err
 			}
 			all.Transactions = append(all.Transactions, resp.GetTransactions()...)
-			if req.Page.PageToken = resp.GetNextPageToken(); req.Page.GetPageToken() == "" {
+			req.Page.PageToken = resp.GetNextPageToken()
+			if req.Page.GetPageToken() == "" {
 				break
 			}
 		}

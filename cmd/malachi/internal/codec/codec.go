@@ -23,9 +23,10 @@ func ParseSubject(text string) (subject string, version int32, _ error) {
 		subject = before
 	} else if found && strings.Trim(after, "-0123456789") == "" {
 		n, err := strconv.ParseInt(after, 10, 32)
-		if subject, version = before, int32(n); err != nil || n < 1 {
+		if err != nil || n < 1 {
 			return "", 0, exit.Usage("%q: want a version of at least 1 after the @, or latest", text)
 		}
+		subject, version = before, int32(n)
 	}
 	if subject == "" {
 		return "", 0, exit.Usage("%q: want SUBJECT or SUBJECT@VERSION", text)

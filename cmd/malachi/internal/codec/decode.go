@@ -203,7 +203,8 @@ func (d *Decoder) NameTypes(r *client.Record) error {
 func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, header string) ([]byte, *client.SchemaUse) {
 	headers := d.prepare(r, header)
 	text, s, err := d.inner.AppendJSON((*buffer)[:0], data, headers, header)
-	if *buffer = text; errors.Is(err, schema.ErrNoFrame) {
+	*buffer = text // the next call reuses it, even after an error
+	if errors.Is(err, schema.ErrNoFrame) {
 		return data, nil
 	}
 	use := &client.SchemaUse{ID: int32(s.ID), Type: string(s.Type), Message: s.TypeName}

@@ -48,7 +48,8 @@ func (p *Report) add(total *int, count int, reason string) {
 		p.reasons = map[string]bool{}
 	}
 	isNew := !p.reasons[reason] && len(p.reasons) < maxReasons
-	if *total += count; isNew {
+	*total += count
+	if isNew {
 		p.reasons[reason] = true
 	}
 	p.mu.Unlock()

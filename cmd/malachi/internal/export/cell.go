@@ -150,7 +150,8 @@ func (r *cellReader) readRecord(b *binding) []any {
 func (r *cellReader) readItems(b *binding) []any {
 	cells, positions := []any{}, map[string]int{}
 	for _, _ = r.in.ReadToken(); r.hasMore(); {
-		if r.size += cellOverhead; b.kind == shape.Map {
+		r.size += cellOverhead
+		if b.kind == shape.Map {
 			token, _ := r.in.ReadToken()
 			key := token.String()
 			if i, isRepeated := positions[key]; isRepeated { // Avro allows it, but not every reader of Parquet
@@ -193,7 +194,8 @@ func parseScalar(b *binding, text string, of jsontext.Kind) any {
 func parseText(b *binding, text string) any {
 	if b.kind == shape.Bytes {
 		data, err := base64.StdEncoding.DecodeString(text)
-		if text = string(data); err != nil || b.column.Kind == shape.String && !utf8.Valid(data) {
+		text = string(data)
+		if err != nil || b.column.Kind == shape.String && !utf8.Valid(data) {
 			return nil
 		}
 	}

@@ -143,7 +143,8 @@ func (b *binder) bind(c *column, declared *shape.Type) *binding {
 			return nil
 		}
 	case shape.Record:
-		if b.bindFields(out, t.Fields); len(c.Fields) == 0 { // Parquet has no empty groups
+		b.bindFields(out, t.Fields)
+		if len(c.Fields) == 0 { // Parquet has no empty groups
 			return nil
 		}
 	}
@@ -157,7 +158,8 @@ func (b *binder) bindFields(record *binding, fields []shape.Field) {
 		if bound == nil {
 			continue
 		}
-		if record.fields[f.Name] = bound; f.Absent != "" {
+		record.fields[f.Name] = bound
+		if f.Absent != "" {
 			bound.absent = (&cellReader{in: newJSONDecoder([]byte(f.Absent))}).read(bound)
 			record.defaults = append(record.defaults, bound)
 		}

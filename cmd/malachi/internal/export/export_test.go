@@ -50,7 +50,8 @@ func (s *script) CursorAtPage() string { return "0" }
 func (s *script) Records(context.Context) iter.Seq2[client.Record, error] {
 	return func(yield func(client.Record, error) bool) {
 		for _, r := range s.records {
-			if s.yielded++; !yield(r, nil) {
+			s.yielded++
+			if !yield(r, nil) {
 				return
 			}
 		}
@@ -110,7 +111,8 @@ func TestResumesInsideABatch(t *testing.T) {
 			got = append(got, *r.Value)
 		}
 	}
-	if slices.Sort(got); !slices.Equal(got, want) {
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
 		t.Errorf("exported %v", got)
 	}
 	if staged, err := s.list(ctx, stagedPrefix); err != nil || len(staged) > 0 {

@@ -68,7 +68,8 @@ func TestSequenceRisesAcrossDatesCommitsAndRuns(t *testing.T) {
 	var last row
 	for line := range bytes.Lines(bytes.Join(readFiles(t, bucket), nil)) {
 		var r row
-		if check(t, json.Unmarshal(line, &r)); r.Sequence <= last.Sequence {
+		check(t, json.Unmarshal(line, &r))
+		if r.Sequence <= last.Sequence {
 			t.Fatalf("sequence %d follows %d", r.Sequence, last.Sequence)
 		}
 		last = r

@@ -65,7 +65,8 @@ func newRow(r *client.Record) (out row, size int) {
 		out.Value, out.ValueBytes = copyPayload(r.Value)
 	}
 	for i, h := range r.Headers {
-		if out.Headers[i].Key = h.Key; !r.IsNull(h) {
+		out.Headers[i].Key = h.Key
+		if !r.IsNull(h) {
 			out.Headers[i].Value, out.Headers[i].ValueBytes = copyPayload(h.Value)
 		}
 		size += headerOverhead + len(h.Key) + len(h.Value)

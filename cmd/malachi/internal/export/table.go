@@ -92,7 +92,8 @@ func (t *table) convert(record *client.Record, plain *row, format string) (_ row
 	}
 	var fields []any
 	var schemaID, partition, problem any
-	if size = len(record.Value); uses.Value.IsJSON() {
+	size = len(record.Value)
+	if uses.Value.IsJSON() {
 		r := cellReader{keepsNanos: format == "jsonl"}
 		fields = t.readFields(&r, record, decoded.Value)
 		value, size = [2]any{}, r.size
@@ -168,7 +169,8 @@ func (t *table) readFields(r *cellReader, record *client.Record, json []byte) (c
 		b = &binding{column: &t.root, kind: shape.Record, fields: map[string]*binding{valueField: b}}
 	}
 	r.in = newJSONDecoder(json)
-	if cells, _ = r.read(b).([]any); r.size > maxBuffer {
+	cells, _ = r.read(b).([]any)
+	if r.size > maxBuffer {
 		r.size, r.isIncomplete = 0, true
 		return nil
 	}

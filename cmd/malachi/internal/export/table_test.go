@@ -250,7 +250,8 @@ func TestFieldsGetColumnsAcrossRuns(t *testing.T) {
 		bucket := memstore.New(memstore.Config{})
 		for _, records := range c.runs {
 			e := newTypedExporter(t, bucket, "jsonl", all.find, records)
-			if check(t, runExport(t.Context(), e)); e.log.last.Version != typedVersion {
+			check(t, runExport(t.Context(), e))
+			if e.log.last.Version != typedVersion {
 				t.Errorf("older exporters would continue version %d", e.log.last.Version)
 			}
 		}

@@ -140,7 +140,8 @@ func (s *shredder) add(c *column, cell any, at levels, leaf int) (next int) {
 	}
 	at.definition, at.lists = at.definition+1, at.lists+1
 	for ; len(cells) > 0; cells, at.repetition = cells[1:], at.lists {
-		if next = leaf; c.Kind == shape.Map {
+		next = leaf
+		if c.Kind == shape.Map {
 			next, cells = s.addValue(toParquet(shape.String, cells[0]), at, leaf), cells[1:]
 		}
 		next = s.add(c.Items, cells[0], at, next)

@@ -170,7 +170,8 @@ func (s Store) refreshLocked(ctx context.Context, l *Login) error {
 	if stored == nil || stored.Cluster != l.Cluster {
 		return errors.New("you have been logged out: run malachi login")
 	}
-	if *l = *stored; time.Now().Before(l.RefreshAt) {
+	*l = *stored
+	if time.Now().Before(l.RefreshAt) {
 		return nil
 	}
 	if err := l.refresh(ctx); err != nil {

@@ -27,7 +27,8 @@ func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 		{1 << 20, 10 * gib, 100 * gib, doctor.OK},
 	} {
 		m := hostCheck{cfg: broker.Config{DiskReserve: c.reserve}}
-		if m.checkFreeSpace(c.free, c.total); m.findings[0].Level != c.want {
+		m.checkFreeSpace(c.free, c.total)
+		if m.findings[0].Level != c.want {
 			t.Errorf("%+v: %+v", c, m.findings)
 		}
 	}

@@ -181,7 +181,8 @@ Exit code 8 means that files are damaged, and 3 that there is nothing to verify.
 		defer func() { err = f.release(err) }()
 		each, done := showFileProgress(std)
 		r, err := layout.Verify(f, each)
-		if done(); len(r.Damage) > 1 {
+		done()
+		if len(r.Damage) > 1 {
 			return reportDamage(std, data, r.Damage)
 		}
 		if err != nil {

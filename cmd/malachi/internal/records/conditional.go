@@ -82,7 +82,8 @@ func (c *conditionalAppend) add(r client.Record) error {
 
 // run sends nothing unless the job has read all of its input without an error.
 func (c *conditionalAppend) run(ctx context.Context, std terminal.Streams, j *job) error {
-	if j.readInput(ctx, c.add); ctx.Err() != nil {
+	j.readInput(ctx, c.add)
+	if ctx.Err() != nil {
 		j.mu.Lock()
 		defer j.mu.Unlock()
 		return incompleteError(0, "stored 0 records", cmp.Or(j.first, exit.ErrInterrupted))

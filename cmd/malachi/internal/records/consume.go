@@ -149,7 +149,8 @@ func newConsume(std terminal.Streams) *cobra.Command {
 // validate rejects conflicting flags, and sets those that --last implies.
 func (f *consumeFlags) validate(given func(flag string) bool) error {
 	if f.last > 0 && !f.follow {
-		if f.exitAtEnd = true; f.merge.Value == "" && f.count == 0 {
+		f.exitAtEnd = true
+		if f.merge.Value == "" && f.count == 0 {
 			f.merge.Value = "arrival"
 		}
 	}

@@ -72,7 +72,8 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 		if use.IsJSON() {
 			value = slices.Concat([]byte(`{"json":`), text, []byte("}"))
 		}
-		if out = fmt.Appendf(out, "%q:%s,", name, []byte(value)); use != nil {
+		out = fmt.Appendf(out, "%q:%s,", name, []byte(value))
+		if use != nil {
 			about, _ := json.Marshal(schemaUse(*use)) // it has only numbers and strings
 			out = fmt.Appendf(out, `"%sSchema":%s,`, name, about)
 		}
@@ -141,7 +142,8 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 func (l *lookup) findForms(
 	ctx context.Context, resolver *codec.Resolver, probe *codec.Probe,
 ) (forms []codec.Form, err error) {
-	if resolver.Search.OnProgress = l.showProgress; !l.history { // a history reports its own gaps
+	resolver.Search.OnProgress = l.showProgress
+	if !l.history { // a history reports its own gaps
 		resolver.Search.OnGap = l.reportGap
 	}
 	scans := l.scan || !resolver.CanPredict(ctx, probe)
@@ -294,7 +296,8 @@ func mergeByArrival(keys [][]byte, read func([]byte) iter.Seq2[client.Record, er
 				func(a, b head) int { return a.record.AppendTime.Compare(b.record.AppendTime) },
 			)
 			first := heads[0]
-			if heads = heads[1:]; !yield(first.record, nil) || !advance(first.next) {
+			heads = heads[1:]
+			if !yield(first.record, nil) || !advance(first.next) {
 				return
 			}
 		}

@@ -100,7 +100,8 @@ func openEncoder(ctx context.Context, s *session.Session, name, message string, 
 		return nil, err
 	}
 	e.RawBytes = rawBytes
-	if e.Message = message; message != "" && e.Type != schema.Protobuf {
+	e.Message = message
+	if message != "" && e.Type != schema.Protobuf {
 		return nil, exit.Usage("a message name needs a Protobuf schema, but %s has the type %s", name, e.Type)
 	}
 	return e, nil

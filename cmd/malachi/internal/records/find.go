@@ -177,13 +177,15 @@ func (f *finder) run(
 	defer f.clearProgress()
 	var line []byte
 	for r, err := range find(ctx, s) {
-		if f.clearProgress(); err != nil {
+		f.clearProgress()
+		if err != nil {
 			_ = f.out.Flush() // the failed search is the more useful error
 			return n, f.explainFailure(ctx, s, cmd.Name(), err)
 		}
 		n++
 		f.report.Note(&r)
-		if f.last = r; r.Tombstone && f.hideTombstones {
+		f.last = r
+		if r.Tombstone && f.hideTombstones {
 			continue
 		}
 		if line, err = format(line[:0], f.topic, &r); err == nil {

@@ -13,7 +13,8 @@ func TestOnlyAPlainTombstoneAsksForTheKeySubject(t *testing.T) {
 		{Key: []byte("\x00\x00\x00\x00\x05\x02a"), Tombstone: true},
 	} {
 		var j job
-		if j.warnOfExactTombstone(t.Context(), &r); j.sawTombstone {
+		j.warnOfExactTombstone(t.Context(), &r)
+		if j.sawTombstone {
 			t.Errorf("the key %q counts as that of a plain tombstone", r.Key)
 		}
 	}

@@ -103,7 +103,8 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 // forTopic returns a copy that shares no decoder with other goroutines.
 func (r *reader) forTopic(ctx context.Context, topic string) reader {
 	own := *r
-	if own.topic = topic; r.report != nil {
+	own.topic = topic
+	if r.report != nil {
 		own.decoder = codec.NewDecoder(ctx, r.session, r.report)
 		own.decoder.Configure(&own.config)
 		own.decoder.ResolveFilter(ctx, r.session, topic, &own.config.Filter)
@@ -121,7 +122,8 @@ func (r *reader) seekLast(ctx context.Context) error {
 	if err != nil {
 		return explainReadError(ctx, r.session, "consume", err)
 	}
-	if r.config.From = from; r.config.ExitAtEnd {
+	r.config.From = from
+	if r.config.ExitAtEnd {
 		r.config.Until = until
 	}
 	return nil

@@ -51,7 +51,8 @@ func TestParsedTimeIsReported(t *testing.T) {
 		"earliest":             "",
 	} {
 		var out bytes.Buffer
-		if flags.ReportAppendTime(&out, "--from", in, now); out.String() != want {
+		flags.ReportAppendTime(&out, "--from", in, now)
+		if out.String() != want {
 			t.Errorf("%s: %s", in, out.String())
 		}
 	}

@@ -66,7 +66,8 @@ func (j *job) warnOfExactTombstone(ctx context.Context, r *client.Record) {
 	if !r.Tombstone || j.resolvesKey || j.sawTombstone || r.Key == nil || codec.HasEncodedKey(r) {
 		return
 	}
-	if j.sawTombstone = true; codec.ProbeKeys(ctx, j.session, j.topic).IsEncoded {
+	j.sawTombstone = true
+	if codec.ProbeKeys(ctx, j.session, j.topic).IsEncoded {
 		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
 			"has a schema: add --key-schema, or delete all encodings with --key and --tombstone alone")
 	}

@@ -223,7 +223,8 @@ func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
 }
 
 func (j *job) createTopic(ctx context.Context, req *v1.CreateTopicRequest) (err error) {
-	if req.Nonce = rand.Text(); !j.plan {
+	req.Nonce = rand.Text()
+	if !j.plan {
 		_, err = session.Ask(ctx, j.session, "create topic", api.CreateTopic, req)
 	}
 	return err

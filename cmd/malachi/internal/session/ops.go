@@ -55,7 +55,8 @@ func getPage(ctx context.Context, cfg client.Config, base, path string, most int
 	if err != nil {
 		return nil, nil, err
 	}
-	if cfg.Servers = []string{base}; cfg.Credential != nil {
+	cfg.Servers = []string{base}
+	if cfg.Credential != nil {
 		if err := validateConfig(cfg); err != nil {
 			return nil, nil, err
 		}

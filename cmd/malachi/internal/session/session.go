@@ -458,7 +458,8 @@ func (s *Session) callWithRetry(
 		if isSafeToRetry(err) && isBrokerError(before) && !isBrokerError(err) {
 			err = before // a broker's error is more informative than a connection failure
 		}
-		if before = err; tries < len(s.cfg.Servers) && isSafeToRetry(err) {
+		before = err
+		if tries < len(s.cfg.Servers) && isSafeToRetry(err) {
 			continue // with the next broker
 		}
 		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {

@@ -213,7 +213,8 @@ func (im *importer) copyLevel(ctx context.Context, from, here *history, inherite
 // copyVersion takes the version that has the same number here, or nil.
 func (im *importer) copyVersion(ctx context.Context, v, old *stored) error {
 	hasRules := !isBlank(v.Metadata) || !isBlank(v.RuleSet)
-	switch v.Metadata, v.RuleSet = nil, nil; {
+	v.Metadata, v.RuleSet = nil, nil
+	switch {
 	case old != nil && old.ID != v.ID:
 		return difference{fmt.Errorf("this version has the ID %d here", old.ID)}
 	case old != nil && old.isDeleted && !v.isDeleted:
@@ -268,7 +269,8 @@ func (im *importer) enterImportMode(ctx context.Context, subject string) (err er
 	if im.mode, err = im.registry.GetMode(ctx, subject, false); err != nil {
 		return err
 	}
-	if im.open = subject; im.mode == schemaclient.Import { // a run that was killed leaves it so
+	im.open = subject
+	if im.mode == schemaclient.Import { // a run that was killed leaves it so
 		terminal.Say(im.std.Err, "malachi: subject %s is in the mode IMPORT already, and stays in it: see %s",
 			subject, formatModeCommand(subject, ""))
 		return nil
@@ -283,7 +285,8 @@ func (im *importer) enterImportMode(ctx context.Context, subject string) (err er
 // leaveImportMode also works after an interrupt.
 func (im *importer) leaveImportMode(ctx context.Context) error {
 	subject := im.open
-	if im.open = ""; subject == "" || im.mode == schemaclient.Import {
+	im.open = ""
+	if subject == "" || im.mode == schemaclient.Import {
 		return nil
 	}
 	if err := im.registry.SetMode(context.WithoutCancel(ctx), subject, im.mode, false); err != nil {

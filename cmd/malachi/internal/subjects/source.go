@@ -64,7 +64,8 @@ func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 	}
 	if s.credentialsFile != "" || s.user == nil && text != "" {
 		name, password, found := strings.Cut(strings.TrimSpace(text), ":")
-		if s.user = url.UserPassword(name, password); !found || strings.Contains(name+password, "\n") {
+		s.user = url.UserPassword(name, password)
+		if !found || strings.Contains(name+password, "\n") {
 			return nil, exit.Usage("%s: want one line with USER:PASSWORD", origin)
 		}
 	}

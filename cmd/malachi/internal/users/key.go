@@ -190,7 +190,8 @@ did not confirm the change.`,
 			}
 			resp, err := updateUser(ctx, s, name, func(u *v1.User) error {
 				before := len(u.GetKeys())
-				if u.Keys = slices.DeleteFunc(u.GetKeys(), hasID(id)); len(u.GetKeys()) == before {
+				u.Keys = slices.DeleteFunc(u.GetKeys(), hasID(id))
+				if len(u.GetKeys()) == before {
 					return fmt.Errorf("the user %s has no key %s; see malachi key list: %w",
 						name, access.Quote(id), exit.ErrNothingHere)
 				}

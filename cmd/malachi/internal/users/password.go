@@ -162,7 +162,8 @@ func promptTwice(ctx context.Context, out io.Writer, fd int) (string, error) {
 			answers[i] = string(line)
 		case <-ctx.Done():
 		}
-		if fmt.Fprintln(out); ctx.Err() != nil {
+		fmt.Fprintln(out) // the terminal has not echoed the newline
+		if ctx.Err() != nil {
 			return "", fmt.Errorf("the password was not changed: %w", exit.ErrInterrupted)
 		}
 	}

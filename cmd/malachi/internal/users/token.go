@@ -81,7 +81,8 @@ func limitKeys(cmd *cobra.Command, req *v1.CreateTokenRequest, grants access.Gra
 	}
 	text := &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key.Value.String() + prefix.Value.String())}}
 	req.ReadKeys = &v1.ReadKeys{Topics: req.GetGrants().GetRead(), Keys: &v1.ReadKeys_Key{Key: text}}
-	if req.Grants = nil; prefix.Changed {
+	req.Grants = nil
+	if prefix.Changed {
 		req.ReadKeys.Keys = &v1.ReadKeys_KeyPrefix{KeyPrefix: text}
 	}
 	return nil

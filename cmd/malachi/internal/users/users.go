@@ -74,7 +74,8 @@ func listUsers(ctx context.Context, s *session.Session) ([]*v1.User, error) {
 			return nil, err
 		}
 		all = append(all, resp.GetUsers()...)
-		if page.PageToken = resp.GetNextPageToken(); page.GetPageToken() == "" {
+		page.PageToken = resp.GetNextPageToken()
+		if page.GetPageToken() == "" {
 			return all, nil
 		}
 	}

@@ -55,7 +55,8 @@ func (*printer) Cleanup(sarama.ConsumerGroupSession) error { return nil }
 func (p *printer) ConsumeClaim(session sarama.ConsumerGroupSession, claim sarama.ConsumerGroupClaim) error {
 	for m := range claim.Messages() {
 		fmt.Println(string(m.Value))
-		if session.MarkMessage(m, ""); p.count.Add(1) == 100 {
+		session.MarkMessage(m, "")
+		if p.count.Add(1) == 100 {
 			p.stop()
 		}
 	}

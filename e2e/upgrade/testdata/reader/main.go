@@ -27,7 +27,8 @@ func main() {
 		for r, err := range records {
 			check(err)
 			fmt.Printf("%s=%s %d %d %s\n", r.Key, r.Value, len(r.Headers), r.AppendTime.UnixNano(), r.ID)
-			if printed++; one {
+			printed++
+			if one {
 				commit()
 				return printed < 100
 			}

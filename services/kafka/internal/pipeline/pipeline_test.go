@@ -57,7 +57,8 @@ func (w *world) beginRequest() {
 		set := &w.sets[b.to.Number]
 		set.batches = append(set.batches, b)
 	}
-	if w.requests = append(w.requests, batches); w.rng.IntN(10) > 0 {
+	w.requests = append(w.requests, batches)
+	if w.rng.IntN(10) > 0 {
 		r.Expect(len(batches))
 	}
 }

@@ -232,7 +232,8 @@ func (w *World) UpdatePolicy(_ context.Context, u controlplane.PolicyUpdate) (ro
 			return root.Policy{}, err
 		}
 	}
-	if w.Root = *next; w.LosePolicyResponse != nil && w.LosePolicyResponse() {
+	w.Root = *next
+	if w.LosePolicyResponse != nil && w.LosePolicyResponse() {
 		return root.Policy{}, storage.ErrOutcomeUnknown
 	}
 	return root.Policy{}, nil

@@ -389,7 +389,8 @@ func (w *World) ask(
 	ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
 ) (bool, error) {
 	var other *tier.Service
-	if w.Do(func() { other = w.Brokers[id].Service }); other == nil {
+	w.Do(func() { other = w.Brokers[id].Service })
+	if other == nil {
 		return false, storage.ErrUnavailable
 	}
 	return other.Audit.SeeObject(ctx, seg, attempt, replace)
