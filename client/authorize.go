@@ -154,7 +154,7 @@ func (a *authorizer) send(req *http.Request) (*http.Response, error) {
 
 // confirmCluster checks, without a credential, that the address leads to the pinned cluster.
 func (a *authorizer) confirmCluster(ctx context.Context) error {
-	if at := a.confirmed.Load(); a.trusted || at != nil && time.Since(*at) < confirmationTTL {
+	if at := a.confirmed.Load(); a.trusted || (at != nil && time.Since(*at) < confirmationTTL) {
 		return nil
 	}
 	for _, procedure := range []string{

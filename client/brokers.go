@@ -182,7 +182,7 @@ func (b *brokers) addDiscovered(bases []string) {
 
 func (b *brokers) findOrAddLocked(base string) *server {
 	plain := strings.HasPrefix(base, "http://")
-	if plain && b.secure || !plain && !strings.HasPrefix(base, "https://") {
+	if (plain && b.secure) || (!plain && !strings.HasPrefix(base, "https://")) {
 		return nil
 	}
 	for _, s := range b.all {
@@ -287,7 +287,7 @@ func (b *brokers) maybeProbeLocked(s *server) {
 		defer cancel()
 		err := s.ping(ctx, probeTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
-		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable
+		back := err == nil || (ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable)
 		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && !b.fixedCluster && b.mayBeRestored(s) {
 			back = b.pin.followRestore(ctx, s, wrong.got)
 		}
@@ -373,7 +373,7 @@ const hungAfter = time.Second
 // recordResult records a retryable err against the broker, and returns err.
 func (w *monitoredStream) recordResult(err error) error {
 	if err == nil || errors.Is(err, context.Canceled) ||
-		errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter {
+		(errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter) {
 		return err
 	}
 	if e := AsError("call", err); e.Temporary() {

@@ -227,7 +227,7 @@ func (c Config) Validate() error {
 	}
 	for _, s := range c.Servers {
 		u, err := url.Parse(c.baseURL(s))
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" ||
+		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery != "" ||
 			u.Fragment != "" {
 			bad("client config: server %.200q: want host:port, http://host:port or https://host:port", s)
 		} else if c.Credential != nil && !c.mayCarryCredential(u.String()) {

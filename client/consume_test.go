@@ -178,7 +178,7 @@ func TestResumeAfterTrim(t *testing.T) {
 			t.Errorf("start %d: ended before record %d", start, want)
 		}
 		if len(gaps) != min(1, int(missed)) ||
-			missed > 0 && (gaps[0].Lost || gaps[0].Offsets != missed || gaps[0].Range == "") {
+			(missed > 0 && (gaps[0].Lost || gaps[0].Offsets != missed || gaps[0].Range == "")) {
 			t.Errorf("start %d: gaps %+v", start, gaps)
 		}
 	}

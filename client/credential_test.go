@@ -165,8 +165,8 @@ func TestCallIsRepeatedWithARotatedKey(t *testing.T) {
 			Servers:    []string{server.URL},
 			Credential: func(context.Context) (string, error) { return key.Load().(string), nil },
 		}).Produce(t.Context(), "t", Record{})
-		if sent := server.received(); rotated == "new" && err != nil ||
-			rotated == "old" && (!errors.Is(err, ErrUnauthenticated) || len(sent) != 1) {
+		if sent := server.received(); (rotated == "new" && err != nil) ||
+			(rotated == "old" && (!errors.Is(err, ErrUnauthenticated) || len(sent) != 1)) {
 			t.Errorf("with the %s key: sent %v, got %v", rotated, sent, err)
 		}
 	}
@@ -252,7 +252,7 @@ func TestCredentialGoesOnlyToConfirmedAddresses(t *testing.T) {
 				"call",
 				err,
 			); (e == nil) != (want == 1) ||
-				e != nil && (e.OutcomeUnknown || !e.Temporary()) {
+				(e != nil && (e.OutcomeUnknown || !e.Temporary())) {
 				t.Errorf("cluster %q: %v", cluster, e)
 			}
 			if got := other.received(); !slices.Equal(got, slices.Repeat([]string{testKey}, want*(i+1))) {

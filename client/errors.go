@@ -162,7 +162,7 @@ func (e *Error) Is(target error) bool {
 		return e.OutcomeUnknown
 	}
 	s, ok := sentinels[e.Reason]
-	return ok && (target == s || target == ErrUnauthenticated && s == ErrTokenExpired)
+	return ok && (target == s || (target == ErrUnauthenticated && s == ErrTokenExpired))
 }
 
 // AsError converts the error of a generated client to an *Error. It returns nil for nil.

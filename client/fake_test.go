@@ -425,7 +425,7 @@ func (f *fake) pageLocked(r *malachiv1.FetchRequest, n int) (*malachiv1.FetchRes
 				return nil, err
 			}
 			if uint64(h.End()) <= p.Next[at] || limit <= 0 || bytes <= 0 ||
-				r.End != "" && uint64(h.Base) >= end.Next[at] {
+				(r.End != "" && uint64(h.Base) >= end.Next[at]) {
 				continue
 			}
 			resp.Batches = append(resp.Batches, &malachiv1.RawBatch{

@@ -131,7 +131,7 @@ func (h *handling) processRecord(ctx context.Context, m *membership, from storag
 		return err
 	}
 	crashes, err := h.takePrecaution(ctx, m, precaution)
-	if err != nil || crashes > 0 && h.succeeded[from] == r.ID {
+	if err != nil || (crashes > 0 && h.succeeded[from] == r.ID) {
 		return err
 	}
 	handled, err := h.tryRecord(ctx, m, r, crashes, m.runWork)

@@ -63,5 +63,5 @@ func (l *lane) walkDescendants(yield func(*lane) bool) bool {
 		return false
 	}
 	children := l.children.Load()
-	return children == nil || children[0].walkDescendants(yield) && children[1].walkDescendants(yield)
+	return children == nil || (children[0].walkDescendants(yield) && children[1].walkDescendants(yield))
 }

@@ -82,7 +82,7 @@ func (p *pageReader) openBatch() {
 	p.end = p.header.Base
 	p.from = p.header.Base + storage.Offset(max(b.GetSkipRecords(), 0))
 	// Only the pages of a single partition have shadow tombstones.
-	if !p.header.HasData() && !p.header.IsShadow() || !p.header.End().Holds(p.from) {
+	if (!p.header.HasData() && !p.header.IsShadow()) || !p.header.End().Holds(p.from) {
 		return
 	}
 	p.decoder = new(batch.Decoder)

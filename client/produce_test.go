@@ -439,7 +439,7 @@ func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 		}
 		for i := range batches {
 			if r := <-results; r.Err == nil || errors.Is(r.Err, ErrOutcomeUnknown) ||
-				i == 0 && !errors.Is(r.Err, storage.ErrDiskFull) {
+				(i == 0 && !errors.Is(r.Err, storage.ErrDiskFull)) {
 				t.Errorf("record %d: %v", i, r.Err)
 			}
 		}

@@ -142,7 +142,7 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 			if reached != nil && cfg.OnProgress != nil {
 				cfg.OnProgress(reached.AsTime(), scanned)
 			}
-			if !page.GetHasOlder() || reached != nil && reached.AsTime().Before(cfg.From) {
+			if !page.GetHasOlder() || (reached != nil && reached.AsTime().Before(cfg.From)) {
 				return nil
 			}
 			req.Before = page.GetStartCursor()

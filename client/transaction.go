@@ -161,7 +161,7 @@ func (c *Client) sendTransaction(ctx context.Context, req *malachiv1.TransactReq
 			}
 		}
 		resp, err := s.transactions.Transact(ctx, req)
-		unknown = unknown || err != nil && AsError("transact", err).OutcomeUnknown
+		unknown = unknown || (err != nil && AsError("transact", err).OutcomeUnknown)
 		c.reportWarning(resp.GetWarning())
 		return err
 	})

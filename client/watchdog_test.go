@@ -47,7 +47,7 @@ func TestWatchdogFiresOnlyIfAnotherBrokerIsHealthier(t *testing.T) {
 			w := watchdog{brokers: c.brokers}
 			slowCall := func(ctx context.Context, _ *server) error { return pause.For(ctx, time.Minute) }
 			err := AsError("call", w.callWithin(t.Context(), c.brokers.all[0], tc.wait, time.Hour, slowCall))
-			if (err != nil) != tc.fires || err != nil && !(err.Temporary() && err.OutcomeUnknown) {
+			if (err != nil) != tc.fires || (err != nil && !(err.Temporary() && err.OutcomeUnknown)) {
 				t.Errorf("%s: got %v, want an abandoned call: %v", name, err, tc.fires)
 			}
 			abandoned := 0

@@ -26,7 +26,7 @@ func (s *Segment) newest() *Segment {
 
 func isOlder(a, b *Segment) bool {
 	return a.retentionStart() < b.retentionStart() ||
-		a.retentionStart() == b.retentionStart() && a.SealTime < b.SealTime
+		(a.retentionStart() == b.retentionStart() && a.SealTime < b.SealTime)
 }
 
 // findSizeCutoff returns the oldest of the newest entries that fill the size limit, or nil for a

@@ -23,7 +23,7 @@ func (p *planner) newPartitionFloor() partitionFloor {
 
 // allows reports whether a partition can give up this many bytes.
 func (f partitionFloor) allows(partition int32, bytes uint64) bool {
-	return f.least == 0 || !f.reached[partition] && f.left[partition] >= f.least+bytes
+	return f.least == 0 || (!f.reached[partition] && f.left[partition] >= f.least+bytes)
 }
 
 // allowsPartOf reports whether a partition can give up an average segment of a folded entry. A full

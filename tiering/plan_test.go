@@ -198,7 +198,7 @@ func TestPlansAreSafe(t *testing.T) {
 	kinds := map[Kind]int{}
 	missing := func(k Kind) bool { return kinds[k] == 0 }
 	all := []Kind{Upload, Evict, Advance}
-	for round := 0; round < 1 || round < 60 && slices.ContainsFunc(all, missing); round++ { // some take luck
+	for round := 0; round < 1 || (round < 60 && slices.ContainsFunc(all, missing)); round++ { // some take luck
 		testseed.StartRound(t, round)
 		rapid.Check(t, func(rt *rapid.T) { planIsSafe(rt, kinds) })
 	}

@@ -94,7 +94,7 @@ func TestLimitedTokenReadsOnlyItsKeys(t *testing.T) {
 		"bank.a/keys/ann/1": http.StatusForbidden,
 	} {
 		status, body := c.get(c.Brokers[0].URL()+"/v1/topics/"+path, prefix)
-		if status != want || status == http.StatusOK && !strings.Contains(body, `"ann/1"`) {
+		if status != want || (status == http.StatusOK && !strings.Contains(body, `"ann/1"`)) {
 			t.Errorf("%s: %d %s", path, status, body)
 		}
 	}

@@ -204,7 +204,7 @@ func TestEveryRPCNeedsItsGrant(t *testing.T) {
 					want = connect.CodePermissionDenied
 				}
 				if slices.Contains(names, name) ||
-					mode != v1.AccessMode_ENFORCE && m.Parent().Name() != "AccessService" {
+					(mode != v1.AccessMode_ENFORCE && m.Parent().Name() != "AccessService") {
 					want = 0
 				}
 				for protocol, options := range protocols {

@@ -58,8 +58,9 @@ func TestEveryRegistryRouteNeedsItsGrant(t *testing.T) {
 	for _, route := range rest.Routes(rest.Deps{}) {
 		method, _, _ := strings.Cut(route.Pattern, " ")
 		request, named := fill.Replace(route.Pattern), strings.Contains(route.Pattern, "{subject}")
-		changes := method == http.MethodPut || method == http.MethodDelete || method == http.MethodPost &&
-			strings.Contains(request, "/versions") && !strings.Contains(request, "/compatibility/")
+		changes := method == http.MethodPut || method == http.MethodDelete ||
+			(method == http.MethodPost && strings.Contains(request, "/versions") &&
+				!strings.Contains(request, "/compatibility/"))
 		who := map[[2]bool]string{
 			{false, false}: seers + " other-tenant", {false, true}: seers,
 			{true, false}: "admin", {true, true}: "admin subject",

@@ -66,7 +66,7 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 		"no topic": failure(shop.Fetch(ctx, &v1.FetchRequest{Cursor: cursor})),
 		"path":     failure(shop.Fetch(ctx, &v1.FetchRequest{Topic: "shop./../bank.a"})),
 	} {
-		if err == nil || strings.Contains(err.Error(), "bank") && name != "path" {
+		if err == nil || (strings.Contains(err.Error(), "bank") && name != "path") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

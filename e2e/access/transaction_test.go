@@ -75,7 +75,7 @@ func TestTransactNeedsTheGrantOfEachPart(t *testing.T) {
 		{key, transactRequest("~p", "v", "shop.a"), ""},
 	} {
 		if e := c.transact(test.credential, test.req); (e == nil) != (test.lacks == "") ||
-			e != nil && (!e.Is(client.ErrPermissionDenied) || e.Metadata["grant"] != test.lacks) {
+			(e != nil && (!e.Is(client.ErrPermissionDenied) || e.Metadata["grant"] != test.lacks)) {
 			t.Errorf("%v: got %#v, want a denial for %q", test.req, e, test.lacks)
 		}
 	}
@@ -196,14 +196,14 @@ func TestNoCallReachesTheStagingTopic(t *testing.T) {
 		as := c.as(who.credential, 0)
 		for _, m := range publicMethods() {
 			fields := m.Input().Fields()
-			if fields.ByName("topic") == nil && fields.ByName("topics") == nil &&
-				(fields.ByName("name") == nil || !strings.HasSuffix(string(m.Name()), "Topic")) ||
+			if (fields.ByName("topic") == nil && fields.ByName("topics") == nil &&
+				(fields.ByName("name") == nil || !strings.HasSuffix(string(m.Name()), "Topic"))) ||
 				slices.Contains(exempt, m.Name()) {
 				continue
 			}
 			err := as.callAbout(t.Context(), m, staging)
 			if e := client.AsError("call", err); e == nil ||
-				e.Reason != v1.Reason_INVALID_TOPIC_NAME && !e.Is(client.ErrPermissionDenied) {
+				(e.Reason != v1.Reason_INVALID_TOPIC_NAME && !e.Is(client.ErrPermissionDenied)) {
 				t.Errorf("%v, %s: %v", who.mode, m.Name(), err)
 			}
 		}

@@ -157,7 +157,7 @@ func violations(all []pkg) (out []string) {
 				case from == "client" || strings.HasPrefix(from, "client/"):
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
 						to == "internal/pause" || to == "client" || strings.HasPrefix(to, "client/internal/") ||
-						from == "client/clienttest" && (to == "services/broker" || to == "services/access")
+						(from == "client/clienttest" && (to == "services/broker" || to == "services/access"))
 					if !allowed {
 						out = append(out,
 							from+" imports "+to+": the SDK may import only the API, storage and the codec")

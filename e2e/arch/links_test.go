@@ -31,7 +31,7 @@ func TestManualLinksResolve(t *testing.T) {
 			if file != "" {
 				target = filepath.Join(filepath.Dir(page), file)
 			}
-			if _, err := os.Stat(target); err != nil || anchor != "" && !hasHeading(t, target, anchor) {
+			if _, err := os.Stat(target); err != nil || (anchor != "" && !hasHeading(t, target, anchor)) {
 				t.Errorf("%s has a broken link to %s", page, link[1])
 			}
 		}

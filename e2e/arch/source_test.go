@@ -92,7 +92,7 @@ func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
 		} else if strings.HasSuffix(pkg, "/e2e/sim/world") {
 			imports = strings.ReplaceAll(imports, "github.com/lni/goutils/random", "") // it seeds the elections
 		}
-		if uses := strings.Contains(imports, "github.com/lni/"); uses && !own || !uses && pkg == self {
+		if uses := strings.Contains(imports, "github.com/lni/"); (uses && !own) || (!uses && pkg == self) {
 			t.Errorf("%s: imports of the Raft library belong to %s alone", pkg, self)
 		}
 	}

@@ -201,7 +201,7 @@ func failedRecordsAreRetriedInOrder(t *trial) {
 	var recovered atomic.Bool
 	handle := func(r protocol.Record) protocol.Action {
 		calls.add(r)
-		if numberOf(r) == 3 || numberOf(r) == 1 && !recovered.Swap(true) {
+		if numberOf(r) == 3 || (numberOf(r) == 1 && !recovered.Swap(true)) {
 			return protocol.Throw
 		}
 		return ""

@@ -103,7 +103,7 @@ func (c *cluster) fetchFrom(topic string, at place) (out []*kgo.Record) {
 	c.t.Helper()
 	for i, end := 0, c.findOffset(topic, at.partition, latest); at.offset != end; i++ {
 		page, next := c.dial(i%len(c.Brokers)).fetch(topic, at, 1<<(i%3*10))
-		if next > end || next == at.offset && !kerr.IsRetriable(page.Err) && page.HighWatermark != next {
+		if next > end || (next == at.offset && !kerr.IsRetriable(page.Err) && page.HighWatermark != next) {
 			c.t.Fatalf("a fetch at %+v leads to %d, and the end is %d: %v", at, next, end, page.Err)
 		}
 		out, at.offset = append(out, page.Records...), next

@@ -122,7 +122,7 @@ func TestOnlyKafkaGoGetsNoCommitMarker(t *testing.T) {
 		return got.Records
 	}
 	for versions, markers := range map[[2]int16]int{{0, 10}: 0, {0, 11}: 1, {2, 10}: 1} {
-		if got := fetch(versions[0], versions[1]); len(got) != markers || markers > 0 && !got[0].Attrs.IsControl() {
+		if got := fetch(versions[0], versions[1]); len(got) != markers || (markers > 0 && !got[0].Attrs.IsControl()) {
 			t.Fatalf("a client with the versions %v gets %v", versions, got)
 		}
 	}

@@ -117,7 +117,7 @@ func TestKcatProduces(t *testing.T) {
 			"-X", "security.protocol=SASL_PLAINTEXT", "-X", "sasl.mechanism=PLAIN",
 			"-X", "sasl.username=any", "-X", "sasl.password="+key)
 		cmd.Stdin = &lines
-		if out, err := cmd.CombinedOutput(); err != nil || i > 0 && !bytes.Contains(out, []byte(", "+codec+")")) {
+		if out, err := cmd.CombinedOutput(); err != nil || (i > 0 && !bytes.Contains(out, []byte(", "+codec+")"))) {
 			t.Fatalf("%s: %v\n%s", codec, err, out)
 		}
 	}

@@ -94,7 +94,7 @@ func TestRecordsOfConfluentsPythonSerializersAreDecodedAndEncoded(t *testing.T) 
 			t.Errorf("%s: decoded %s with %+v", r.Name, got, frame.Name)
 		}
 		payload, err := s.AppendPayload(nil, []byte(want.json), want.message, new(schema.Budget))
-		if err != nil || r.Source.Type != schema.JSON && !bytes.Equal(payload, frame.Payload) { // Python adds spaces
+		if err != nil || (r.Source.Type != schema.JSON && !bytes.Equal(payload, frame.Payload)) { // Python adds spaces
 			t.Errorf("%s: encoded %q, %v; want %q", r.Name, payload, err, frame.Payload)
 		}
 	}

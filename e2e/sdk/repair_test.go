@@ -71,7 +71,7 @@ func awaitRepair(ctx context.Context, c *client.Client) error {
 	for seen := false; ; {
 		status, err := c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
 		short := status.GetCopies().GetShortSegments() > 0
-		if err != nil || seen && !short {
+		if err != nil || (seen && !short) {
 			return err
 		}
 		seen = seen || short

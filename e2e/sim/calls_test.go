@@ -63,7 +63,7 @@ func (r *run) retry(what string, limit time.Duration, attempt func(context.Conte
 		err := attempt(limited)
 		timedOut := limited.Err() != nil
 		cancel()
-		if err == nil || !timedOut && !isTemporary(err) {
+		if err == nil || (!timedOut && !isTemporary(err)) {
 			r.must(r.checkTime(what, began, limit, nil))
 			if err != nil {
 				return fmt.Errorf("%s: %w", what, err)

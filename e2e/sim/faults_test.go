@@ -123,7 +123,7 @@ func (r *run) cut(s step) string {
 	r.strikeSoon(func() {
 		r.world.Net.CutOneWay(b.Host, next.Host)
 		for _, other := range r.cluster.Running() {
-			if s[2] == "link" && other == next || s[2] == "all" && other != b {
+			if (s[2] == "link" && other == next) || (s[2] == "all" && other != b) {
 				r.world.Net.Cut(b.Host, other.Host)
 			}
 		}

@@ -198,7 +198,7 @@ func isWorthwhile(name string, earlier []step, length int) bool {
 		if slices.Contains(costlyKinds, s[0]) {
 			costly++
 		}
-		restored = s[0] == "restore" || restored && s[0] != "adopt"
+		restored = s[0] == "restore" || (restored && s[0] != "adopt")
 	}
 	switch {
 	case len(earlier) > 0 && earlier[len(earlier)-1][0] == "delete-policy" && !slices.Contains(withoutPolicy, name):

@@ -207,7 +207,7 @@ func (r *run) shareKafkaGroup(s step) string {
 		defer k.CloseAllowingRebalance()
 		for death := time.Now().Add(2 * joinInterval); err == nil && ctx.Err() == nil; k.AllowRebalance() {
 			records, failed := takeRecords(k.PollRecords(ctx, 1))
-			if failed != nil || dies && time.Now().After(death) {
+			if failed != nil || (dies && time.Now().After(death)) {
 				return errors.Join(failed, r.process(t, model.KafkaGroup, fromKafka(records), nil))
 			}
 			err = r.process(t, model.KafkaGroup, fromKafka(records), func() error {
@@ -275,7 +275,7 @@ func (r *run) rewindGroups(s step) string {
 	r.awaitIdleKafkaGroup(t)
 	groups := call(r, r.client.Groups().ListGroups, &v1.ListGroupsRequest{Topic: t.Name}).GetGroups()
 	isLeftAlone := func(g *v1.GroupSummary) bool {
-		return g.Kafka && isElastic(t) || strings.HasPrefix(g.Name, followerPrefix)
+		return (g.Kafka && isElastic(t)) || strings.HasPrefix(g.Name, followerPrefix)
 	}
 	for _, g := range slices.DeleteFunc(groups, isLeftAlone) {
 		switch {

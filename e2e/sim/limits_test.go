@@ -79,7 +79,7 @@ func drawLimits(seed uint64, required []string) limits {
 	rng, drawn := rand.New(rand.NewPCG(seed, 3)), limits{}
 	reduces := rng.IntN(8) > 0
 	for _, name := range slices.Sorted(maps.Keys(limitChoices)) {
-		if reduces && rng.IntN(2) == 0 || slices.Contains(required, name) {
+		if (reduces && rng.IntN(2) == 0) || slices.Contains(required, name) {
 			drawn[name] = number(pick(rng, strings.Fields(limitChoices[name])))
 		}
 	}

@@ -86,7 +86,7 @@ func findDetected(names []string, run func(off []string) (failure string)) (map[
 func TestOnlyASwitchThatFailsAloneIsDetected(t *testing.T) {
 	names := []string{"a", "b", "c", "d", "e"}
 	got, err := findDetected(names, func(off []string) string {
-		if slices.Contains(off, "d") || slices.Contains(off, "a") && slices.Contains(off, "b") {
+		if slices.Contains(off, "d") || (slices.Contains(off, "a") && slices.Contains(off, "b")) {
 			return "lost"
 		}
 		return ""

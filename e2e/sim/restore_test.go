@@ -386,7 +386,7 @@ func (r *run) checkSurvivors() {
 	if len(topics) != len(r.model.Topics) || slices.ContainsFunc(topics, func(got *v1.Topic) bool {
 		t := r.model.Topic(got.Name)
 		return t == nil || t.Protected != got.DeletionProtection || t.Partitions != int(got.KafkaPartitions) ||
-			isPartitioned(t) && t.Murmur2 != (got.Partitioner == "murmur2")
+			(isPartitioned(t) && t.Murmur2 != (got.Partitioner == "murmur2"))
 	}) {
 		r.violate("topics", "the cluster has other topics than before: %v", topics)
 	}

@@ -38,7 +38,7 @@ func (c closing) Do(req *http.Request) (*http.Response, error) {
 }
 
 func keepUnanswered(err error) error {
-	if e, ok := errors.AsType[*schemaclient.Error](err); err == nil || ok && e.Status < 500 && e.Status != 429 {
+	if e, ok := errors.AsType[*schemaclient.Error](err); err == nil || (ok && e.Status < 500 && e.Status != 429) {
 		return nil
 	}
 	return fmt.Errorf("%w: %w", errNotYet, err)

@@ -44,7 +44,7 @@ func (r *run) seek(s step) string {
 		for _, record := range values {
 			remains := slices.ContainsFunc(after, func(o client.Record) bool { return o.ID == record.ID })
 			id, wanted := toSeen(record).ID, part.wants(record)
-			if n := counts[id]; n > 1 || n == 1 && !wanted || n == 0 && wanted && remains {
+			if n := counts[id]; n > 1 || (n == 1 && !wanted) || (n == 0 && wanted && remains) {
 				r.violate("seek", "a read of %s %s of record %d returns record %d %d times",
 					t.Name, part.name, toSeen(pivot).ID, id, n)
 			}

@@ -64,7 +64,7 @@ func (r *run) editSubjects(step) string {
 	for range 40 {
 		s := subjects[r.rng.IntN(len(subjects))]
 		switch n := r.rng.IntN(16); {
-		case n == 0 || s.ReadOnly && n < 6:
+		case n == 0 || (s.ReadOnly && n < 6):
 			s.ReadOnly = !s.ReadOnly
 			r.must(r.askRegistry("a setting", func(ctx context.Context, c *schemaclient.Client) error {
 				return c.SetMode(ctx, s.Name, map[bool]string{false: "READWRITE", true: "READONLY"}[s.ReadOnly], false)
@@ -158,7 +158,7 @@ func (r *run) widen(step) string {
 		_, err := r.registerOnce(subject, toSchema(first))
 		r.must(err)
 		_, err = r.registerOnce(subject, toSchema(second))
-		if widens && err != nil || !widens && !schemaclient.HasCode(err, http.StatusConflict) {
+		if (widens && err != nil) || (!widens && !schemaclient.HasCode(err, http.StatusConflict)) {
 			r.violate("schema", "the registration of %s after %s has returned %v", second, first, err)
 		}
 	}

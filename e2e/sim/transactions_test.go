@@ -145,8 +145,8 @@ func (r *run) commitInTransactions(s step) string {
 		r.must(r.process(t, model.KafkaGroup, seen, r.commitAlone(func(context.Context) error {
 			member, generation := k.GroupMetadata()
 			before := r.fetchOffsets(t)
-			if generation > 0 && r.endWithOffsets(t, member, generation-1, ends, true) == nil ||
-				r.isCalm() && !reflect.DeepEqual(before, r.fetchOffsets(t)) {
+			if (generation > 0 && r.endWithOffsets(t, member, generation-1, ends, true) == nil) ||
+				(r.isCalm() && !reflect.DeepEqual(before, r.fetchOffsets(t))) {
 				r.violate("fencing", "a transaction has accepted the offsets of an earlier generation")
 			}
 			return r.endWithOffsets(t, member, generation, k.UncommittedOffsets()[t.Name], true)

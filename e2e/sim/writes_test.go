@@ -148,7 +148,7 @@ func (r *run) produceIf(s step) string {
 			r.must(err)
 		}
 	}
-	if winners > 1 && t.IsStable(key) || winners == 0 && stable && onePlace || winners > 0 && scattered {
+	if (winners > 1 && t.IsStable(key)) || (winners == 0 && stable && onePlace) || (winners > 0 && scattered) {
 		r.violate("condition", "%d writers of %s in %s have won: %v", winners, key, t.Name, errs)
 	}
 	if winners == 0 && !scattered {
@@ -354,7 +354,7 @@ func (r *run) awaitRewrites(t *model.Topic) {
 			r.deleteSalvage()
 		}
 		// An earlier request waits for the end of a hold.
-		if state.GetPassRequested() && state.GetEnabled() && !r.isHeld(t) ||
+		if (state.GetPassRequested() && state.GetEnabled() && !r.isHeld(t)) ||
 			slices.ContainsFunc(state.GetErasures(), isPending) {
 			return fmt.Errorf("%v", state)
 		}

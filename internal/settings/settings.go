@@ -174,6 +174,6 @@ var All = []Setting{
 // sealed.
 func KeepNothing(s *v1.PolicySettings) bool {
 	age, bytes := s.GetRetentionMaxAge(), s.GetRetentionMaxBytes()
-	return age.GetMax() != nil && age.GetMax().AsDuration() == 0 ||
-		bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0
+	return (age.GetMax() != nil && age.GetMax().AsDuration() == 0) ||
+		(bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0)
 }

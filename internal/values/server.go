@@ -39,7 +39,7 @@ func parseServer(s, scheme string) (string, error) {
 		s = scheme + "://" + s
 	}
 	u, err := url.Parse(s)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "" ||
 		strings.Trim(u.Path, "/") != "" || u.RawQuery != "" ||
 		u.Fragment != "" || u.User != nil || !validPort(u.Port()) || strings.ContainsAny(u.Host, ",;") {
 		return "", errServer
@@ -50,7 +50,7 @@ func parseServer(s, scheme string) (string, error) {
 // validPort reports whether port is empty or a valid port number.
 func validPort(port string) bool {
 	n, err := strconv.ParseUint(port, 10, 16)
-	return port == "" || err == nil && n > 0
+	return port == "" || (err == nil && n > 0)
 }
 
 // Words splits a list at commas, semicolons and spaces. It returns an empty list unchanged as one

@@ -14,7 +14,7 @@ func TestNumber(t *testing.T) {
 		"ten": -1, "9223372036854775808": -1, "1e99": -1, "1e999999999": -1, "inf": -1,
 	} {
 		got, err := Number(in)
-		if (err != nil) != (want < 0) || err == nil && got != want {
+		if (err != nil) != (want < 0) || (err == nil && got != want) {
 			t.Errorf("%q: got %d, %v; want %d", in, got, err, want)
 		}
 	}
@@ -31,7 +31,7 @@ func TestSize(t *testing.T) {
 		"1XiB": bad, "1 Gbit": bad, "nanKiB": bad, "0x10": bad, "1GB 5MB": bad,
 	} {
 		got, err := Size(in)
-		if (want == bad) != (err != nil) || want != bad && got != want {
+		if (want == bad) != (err != nil) || (want != bad && got != want) {
 			t.Errorf("%q: got %d, %v; want %d", in, got, err, want)
 		}
 	}
@@ -58,7 +58,7 @@ func TestDuration(t *testing.T) {
 		"106751d24h": -1, "1,5h": -1, "5M": -1, "1 month": -1, "1y": -1, "1:30": -1, "1h30": -1,
 	} {
 		got, err := Duration(in)
-		if (want < 0) != (err != nil) || want >= 0 && got != want {
+		if (want < 0) != (err != nil) || (want >= 0 && got != want) {
 			t.Errorf("%q: got %v, %v; want %v", in, got, err, want)
 		}
 	}

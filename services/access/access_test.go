@@ -61,7 +61,7 @@ func allows(g Grant, n Need) bool {
 	case View:
 		return wanted == View
 	case Consume:
-		return name && (wanted == Read || wanted == Consume && group)
+		return name && (wanted == Read || (wanted == Consume && group))
 	default:
 		return name && wanted == g.Action
 	}
@@ -243,7 +243,7 @@ func TestCredentialsEnd(t *testing.T) {
 		"replaced secret":      {apply(st, Change{Secret: Secret{2}}), token(100), 1, NotAuthenticated},
 	} {
 		_, err := c.st.Identify(c.proof, nil, c.now)
-		if d, _ := errors.AsType[*Denial](err); (err == nil) != (c.want == 0) || d != nil && d.Cause != c.want {
+		if d, _ := errors.AsType[*Denial](err); (err == nil) != (c.want == 0) || (d != nil && d.Cause != c.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

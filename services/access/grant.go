@@ -54,7 +54,7 @@ func (a Action) HasFreeNames() bool { return a == Group || a == Transaction || a
 func (a Action) OnCluster() bool { return a >= View && a <= Admin }
 
 func (a Action) includes(b Action) bool {
-	return a == b || a == Admin || a == Operate && b == View || a == Consume && b == Read
+	return a == b || a == Admin || (a == Operate && b == View) || (a == Consume && b == Read)
 }
 
 // Grant allows one action. Name and Group are patterns: a name, or a prefix followed by "*". A
@@ -111,7 +111,7 @@ func (g Grant) hasLeadingUnderscore() bool {
 // is not a secret that was pasted into the wrong place.
 func isName(s string, maxLen int, punctuation string) bool {
 	for i, c := range []byte(s) {
-		alphanumeric := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9'
+		alphanumeric := ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9')
 		if !alphanumeric && (i == 0 || strings.IndexByte(punctuation, c) < 0) {
 			return false
 		}
@@ -145,7 +145,7 @@ func (g Grant) Covers(other Grant) bool {
 		return false
 	}
 	return g.Action.OnCluster() ||
-		matches(g.Name, other.Name) && (other.Action != Consume || matches(g.Group, other.Group))
+		(matches(g.Name, other.Name) && (other.Action != Consume || matches(g.Group, other.Group)))
 }
 
 // matches reports whether pattern includes a name, or all names of another pattern.
@@ -219,7 +219,7 @@ func (gs Grants) Meet(n Need) bool {
 			n.Group = g.Group
 		}
 		for _, a := range n.Actions {
-			if n.AnyName && g.Action.includes(a) || g.Covers(Grant{a, n.Name, n.Group}) {
+			if (n.AnyName && g.Action.includes(a)) || g.Covers(Grant{a, n.Name, n.Group}) {
 				return true
 			}
 		}

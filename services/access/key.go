@@ -53,7 +53,7 @@ func HashKey(key string) (KeyHash, error) {
 // CheckCredential lets a client refuse to send a damaged key or some other secret. It accepts valid
 // API keys, and whatever looks like a token or a JWT. Errors: those of HashKey.
 func CheckCredential(text string) error {
-	if strings.HasPrefix(text, TokenPrefix) || strings.HasPrefix(text, "eyJ") && strings.Count(text, ".") == 2 {
+	if strings.HasPrefix(text, TokenPrefix) || (strings.HasPrefix(text, "eyJ") && strings.Count(text, ".") == 2) {
 		return nil
 	}
 	_, err := HashKey(text)

@@ -143,7 +143,7 @@ func IsBearer(text string) bool {
 	encoded, _, _ := strings.Cut(text, ".")
 	header, _ := base64.RawURLEncoding.DecodeString(encoded)
 	return strings.HasPrefix(text, KeyPrefix) || strings.HasPrefix(text, TokenPrefix) ||
-		strings.Count(text, ".") == 2 && strings.Contains(string(header), "{") && json.Valid(header)
+		(strings.Count(text, ".") == 2 && strings.Contains(string(header), "{") && json.Valid(header))
 }
 
 // shape is what a SCRAM challenge reveals about how a password was made.

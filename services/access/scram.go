@@ -35,7 +35,7 @@ func (s *State) StartSCRAM(m Mechanism, message, nonce string) (*Exchange, error
 		return nil, errMalformedSCRAM
 	}
 	parts := strings.Split(message, ",")
-	if len(parts) < 4 || parts[0] != "n" && parts[0] != "y" {
+	if len(parts) < 4 || (parts[0] != "n" && parts[0] != "y") {
 		return nil, errMalformedSCRAM
 	}
 	name, hasName := strings.CutPrefix(parts[2], "n=")

@@ -58,7 +58,7 @@ type KeyLimit struct {
 // Either is nil if the filter does not have it.
 func (l *KeyLimit) Covers(key, prefix []byte) bool {
 	if key != nil { // even without matches, the scanned bytes would reveal another key's writes
-		return bytes.Equal(key, l.Key) || l.Prefix && bytes.HasPrefix(key, l.Key)
+		return bytes.Equal(key, l.Key) || (l.Prefix && bytes.HasPrefix(key, l.Key))
 	}
 	return l.Prefix && prefix != nil && bytes.HasPrefix(prefix, l.Key)
 }

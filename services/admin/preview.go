@@ -149,7 +149,7 @@ func (s *Service) previewTopic(ctx context.Context, p *preview, t, next *metadat
 	if r, less := p.Compare(t, next); less {
 		p.reductions, before = append(p.reductions, r), p.Before.EnforcedPolicyOf(t, p.Time)
 	}
-	if p.req.GetOnlyReductions() || before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
+	if p.req.GetOnlyReductions() || (before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket) {
 		return nil
 	}
 	was, wasErr := s.deps.Plan(ctx, t, before)

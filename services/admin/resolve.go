@@ -65,7 +65,7 @@ func (s *Service) ResolveSegment(
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "segment %.120q: want an id as ListSegments shows it",
 			req.GetSegment())
 	}
-	if id.Range.Topic != t.UID || t.SegmentOrCompacted(id) == nil && t.FoldedAt(id) == nil {
+	if id.Range.Topic != t.UID || (t.SegmentOrCompacted(id) == nil && t.FoldedAt(id) == nil) {
 		return nil, fmt.Errorf("resolve segment %s: topic %s has no such segment: %w",
 			id, t.Name, storage.ErrUnknownSegment)
 	}

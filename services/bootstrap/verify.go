@@ -155,7 +155,7 @@ func (n *Node) JoinAgain(ctx context.Context, minGeneration uint32) (generation 
 		res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, req)
 		mu.Lock()
 		defer mu.Unlock()
-		admitted = admitted || err == nil && res.GetRefused() == ""
+		admitted = admitted || (err == nil && res.GetRefused() == "")
 		refusal = cmp.Or(res.GetRefused(), refusal)
 		generation = max(generation, res.GetGeneration())
 	})

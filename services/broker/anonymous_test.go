@@ -56,7 +56,8 @@ func TestCallerWithoutCredentialsGetsOnlyHealthFromAnyPort(t *testing.T) {
 			if want == "" || strings.Contains(string(body), "payroll") {
 				t.Errorf("%s responds to %s with %s: %s", address, path, res.Status, body)
 			}
-			if res.StatusCode == http.StatusOK || path == "/readyz" && res.StatusCode == http.StatusServiceUnavailable {
+			if res.StatusCode == http.StatusOK ||
+				(path == "/readyz" && res.StatusCode == http.StatusServiceUnavailable) {
 				served = append(served, path)
 			}
 		}

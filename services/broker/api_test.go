@@ -469,7 +469,7 @@ func TestRestartLosesAndDuplicatesNothing(t *testing.T) {
 	end := uint64(0)
 	for i, seg := range segs.GetSegments() {
 		next := i == 4 && seg.GetState() == v1.Segment_OPEN // which the broker opens a while after its start
-		if seg.GetState() != v1.Segment_SEALED && !next || seg.GetBase() != end {
+		if (seg.GetState() != v1.Segment_SEALED && !next) || seg.GetBase() != end {
 			t.Errorf("segment %s: %s from %d, the one before ended at %d",
 				seg.GetId(), seg.GetState(), seg.GetBase(), end)
 		}

@@ -162,7 +162,7 @@ func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, err
 	for try := 1; ; try++ {
 		b, err := open()
 		if try == openTries || !errors.Is(err, ErrPortInUse) ||
-			!strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0") {
+			(!strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0")) {
 			return b, err
 		}
 	}

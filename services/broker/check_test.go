@@ -24,7 +24,7 @@ func TestInvalidHostnamesAreRejected(t *testing.T) {
 	} {
 		err := Config{Data: "d", Advertise: name}.Validate()
 		if (err != nil) != (want != "") ||
-			err != nil && (!strings.HasPrefix(err.Error(), "advertise ") || !strings.Contains(err.Error(), want)) {
+			(err != nil && (!strings.HasPrefix(err.Error(), "advertise ") || !strings.Contains(err.Error(), want))) {
 			t.Errorf("%q: %v, want %q", name, err, want)
 		}
 	}
@@ -37,7 +37,7 @@ func TestInvalidHostnamesAreRejected(t *testing.T) {
 	} {
 		err := Config{Data: "d", RPC: "127.0.0.1:4052", Join: []string{address}}.Validate()
 		if (err != nil) != (want != "") ||
-			err != nil && (!strings.HasPrefix(err.Error(), "join ") || !strings.Contains(err.Error(), want)) {
+			(err != nil && (!strings.HasPrefix(err.Error(), "join ") || !strings.Contains(err.Error(), want))) {
 			t.Errorf("%q: %v, want %q", address, err, want)
 		}
 	}
@@ -76,7 +76,7 @@ func TestCheckMatchesStartupValidation(t *testing.T) {
 		cfg := Config{Data: filepath.Join(t.TempDir(), "not", "there")}
 		c.change(&cfg)
 		err := cfg.Check(t.Context())
-		if !errors.Is(err, c.want) || err != nil && !strings.Contains(err.Error(), c.says) {
+		if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.says)) {
 			t.Errorf("%s: %v, want %q", name, err, c.says)
 		}
 		if _, err := os.Stat(filepath.Dir(cfg.Data)); name == "good" && !errors.Is(err, os.ErrNotExist) {

@@ -218,7 +218,7 @@ func (h *filterHistory) compare() {
 		})
 		h.expect("History", h.collect(h.c.History(ctx, h.topic, key, client.HistoryConfig{})), want)
 		last, ok, err := h.c.Get(ctx, h.topic, key)
-		if err != nil || ok != (len(want) > 0) || ok && last.ID != want[len(want)-1].ID {
+		if err != nil || ok != (len(want) > 0) || (ok && last.ID != want[len(want)-1].ID) {
 			h.t.Fatalf("Get %q: %v, %v, %v", key, last, ok, err)
 		}
 	}

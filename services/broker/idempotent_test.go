@@ -99,7 +99,7 @@ func TestResentRecordsAreStoredOnceAndInOrder(t *testing.T) {
 			); err != nil {
 				t.Fatal(err)
 			}
-			if r := send(req); r.GetRecordCount() != each || attempt > 0 && !r.GetDuplicate() {
+			if r := send(req); r.GetRecordCount() != each || (attempt > 0 && !r.GetDuplicate()) {
 				t.Errorf("request %d, attempt %d: %v", i, attempt, r)
 			}
 		}
@@ -112,7 +112,7 @@ func TestResentRecordsAreStoredOnceAndInOrder(t *testing.T) {
 		}
 		for _, r := range page.GetRecords() {
 			key, value := string(r.GetKey().GetData()), string(r.GetValue().GetData())
-			if seen[value] || key != "" && value < last[key] {
+			if seen[value] || (key != "" && value < last[key]) {
 				t.Errorf("%s is duplicated or out of order", value)
 			}
 			seen[value], last[key] = true, value

@@ -45,7 +45,7 @@ func (b *Broker) gossipStorageState(ctx context.Context) error {
 		}
 		b.raftFull.Store(b.cp.Status().Full)
 		state := b.storageState().Name
-		if state == b.meta.State || state == stateServing && b.meta.State == "" {
+		if state == b.meta.State || (state == stateServing && b.meta.State == "") {
 			continue
 		}
 		b.meta.State = state
@@ -104,8 +104,8 @@ func (b *Broker) listPlacementBrokers() []placement.Broker {
 			Absent:     b.offlineFor(r.ID) > 0,
 			Draining:   r.State != root.BrokerActive,
 			Skewed:     skewed[r.ID],
-			Failed:     state == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:       state == stateFull || r.ID == b.self && b.isAnyDiskFull(),
+			Failed:     state == stateFailed || (r.ID == b.self && b.store.Failed() != nil),
+			Full:       state == stateFull || (r.ID == b.self && b.isAnyDiskFull()),
 			Degraded:   b.isDegraded(r.ID),
 		})
 	}

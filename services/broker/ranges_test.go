@@ -139,7 +139,7 @@ func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
 			c.Produce(t.Context(), "one", client.Record{Key: []byte("k")})); err != nil {
 			t.Fatalf("record %d: %v", written, err)
 		}
-		if after > 0 || written%50 == 0 && ranges("orders") == most {
+		if after > 0 || (written%50 == 0 && ranges("orders") == most) {
 			after++
 		}
 	}

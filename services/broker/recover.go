@@ -45,7 +45,7 @@ var ErrNotLost = errors.New("nothing was changed, because running brokers cannot
 func (r Recovery) LosesTopics() bool {
 	untiered := len(r.Merged.Buckets) == 0 ||
 		slices.ContainsFunc(r.Merged.Metadata.Root.Policies, func(p root.NamedPolicy) bool { return !p.Tiering })
-	return len(r.Missing) > 0 || len(r.Refilled) > 0 && untiered
+	return len(r.Missing) > 0 || (len(r.Refilled) > 0 && untiered)
 }
 
 // RecoverRequest holds the operator's input to Recover. See recovery.Request.
@@ -186,7 +186,7 @@ func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recove
 		for _, v := range merged.Metadata.Vnodes {
 			if t := v.TopicByUID(a.Segment.Range.Topic); t != nil {
 				seg := t.Segment(a.Segment)
-				return seg != nil && seg.Object != nil || t.FoldedAt(a.Segment) != nil
+				return (seg != nil && seg.Object != nil) || t.FoldedAt(a.Segment) != nil
 			}
 		}
 		return false

@@ -106,7 +106,7 @@ func (b *Broker) awaitStop(mayStop, loopEnded <-chan struct{}) {
 func (b *Broker) handOver(ctx context.Context) {
 	others := false
 	for _, o := range b.listPlacementBrokers() {
-		others = others || o.ID != b.self && !o.Absent && !o.Draining
+		others = others || (o.ID != b.self && !o.Absent && !o.Draining)
 	}
 	if !others {
 		return

@@ -100,7 +100,7 @@ func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
 				"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": headers,
 			})
 			if got := leave.Header.Get("Access-Control-Allow-Origin"); (got == origin) != good ||
-				good && leave.Header.Get("Access-Control-Allow-Headers") == "" {
+				(good && leave.Header.Get("Access-Control-Allow-Headers") == "") {
 				t.Errorf("a page of %s that would send %s: %v", origin, headers, leave.Header)
 			}
 		}

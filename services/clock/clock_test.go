@@ -31,7 +31,7 @@ func TestClockJumpIsDetected(t *testing.T) {
 		{"set back", at(time.Hour), -time.Hour},
 	} {
 		if until, by := (baseline{start: start, last: c.last}).detectJump(start.Add(2 * year)); by != c.by ||
-			by != 0 && until != c.last {
+			(by != 0 && until != c.last) {
 			t.Errorf("%s: %v %v", c.name, until, by)
 		}
 	}

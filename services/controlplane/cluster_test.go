@@ -200,7 +200,7 @@ func (p *peer) start() error {
 				a, err = p.requestAdmission(ctx)
 			}
 		}
-		if errors.Is(err, storage.ErrDataDirRefused) || err != nil && id.Joining {
+		if errors.Is(err, storage.ErrDataDirRefused) || (err != nil && id.Joining) {
 			return err
 		}
 		id.Generation = a.Generation // zero if no member responded, and then registration decides

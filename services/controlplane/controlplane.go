@@ -87,7 +87,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
-	if id.Broker == 0 || id.Cluster.IsZero() || id.Bootstrapping && id.Joining {
+	if id.Broker == 0 || id.Cluster.IsZero() || (id.Bootstrapping && id.Joining) {
 		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both bootstrapping and joining: %w",
 			storage.ErrInvalid)
 	}

@@ -110,8 +110,8 @@ func impurities(f *ast.File) []string {
 				}
 			}
 		case *ast.SelectorExpr:
-			if x, ok := n.X.(*ast.Ident); ok && (x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Print") ||
-				x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Scan")) {
+			if x, ok := n.X.(*ast.Ident); ok && ((x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Print")) ||
+				(x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Scan"))) {
 				out = append(out, "calls fmt."+n.Sel.Name)
 			}
 			if x, ok := n.X.(*ast.Ident); ok && x.Name == "time" && !pureTime[n.Sel.Name] {

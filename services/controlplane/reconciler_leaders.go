@@ -113,7 +113,7 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 		}
 	}
 	deaf := seen <= len(v.members.Voters)/2
-	if waits != "" && !deaf || time.Since(v.since) < rc.core.cfg.BalanceAfter {
+	if (waits != "" && !deaf) || time.Since(v.since) < rc.core.cfg.BalanceAfter {
 		return voters.Change{}
 	}
 	to, ok := PreferredLeader(shard, v.members, rc.core.CachedState(), rc.canLead)

@@ -97,7 +97,7 @@ func (rc *Reconciler) syncLeaders() {
 func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
 		v, fresh := rc.groups.getView(r.Shard)
-		if !fresh || !rc.core.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery {
+		if !fresh || (!rc.core.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery) {
 			var ok bool
 			if v, ok = rc.readMembers(ctx, r); !ok {
 				return r.Leader == 0 // its next leader wakes us
@@ -179,7 +179,7 @@ func (rc *Reconciler) planChange(
 	s := rc.buildPlanInput(r, self, st)
 	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.core.cfg.ReplaceAfter)
 	ch, waits := voters.Plan(v.members, s)
-	if ch.Kind == voters.Follow || ch.Kind == voters.None && waits == "" {
+	if ch.Kind == voters.Follow || (ch.Kind == voters.None && waits == "") {
 		return ch, waits // no voter is affected
 	}
 	if v.root == st && time.Since(v.asked) < v.pause && v.since.Before(v.asked) {
@@ -295,7 +295,7 @@ func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) boo
 	}
 	for _, r := range replicas {
 		ms, known := all[r.Shard]
-		if _, there := ms.Find(b); !known || there && r.Shard != raft.RootShard {
+		if _, there := ms.Find(b); !known || (there && r.Shard != raft.RootShard) {
 			return false
 		}
 	}

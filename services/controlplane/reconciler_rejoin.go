@@ -142,7 +142,7 @@ func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 		_, joining := rc.core.host.Numbers.JoinState(r.Shard)
 		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
 		if v.removed || joining || silent ||
-			r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
+			(r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience) {
 			out = append(out, r.Shard)
 		}
 	}
@@ -192,7 +192,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 			}
 			next[shard] = raft.Numbered{Number: n, Joining: true}
 			omitted, _ := rc.checkOmitted(shard, assignment.Recoveries...)
-			superseded = superseded || omitted && rc.core.registered.Load()
+			superseded = superseded || (omitted && rc.core.registered.Load())
 		}
 		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}
 		rc.askedAt = time.Now()

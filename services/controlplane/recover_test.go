@@ -30,7 +30,7 @@ func (cl *cluster) readPositions(lost []storage.BrokerID, left ...*peer) (positi
 	cl.t.Helper()
 	for _, p := range left {
 		plan, err := p.recovered(lost, false)
-		if err != nil && !errors.Is(err, recovery.ErrNotCompared) || !plan.Uncompared ||
+		if (err != nil && !errors.Is(err, recovery.ErrNotCompared)) || !plan.Uncompared ||
 			plan.Position.Groups[0].Entry == 0 {
 			cl.t.Fatalf("without the other positions: %+v, %v", plan, err)
 		}
@@ -136,7 +136,7 @@ func TestRecoverWithoutPositionsRecoversEachGroupOnce(t *testing.T) {
 	for _, p := range left {
 		done, err := p.recovered(lost, true)
 		if idle := len(done.Recovered) == 0; !done.Uncompared || errors.Is(err, storage.ErrConflict) != idle ||
-			err != nil && !idle {
+			(err != nil && !idle) {
 			t.Fatalf("%+v, %v", done, err)
 		}
 		for _, shard := range done.Recovered {

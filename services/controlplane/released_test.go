@@ -131,8 +131,8 @@ func replayReleased(
 			if err := m.snapshot(&state); err != nil {
 				t.Fatal(err)
 			}
-			if words[0] == "entry" && fmt.Sprintf("%016x", xxhash.Sum64(state.Bytes())) != words[3] ||
-				words[0] == "snapshot" && !bytes.Equal(state.Bytes(), bytesOf) {
+			if (words[0] == "entry" && fmt.Sprintf("%016x", xxhash.Sum64(state.Bytes())) != words[3]) ||
+				(words[0] == "snapshot" && !bytes.Equal(state.Bytes(), bytesOf)) {
 				t.Fatalf("line %d, machine %d: another state than the build had", n+1, i)
 			}
 		}

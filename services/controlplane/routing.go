@@ -87,7 +87,7 @@ func (c *Core) Leader(vnode uint32) bool {
 func (c *Core) LeaderOf(vnode uint32) (storage.BrokerID, bool) {
 	rt := c.routes.Load()
 	r := rt.vnode(vnode)
-	if r == nil || !r.view.Load().Initialized() && rt.ring.Vnode(vnode).Split != nil {
+	if r == nil || (!r.view.Load().Initialized() && rt.ring.Vnode(vnode).Split != nil) {
 		return 0, false
 	}
 	return c.brokerOf(r.leader.Load())
@@ -209,7 +209,7 @@ func (c *Core) atOwner(ctx context.Context, name string, f func(*vnodeReplica) (
 		if vnode, ok := c.routes.Load().Route(name); ok && c.registered.Load() {
 			// Do not fill the log of a source with commands that it will reject.
 			r := c.replicaOf(vnode)
-			if view := r.view.Load(); !r.started.Load() || view.Initialized() && !view.Owns(name) {
+			if view := r.view.Load(); !r.started.Load() || (view.Initialized() && !view.Owns(name)) {
 				return true, nil
 			}
 		}

@@ -166,7 +166,7 @@ func TestSplitSurvivesRestartsAtEveryStep(t *testing.T) {
 		for name, uid := range cl.topics {
 			moving := p.cp.Ring().Vnode(target).Split.Arc.Holds(metadata.HashName(name))
 			_, cached := p.cp.CachedTopic(name)
-			if _, led := p.cp.CoordinatorOf(uid); !cached || moving && led {
+			if _, led := p.cp.CoordinatorOf(uid); !cached || (moving && led) {
 				t.Fatalf("topic %s: cached %v, moving %v, coordinated %v", name, cached, moving, led)
 			}
 		}

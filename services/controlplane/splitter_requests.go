@@ -43,8 +43,8 @@ func (s *Splitter) Start(ctx context.Context, req SplitRequest) (SplitStatus, er
 			return SplitStatus{}, err
 		}
 		if v := st.Ring.AddedBy(req.Nonce); v != nil {
-			if req.Source != nil && *req.Source != v.Split.Source ||
-				req.Token != nil && *req.Token != v.Split.Arc.Last {
+			if (req.Source != nil && *req.Source != v.Split.Source) ||
+				(req.Token != nil && *req.Token != v.Split.Arc.Last) {
 				return SplitStatus{}, fmt.Errorf(
 					"the nonce belongs to the split that added vnode %d: use a new nonce: %w",
 					v.ID,
@@ -109,7 +109,7 @@ func (s *Splitter) List(ctx context.Context) ([]SplitStatus, error) {
 	for i := range st.Ring.Vnodes {
 		v := &st.Ring.Vnodes[i]
 		out[i] = s.describe(v)
-		if v.IsSplitTarget() || v.Split != nil && !s.core.cachedVnode(v.ID).Initialized() {
+		if v.IsSplitTarget() || (v.Split != nil && !s.core.cachedVnode(v.ID).Initialized()) {
 			step, err := s.planStep(ctx, v.ID)
 			out[i].Waits = step.Waits
 			if err != nil {

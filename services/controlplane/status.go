@@ -58,7 +58,7 @@ func (c *Core) Status() Status {
 		}
 		v.Topics, v.Deleting = view.Len()
 		s.Vnodes = append(s.Vnodes, v)
-		if !v.HasLeader || !view.Initialized() && !rt.ring.Vnodes[i].IsSplitTarget() {
+		if !v.HasLeader || (!view.Initialized() && !rt.ring.Vnodes[i].IsSplitTarget()) {
 			s.Leaderless++
 		}
 	}

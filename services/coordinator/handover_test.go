@@ -51,7 +51,7 @@ func TestHandOverLastsUntilTheNextSegmentIsServed(t *testing.T) {
 			primary := w.Topic(seg.ID.Range.Topic).Range(seg.ID.Range).Open.Primary()
 			w.Do(func() {
 				opens := w.Brokers[primary].Opened
-				if left != c.left || left == 0 && (primary == brokerA || opens == 0) {
+				if left != c.left || (left == 0 && (primary == brokerA || opens == 0)) {
 					t.Errorf("%s: %d left, and the primary %s has opened %d", name, left, primary, opens)
 				}
 			})

@@ -35,7 +35,7 @@ func TestDeletedTopicIsFencedBelowItsQuorum(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			err := New(Config{Self: brokerA}, w.deps()).FenceTopic(ctx, w.Topic(topic.UID))
-			if !errors.Is(err, c.want) || err == nil && 3-w.CountFences() >= c.quorum {
+			if !errors.Is(err, c.want) || (err == nil && 3-w.CountFences() >= c.quorum) {
 				t.Errorf("%+v: %d fences, %v", c, w.CountFences(), err)
 			}
 		})
@@ -65,7 +65,7 @@ func TestDeletionIsRecordedWhileABrokerIsOffline(t *testing.T) {
 			bucketWorks.Store(!brokerReturnsFirst)
 			c.spawn(c.reconcileLoop)
 			after(time.Minute)
-			if _, there := w.CachedTopicByUID(topic.UID); !there || !brokerReturnsFirst && recorded.Load() != 1 {
+			if _, there := w.CachedTopicByUID(topic.UID); !there || (!brokerReturnsFirst && recorded.Load() != 1) {
 				t.Errorf("the topic exists: %v; its deletion was recorded %d times", there, recorded.Load())
 			}
 			w.Do(func() { w.Brokers[brokerC].Unreachable = false })

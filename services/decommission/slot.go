@@ -155,7 +155,7 @@ func (s *Slot) describePeers(peers []succession.Peer) {
 		b, _ := st.Broker(p.ID)
 		p.State, p.Succeeded = b.State, st.Succeeds(self, b)
 		// A broker that never started has no health, and nothing that it could return with.
-		p.Offline = b.Boot == 0 || health[p.ID].Absent && !health[p.ID].Settling
+		p.Offline = b.Boot == 0 || (health[p.ID].Absent && !health[p.ID].Settling)
 	}
 }
 

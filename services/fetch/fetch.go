@@ -264,7 +264,7 @@ func (s *Service) readPage(
 			return nil
 		}
 		// A scan that has advanced does not extend its wait for a range that was blocked.
-		if r.Part.reachedEnd(t, f) || patient && blocked == nil && b.scanned > 0 && time.Until(over) <= 0 {
+		if r.Part.reachedEnd(t, f) || (patient && blocked == nil && b.scanned > 0 && time.Until(over) <= 0) {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
@@ -484,7 +484,7 @@ func (s *Service) preferredServer(t *metadata.Topic, f *frontier.Frontier) strin
 		}
 	}
 	for id, n := range ranges {
-		if n > ranges[best] || n == ranges[best] && best != s.deps.Self && id < best {
+		if n > ranges[best] || (n == ranges[best] && best != s.deps.Self && id < best) {
 			best = id
 		}
 	}

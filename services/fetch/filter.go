@@ -94,7 +94,7 @@ func scanCost(s *filter.Scanner, h *batch.Header) int {
 // mayMatchAt reports whether a position can lead to a match. A pinned range can hold any key.
 func mayMatchAt(s *filter.Scanner, t *metadata.Topic, p frontier.Position) bool {
 	r := t.Range(p.Range)
-	return s.MayMatchIn(p.Slice) || r != nil && r.Partition.Pinned
+	return s.MayMatchIn(p.Slice) || (r != nil && r.Partition.Pinned)
 }
 
 // selectPositions returns the part of f that can have matches.
@@ -159,7 +159,7 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 	}
 	p.Offset = h.Base + storage.Offset(next)
 	b.hasScanned = true
-	b.scanEnded = b.budget.spend(cost) || b.opts.Filter.IsSpent != nil && b.opts.Filter.IsSpent()
+	b.scanEnded = b.budget.spend(cost) || (b.opts.Filter.IsSpent != nil && b.opts.Filter.IsSpent())
 	return nil
 }
 

@@ -91,7 +91,7 @@ func TestScanThatIsCutShortAdvancesAndSaysSo(t *testing.T) {
 		forward := &v1.FetchRequest{Topic: "t", Filter: filter, WantAtTail: true}
 		for done := false; !done; {
 			page, err := s.Fetch(t.Context(), forward)
-			if done = page.GetAtTail(); err != nil || !done && page.GetCursor() == forward.GetCursor() {
+			if done = page.GetAtTail(); err != nil || (!done && page.GetCursor() == forward.GetCursor()) {
 				t.Fatal(page, err)
 			}
 			if calls++; calls == ranges && len(replicas.byRange) < ranges {
@@ -106,7 +106,7 @@ func TestScanThatIsCutShortAdvancesAndSaysSo(t *testing.T) {
 		backward := &v1.ReadLastRequest{Topic: "t", Filter: filter}
 		for more := true; more; calls++ {
 			page, err := s.ReadLast(t.Context(), backward)
-			if more = page.GetHasOlder(); err != nil || more && page.GetStartCursor() == backward.GetBefore() {
+			if more = page.GetHasOlder(); err != nil || (more && page.GetStartCursor() == backward.GetBefore()) {
 				t.Fatal(page, err)
 			}
 			found, backward.Before = found+len(page.GetRecords()), page.GetStartCursor()

@@ -79,8 +79,8 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 		if err != nil || len(page.GetRecords())+len(page.GetBatches()) == 0 || len(page.GetGaps()) != 1 {
 			t.Fatalf("%v, %v", page, err)
 		}
-		if e == v1.Encoding_DATA && len(page.GetRecords()) != 5 ||
-			e == v1.Encoding_RAW && len(page.GetBatches()) != len(f.batches)-2 {
+		if (e == v1.Encoding_DATA && len(page.GetRecords()) != 5) ||
+			(e == v1.Encoding_RAW && len(page.GetBatches()) != len(f.batches)-2) {
 			t.Errorf("%d records, %d batches", len(page.GetRecords()), len(page.GetBatches()))
 		}
 		if g := page.GetGaps()[0]; g.GetKind() != v1.Gap_LOST || g.GetOffsets() != 5 {

@@ -25,7 +25,7 @@ func (s *Service) skipByIndex(
 	if s.deps.Narrow == nil || !b.opts.Filter.HasKey() || b.skippedTo == *p {
 		return false
 	}
-	if r.Open == nil || b.onlyGrown && !s.deps.Replicas.Grown(r.Open, p.Offset) {
+	if r.Open == nil || (b.onlyGrown && !s.deps.Replicas.Grown(r.Open, p.Offset)) {
 		end = min(end, r.SealedEnd.Next())
 	}
 	q := keyindex.Query{

@@ -225,7 +225,7 @@ func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error
 // addRecord adds a record and counts it as taken, if there is room. Its bytes must not change until
 // the page is sent.
 func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (ok bool, err error) {
-	p.ended = p.ended || p.records > 0 && p.decoding.isSpent()
+	p.ended = p.ended || (p.records > 0 && p.decoding.isSpent())
 	if p.Full() {
 		return false, nil
 	}

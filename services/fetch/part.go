@@ -126,7 +126,7 @@ func (s *Service) NextAppendTime(ctx context.Context, t *metadata.Topic, f front
 		from := slices.Clone(f.Positions)
 		// In batch version 1, the header has the record's own append time.
 		out, err := s.Page(ctx, t, f, &v1.FetchRequest{MaxRecords: 1, MaxBytes: 1, Encoding: v1.Encoding_RAW}, part)
-		if err != nil || len(out.GetBatches()) == 0 && slices.Equal(from, f.Positions) {
+		if err != nil || (len(out.GetBatches()) == 0 && slices.Equal(from, f.Positions)) {
 			return time.Time{}, err
 		}
 		if len(out.GetBatches()) > 0 { // otherwise it crossed a gap or entered another range

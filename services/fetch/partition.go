@@ -81,7 +81,7 @@ func frontierIn(r *metadata.Range, offset int64) frontier.Frontier {
 func findRange(p metadata.Partition, offset int64) *metadata.Range {
 	for i, r := range p[:len(p)-1] {
 		end := r.Partition.OffsetOf(r.SealedEnd.Next())
-		if max(offset, r.Partition.Base) < end || r.Restored && end < offset && offset < p[i+1].Partition.Base {
+		if max(offset, r.Partition.Base) < end || (r.Restored && end < offset && offset < p[i+1].Partition.Base) {
 			return r
 		}
 	}

@@ -203,8 +203,8 @@ func TestRangeHasOneReadPosition(t *testing.T) {
 			t.Fatal(err)
 		}
 		page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor})
-		if second == 0 && (err != nil || len(page.GetRecords()) != 3) ||
-			second > 0 && reasonOf(err) != v1.Reason_INVALID_CURSOR {
+		if (second == 0 && (err != nil || len(page.GetRecords()) != 3)) ||
+			(second > 0 && reasonOf(err) != v1.Reason_INVALID_CURSOR) {
 			t.Errorf("at 0 and %d: %d records, %v", second, len(page.GetRecords()), err)
 		}
 	}

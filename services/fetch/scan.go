@@ -60,7 +60,7 @@ func (s *Service) ScanRange(
 			o,
 			sink,
 		)
-		if errors.Is(err, errNotApplied) || err == nil && at == was {
+		if errors.Is(err, errNotApplied) || (err == nil && at == was) {
 			err = pause.For(ctx, applyPollInterval)
 		} else if err == nil {
 			err = ctx.Err()

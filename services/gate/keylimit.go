@@ -32,7 +32,7 @@ func ParseTokenScope(req *v1.CreateTokenRequest) (access.Grants, *access.KeyLimi
 	if limit.Key, err = rpc.Bytes(key); err != nil {
 		return nil, nil, err
 	}
-	if limit.Key == nil || limit.Prefix && len(limit.Key) == 0 || len(m.GetTopics()) == 0 {
+	if limit.Key == nil || (limit.Prefix && len(limit.Key) == 0) || len(m.GetTopics()) == 0 {
 		return nil, nil, fmt.Errorf("read_keys needs topics, and a key or a key prefix that is not empty: %w",
 			storage.ErrInvalid)
 	}

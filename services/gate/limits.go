@@ -123,7 +123,7 @@ func (g *Gate) UserUsage() (out []UserUsage) {
 }
 
 func (u *usage) touchKey(c access.Caller, now time.Time) {
-	if len(c.Users) == 0 || c.Kind != access.ByKey && c.Kind != access.ByToken {
+	if len(c.Users) == 0 || (c.Kind != access.ByKey && c.Kind != access.ByToken) {
 		return
 	}
 	stored, _ := u.keys.Load(c.Key)
@@ -240,7 +240,7 @@ func (p *pass) chargeCall() error {
 	if poll, ok := p.request.(*v1.PollRequest); ok {
 		joins = poll.GetMember() == ""
 	}
-	if !p.isMetered() || p.rule.flow != 0 && !joins {
+	if !p.isMetered() || (p.rule.flow != 0 && !joins) {
 		return nil
 	}
 	flow := reads

@@ -134,7 +134,7 @@ func (p *pass) isGuest() bool {
 	case !p.isEnforced():
 		return false
 	case p.rule.needs == nil:
-		return p.rule.public && p.caller.Kind == 0 || len(p.caller.Users) == 0
+		return (p.rule.public && p.caller.Kind == 0) || len(p.caller.Users) == 0
 	}
 	return !p.caller.May(access.Need{Actions: p.rule.actions, AnyName: true})
 }
@@ -287,7 +287,7 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 	st := p.gate.deps.State()
 	p.mode = st.Mode()
 	unchecked := p.mode == access.Open && !p.rule.everyMode
-	if unchecked && (p.authorization == "" || p.request != nil) || p.excused && !p.isEnforced() {
+	if (unchecked && (p.authorization == "" || p.request != nil)) || (p.excused && !p.isEnforced()) {
 		return unmet, nil
 	}
 	if p.proof == nil {
@@ -322,8 +322,8 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 // user has a grant of the right kind. Other denials wait for the request, so that they can name the
 // exact grant. So do those that are only recorded.
 func (p *pass) checkHeaders() error {
-	if p.rule.public || !p.isEnforced() && p.rule.needs != nil ||
-		p.caller.Kind == 0 && p.caller.May(access.Need{Actions: p.rule.actions, AnyName: true}) {
+	if p.rule.public || (!p.isEnforced() && p.rule.needs != nil) ||
+		(p.caller.Kind == 0 && p.caller.May(access.Need{Actions: p.rule.actions, AnyName: true})) {
 		return nil
 	}
 	return p.caller.CheckSignedIn()

@@ -95,7 +95,7 @@ func TestUnknownUserFailsLikeAWrongPassword(t *testing.T) {
 		limited := 0
 		for range 20 {
 			known, unknown := w.signIn("app", "wrong"), w.signIn("nobody", "wrong")
-			if known == nil || unknown == nil || isDenial(known) && isDenial(unknown) && !errors.Is(known, unknown) {
+			if known == nil || unknown == nil || (isDenial(known) && isDenial(unknown) && !errors.Is(known, unknown)) {
 				t.Fatalf("%v; %v", known, unknown)
 			}
 			if detailOf(known).GetReason() == v1.Reason_OVERLOADED && !isDenial(unknown) {

@@ -104,14 +104,14 @@ func parseQuery(raw string) (k options, _ error) {
 	for name, values := range query {
 		switch {
 		case name == "on_error":
-			if k.skip = values[0] == "skip"; len(values) > 1 || !k.skip && values[0] != "stop" {
+			if k.skip = values[0] == "skip"; len(values) > 1 || (!k.skip && values[0] != "stop") {
 				return k, invalid("on_error %.40q: want stop or skip, once", values[0])
 			}
 		case name != "key" && name != "key_field" && name != "time_field":
 			return k, invalid("query parameter %.40q: want key or key_field, time_field, or on_error", name)
 		case name == "time_field" && len(values) > 1:
 			return k, invalid("give only one time_field")
-		case query.Has("key") && query.Has("key_field") || len(values) > 1:
+		case (query.Has("key") && query.Has("key_field")) || len(values) > 1:
 			return k, invalid("give only one key or key_field")
 		case name == "key":
 			k.key = append([]byte{}, values[0]...)
@@ -341,7 +341,7 @@ func splitJSON(text []byte, each func([]byte) error, onError lineHandler) error 
 		var err error
 		before := int(dec.InputOffset())
 		if kind := dec.PeekKind(); kind == jsontext.KindEndArray ||
-			kind == jsontext.KindBeginArray && dec.StackDepth() == 0 {
+			(kind == jsontext.KindBeginArray && dec.StackDepth() == 0) {
 			_, err = dec.ReadToken()
 		} else {
 			value, err = dec.ReadValue()

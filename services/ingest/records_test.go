@@ -264,7 +264,7 @@ func TestForeignPagesCannotPost(t *testing.T) {
 			if stored := len(
 				p.readNew(t),
 			) > 0; stored != c.allowed ||
-				!c.allowed && res.status != http.StatusForbidden {
+				(!c.allowed && res.status != http.StatusForbidden) {
 				t.Errorf("%+v to %s: status %d, stored %v", c, url, res.status, stored)
 			}
 		}

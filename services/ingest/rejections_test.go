@@ -393,7 +393,7 @@ func TestRefusalsBeforeAdmissionAreCountedAndLogged(t *testing.T) {
 				want, lines = nil, 0
 			}
 			if text := log.String(); !maps.Equal(metrics, want) || strings.Count(text, "\n") != lines ||
-				!strings.Contains(text, c.want) || lines > 0 && !strings.Contains(text, "topic=t7 ") {
+				!strings.Contains(text, c.want) || (lines > 0 && !strings.Contains(text, "topic=t7 ")) {
 				t.Errorf("%v: counted %v and logged %.300s", c, metrics, text)
 			}
 		})

@@ -61,7 +61,7 @@ func Register[Request kmsg.Request, Response kmsg.Response](
 	var none Request
 	key := kmsg.Key(none.Key())
 	api.route, api.MaxBytes = "kafka/"+key.Name(), cmp.Or(api.MaxBytes, maxFieldBytes)
-	if _, matches := key.Response().(Response); !matches || !api.public && !gate.HasRule(api.route) {
+	if _, matches := key.Response().(Response); !matches || (!api.public && !gate.HasRule(api.route)) {
 		panic(api.route + " has no rule in package gate, or the wrong response type")
 	}
 	api.serve = func(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {

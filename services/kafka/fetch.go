@@ -146,7 +146,7 @@ func (f *fetchCall) findSource(ctx context.Context, from *source, version int16)
 func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segment) {
 	for _, l := range slots {
 		t := l.topic.Topic
-		if t == nil || t.Partitions.Count == 0 || checkNumber(t, l.number) != nil || l.read != nil && l.read.atEnd {
+		if t == nil || t.Partitions.Count == 0 || checkNumber(t, l.number) != nil || (l.read != nil && l.read.atEnd) {
 			continue
 		}
 		if open := t.RangeAt(partition.PositionOf(l.number)).Open; open != nil && open.Primary() != f.server.cfg.Self {

@@ -89,7 +89,7 @@ func (s *Server) describeTopics(
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
 	res.ControllerID = nodes.Controller
 	defer c.addOperations(req, res)
-	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
+	if req.Topics == nil || (req.Version == 0 && len(req.Topics) == 0) {
 		return c.addPartitioned(ctx, res, nodes)
 	}
 	names, failures := make([]string, len(req.Topics)), make([]error, len(req.Topics))
@@ -107,7 +107,7 @@ func (s *Server) describeTopics(
 			create := !isByID(asked) && (req.AllowAutoTopicCreation || req.Version < 4)
 			t, err = s.findOrCreateTopic(ctx, c, names[i], create)
 		}
-		if isByID(asked) && (errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != asked.TopicID) {
+		if isByID(asked) && (errors.Is(err, storage.ErrTopicNotFound) || (err == nil && t.UID != asked.TopicID)) {
 			err = kerr.UnknownTopicID
 		} else if err != nil && rpc.Retryable(err) {
 			err = kerr.LeaderNotAvailable
@@ -129,7 +129,7 @@ func (s *Server) describeTopics(
 
 // isByID allows for Java, which sends an empty name with an ID.
 func isByID(t kmsg.MetadataRequestTopic) bool {
-	return t.Topic == nil || *t.Topic == "" && t.TopicID != [16]byte{}
+	return t.Topic == nil || (*t.Topic == "" && t.TopicID != [16]byte{})
 }
 
 // refreshTopics brings the cache of n topics up to date, and reports those for which it failed.

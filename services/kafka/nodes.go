@@ -98,7 +98,7 @@ func (s *Server) viewNodes(name string) *Nodes {
 		}
 		host, port, _ := net.SplitHostPort(s.findAddress(state, b.ID, name))
 		number, err := strconv.ParseUint(port, 10, 16)
-		if err != nil || b.Absent && unreachable == 0 {
+		if err != nil || (b.Absent && unreachable == 0) {
 			continue
 		}
 		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
@@ -195,7 +195,7 @@ func (n *Nodes) ListReplicas(topic storage.TopicUID, partition int32, factor int
 
 func (n *Nodes) chooseReplicas(topic storage.TopicUID, partition int32, factor int) []node {
 	key, chosen := placement.KeyOfPartition(topic, partition), make([]node, 0, factor)
-	for best := n.leaders; len(chosen) == 0 || len(chosen) < factor && len(best) > 0; best = n.listBest(chosen) {
+	for best := n.leaders; len(chosen) == 0 || (len(chosen) < factor && len(best) > 0); best = n.listBest(chosen) {
 		next := node{id: placement.ChooseFirst(key, best)}
 		if i := slices.IndexFunc(n.all, func(b node) bool { return b.id == next.id }); i >= 0 {
 			next = n.all[i]

@@ -62,10 +62,10 @@ func (s *Server) listTransactions(
 	for r := range table.All("") {
 		_, hasState := slices.BinarySearch(states, nameState(r))
 		_, hasProducer := slices.BinarySearch(req.ProducerIDFilters, r.Producer)
-		if r.Native || r.Producer == 0 || !hasState && len(states) > 0 ||
-			!hasProducer && len(req.ProducerIDFilters) > 0 ||
-			req.DurationFilterMillis >= 0 &&
-				(r.Began == 0 || time.Now().UnixMilli()-toMillis(r.Began) <= req.DurationFilterMillis) ||
+		if r.Native || r.Producer == 0 || (!hasState && len(states) > 0) ||
+			(!hasProducer && len(req.ProducerIDFilters) > 0) ||
+			(req.DurationFilterMillis >= 0 &&
+				(r.Began == 0 || time.Now().UnixMilli()-toMillis(r.Began) <= req.DurationFilterMillis)) ||
 			c.findCoordinator(r.ID) != s.cfg.Self ||
 			!visible(r.ID, "") {
 			continue

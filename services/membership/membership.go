@@ -85,7 +85,7 @@ func (c Config) Validate() error {
 		}
 		host, port, err := net.SplitHostPort(a.addr)
 		if n, perr := strconv.ParseUint(port, 10, 16); err != nil || host == "" || perr != nil ||
-			n == 0 && a.name != "gossip" {
+			(n == 0 && a.name != "gossip") {
 			fault("%s address %q: want host:port", a.name, a.addr)
 		}
 	}

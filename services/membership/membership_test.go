@@ -324,7 +324,7 @@ func TestAnotherClusterIsRefused(t *testing.T) {
 	other.until("it has tried again", func() bool { return other.logs.count("belongs to cluster") > 4 })
 	for _, m := range []*member{a, b} {
 		m.sees(1, 2)
-		if n := m.logs.count(line); n > 1 || m == a && n == 0 {
+		if n := m.logs.count(line); n > 1 || (m == a && n == 0) {
 			t.Fatalf("reported %d times", n)
 		}
 		if _, ok := m.RaftAddress(9); ok {

@@ -55,7 +55,7 @@ func (g Goal) Improve(key uint64, holders []Broker, spare iter.Seq[Broker]) (sto
 func (g Goal) countNeighbors(b Broker, holders []Broker) (n int) {
 	domain := b.Attributes[g.SpreadBy]
 	for _, h := range holders {
-		if h.ID == b.ID || g.SpreadBy != "" && h.Attributes[g.SpreadBy] == domain {
+		if h.ID == b.ID || (g.SpreadBy != "" && h.Attributes[g.SpreadBy] == domain) {
 			n++
 		}
 	}

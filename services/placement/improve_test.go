@@ -40,12 +40,12 @@ func TestImproveFindsABrokerUnlessNoSetIsBetter(t *testing.T) {
 		better := false
 		for mask := range 1 << len(brokers) {
 			set := slices.DeleteFunc(slices.Clone(brokers), func(b Broker) bool { return mask>>(b.ID-1)&1 == 0 })
-			better = better || len(set) <= goal.Replicas &&
-				(len(set) > len(holders) || len(set) == len(holders) && countPairs(set) < countPairs(holders))
+			better = better || (len(set) <= goal.Replicas &&
+				(len(set) > len(holders) || (len(set) == len(holders) && countPairs(set) < countPairs(holders))))
 		}
 		key := r.Uint64()
 		id, ok := goal.Improve(key, holders, slices.Values(brokers))
-		if ok != better || ok && int(id) <= len(holders) {
+		if ok != better || (ok && int(id) <= len(holders)) {
 			t.Fatalf("goal %v, holders %v of %v: got broker %s, %v", goal, holders, brokers, id, ok)
 		}
 		if again, _ := goal.Improve(key, holders, Where(ByID(brokers), Broker.Usable)); again != id {

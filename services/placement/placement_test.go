@@ -172,7 +172,8 @@ func TestAddingBrokerMovesAtMostOneReplica(t *testing.T) {
 				come = append(come, id)
 			}
 		}
-		if len(gone) > 1 || len(come) > 1 || len(come) == 1 && come[0] != fresh.ID || len(gone) == 1 && len(come) == 0 {
+		if len(gone) > 1 || len(come) > 1 ||
+			(len(come) == 1 && come[0] != fresh.ID) || (len(gone) == 1 && len(come) == 0) {
 			t.Fatalf("%v became %v", before, after)
 		}
 		if back := mustChoose(t, key, brokers, n, rules); !slices.Equal(back, before) {

@@ -100,7 +100,7 @@ func (r *Request) countRecords() int {
 
 // isStrict reports whether every record must be stored, so that a blocked range is waited for.
 func (r *Request) isStrict() bool {
-	return r.countRecords() > 0 && !r.AllowPartial || r.Transcoded != nil
+	return (r.countRecords() > 0 && !r.AllowPartial) || r.Transcoded != nil
 }
 
 // Append stores a request in a topic, for any protocol. It checks the caller's grant and the
@@ -304,7 +304,7 @@ func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, t
 	if err := ticket.Require(ctx, access.Need{Actions: access.ToWrite, Name: topic}); err != nil {
 		return err
 	}
-	if err := ticket.CheckHealth(); err != nil || len(req.Batches) == 0 && req.Transcoded == nil {
+	if err := ticket.CheckHealth(); err != nil || (len(req.Batches) == 0 && req.Transcoded == nil) {
 		return err
 	}
 	// An SDK tries another broker. Plain records wait for the others to return.

@@ -157,7 +157,7 @@ func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *
 
 // checkRange refuses a range that requireOnePlace has not considered.
 func (cond *conditional) checkRange(t *metadata.Topic, r *metadata.Range) error {
-	if r.Partition.Pinned != cond.topic.IsPinned() || r.Partition.Pinned && t.Partitions != cond.topic.Partitions {
+	if r.Partition.Pinned != cond.topic.IsPinned() || (r.Partition.Pinned && t.Partitions != cond.topic.Partitions) {
 		return ErrConverted
 	}
 	return nil

@@ -125,7 +125,7 @@ func (s *Service) mayWait(item *Item) bool {
 	case item.Transcoded != nil:
 		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)
 	}
-	return t.Partitions.Count > 0 || s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false) ||
+	return t.Partitions.Count > 0 || (s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)) ||
 		slices.ContainsFunc(item.Batches, func(b []byte) bool {
 			h, err := batch.ParseHeader(b)
 			return err == nil && (h.Version > 1 || h.Pinned)

@@ -146,7 +146,7 @@ func (s *Service) placeWrites(
 func (s *Service) divideWrites(t *metadata.Topic, req *Request, writes []*write, notAtHome map[string]bool) error {
 	pins := req.pinsRecords(t)
 	for _, w := range writes {
-		if w.header.Pinned || !pins && len(notAtHome) == 0 && len(w.resend.stored) == 0 {
+		if w.header.Pinned || (!pins && len(notAtHome) == 0 && len(w.resend.stored) == 0) {
 			continue
 		}
 		keyless, one := w.header.KeylessPosition(), []int32{bySlice}

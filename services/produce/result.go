@@ -61,7 +61,7 @@ func (s *Service) collectResults(
 			return results, err
 		}
 	}
-	if some || maybe && writes[0].indexes == nil {
+	if some || (maybe && writes[0].indexes == nil) {
 		return results, nil
 	}
 	// A client that sends plain records checks only the status of the call.

@@ -64,7 +64,7 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		c.startSegmentLookup(ctx, r, w, false)
 		return
 	}
-	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) {
+	if !sure && (head == nil || (w.state == needsRetry && w.segment.ID == head.ID)) {
 		// EnsureHead checks whether that segment is served again.
 		c.startSegmentLookup(ctx, r, w, true)
 		return
@@ -278,6 +278,6 @@ func (c *call) awaitRangeChange(ctx context.Context, r *metadata.Range) {
 	_, _ = c.s.deps.Topics.Await(wait, c.topic, func(t *metadata.Topic) bool {
 		now := t.Range(r.ID)
 		return now == nil || now.State != r.State || (now.Open == nil) != (r.Open == nil) ||
-			now.Open != nil && now.Open.ID != r.Open.ID
+			(now.Open != nil && now.Open.ID != r.Open.ID)
 	})
 }

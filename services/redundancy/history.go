@@ -80,8 +80,8 @@ func (h *History) Brokers() []placement.Broker {
 		} else if !b.Available() {
 			// The cap keeps a restart of the whole cluster from replacing the last broker to start.
 			down := min(h.deps.Absent(b.ID), now.Sub(r.firstSeen))
-			brokers[i].Overdue = down >= h.replaceAfter || b.Failed && now.Sub(r.failedSince) >= h.replaceAfter ||
-				down >= h.settle && hasLiveSuccessor(b.ID, st, brokers)
+			brokers[i].Overdue = down >= h.replaceAfter || (b.Failed && now.Sub(r.failedSince) >= h.replaceAfter) ||
+				(down >= h.settle && hasLiveSuccessor(b.ID, st, brokers))
 			brokers[i].Settling = now.Sub(r.since) < h.settle && !brokers[i].Overdue
 		}
 	}

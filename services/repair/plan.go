@@ -119,12 +119,12 @@ func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.To
 				}
 			})
 		}
-		if admit.Err() != nil || dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
+		if admit.Err() != nil || (dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
 			if s.verifyOtherReplicas(ctx, seg, cmd) {
 				busy.Store(true)
 				s.updateReplicas(ctx, cmd, stop)
 			}
-		}) {
+		})) {
 			break
 		}
 	}
@@ -165,7 +165,7 @@ func (s *Service) takeUnsettled(ctx context.Context, queue *due.Queue) (out []st
 	cp, brokers := s.deps.ControlPlane, s.brokersByID()
 	changes := queue.Take([]any{due.ReadConditions(cp), brokers})
 	for t, seg := range upkeep.Sealed(due.Topics(changes, cp, s.listTopics(true))) {
-		if len(out) > 0 && out[len(out)-1] == t.UID || !s.isCoordinatorOf(t.UID) {
+		if (len(out) > 0 && out[len(out)-1] == t.UID) || !s.isCoordinatorOf(t.UID) {
 			continue
 		}
 		// The plan for an incoming replica or an urgent segment also depends on the time.

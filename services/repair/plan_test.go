@@ -24,7 +24,7 @@ func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas 
 	w.T.Helper()
 	t := w.Topic(id.Range.Topic)
 	cmd := c.planReplicaChange(t, t.Segment(id), c.brokersByID(), 0)
-	if cmd == nil || dropsReplica(t.Segment(id), cmd) && !c.verifyOtherReplicas(w.T.Context(), t.Segment(id), cmd) {
+	if cmd == nil || (dropsReplica(t.Segment(id), cmd) && !c.verifyOtherReplicas(w.T.Context(), t.Segment(id), cmd)) {
 		return nil
 	}
 	if _, err := w.UpdateReplicas(w.T.Context(), *cmd); err != nil {

@@ -230,7 +230,7 @@ func (s *Service) FindIncomplete(ctx context.Context) (out []Incomplete) {
 		overdue[b.ID] = b.Absent && b.Overdue
 	}
 	isLost := func(b storage.BrokerID) bool {
-		return s.deps.ControlPlane.CachedState().WasRemoved(b) || overdue[b] && s.isDecommissioned(b)
+		return s.deps.ControlPlane.CachedState().WasRemoved(b) || (overdue[b] && s.isDecommissioned(b))
 	}
 	checks := 0
 	for t, seg := range upkeep.Sealed(s.listTopics(false)) {

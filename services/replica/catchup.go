@@ -213,7 +213,7 @@ func (f *feed) reschedule(park bool) {
 // leaveBacklog returns the feed to the live path, or forgets it after a fence. A follower that has
 // failed stays behind until then. The caller must hold the primary's mu.
 func (f *feed) leaveBacklog() {
-	if !f.lagging || f.Gone() != nil && !f.p.fenced {
+	if !f.lagging || (f.Gone() != nil && !f.p.fenced) {
 		return
 	}
 	f.lagging = false

@@ -457,7 +457,7 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 		}
 		seg = c.next(id.Range, 1, 2)
 		busy.must(c, seg, 1000)
-		if read := h.bytes.Load(); restarted && read < int64(history.PageBytes) || !restarted && read > 0 {
+		if read := h.bytes.Load(); (restarted && read < int64(history.PageBytes)) || (!restarted && read > 0) {
 			t.Errorf("restarted %v: %d bytes of the segment were read", restarted, read)
 		}
 		c.isDuplicate(<-early.send(c, 2, seg, 1), original.a)

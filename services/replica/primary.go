@@ -286,7 +286,7 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	if err := p.checkOffsets(&h); err != nil {
 		return err
 	}
-	if p.dedup.table == nil || p.dedup.holding && !first {
+	if p.dedup.table == nil || (p.dedup.holding && !first) {
 		return p.holdAppend(now, a)
 	}
 	if !p.checks.Admit(a.check, p.dedup.table, &h) {

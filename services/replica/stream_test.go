@@ -125,7 +125,7 @@ func TestStreamAcknowledgesOnlyDurableBatches(t *testing.T) {
 		testwait.Until(c.t, "the primary knows that its follower has failed", func() bool {
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			return failed.Load() && len(c.asked) > 0 || len(waits) > 0
+			return (failed.Load() && len(c.asked) > 0) || len(waits) > 0
 		})
 		if len(waits) > 0 {
 			t.Errorf("%d bytes have an outcome without the follower: %+v", size, <-waits)

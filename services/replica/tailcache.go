@@ -61,7 +61,7 @@ func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (
 	}
 	first := sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > storage.EndBefore(from) })
 	for _, b := range f.batches[first:] {
-		if maxBytes -= len(b.data); b.end > limit || maxBytes < 0 && len(out) > 0 {
+		if maxBytes -= len(b.data); b.end > limit || (maxBytes < 0 && len(out) > 0) {
 			break
 		}
 		h, err := batch.ParseHeader(b.data)

@@ -19,7 +19,7 @@ func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]tra
 			out[p.id.Range] = out[p.id.Range].Plus(t)
 		}
 		// The next call may start or end its sampling.
-		if t != (traffic.Volume{}) || busy[p.id.Range] && s.hasPrimary(p) {
+		if t != (traffic.Volume{}) || (busy[p.id.Range] && s.hasPrimary(p)) {
 			s.metered.add(p)
 		}
 	}

@@ -289,7 +289,7 @@ func (f *forwarder) classifySendError(ctx context.Context, err error) error {
 	var ce *connect.Error
 	// It is not registered yet, and serves nothing.
 	starting := errors.As(err, &ce) && ce.Code() == connect.CodeUnimplemented
-	if starting || errors.Is(err, storage.ErrUnavailable) || errors.As(err, &dial) && dial.Op == "dial" {
+	if starting || errors.Is(err, storage.ErrUnavailable) || (errors.As(err, &dial) && dial.Op == "dial") {
 		return fmt.Errorf("broker %s, the primary, cannot be reached: %w", f.to, storage.ErrStaleRoute)
 	}
 	return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, rpc.PeerCallError(ctx, f.to, err))

@@ -20,7 +20,7 @@ func TestReadIsCorruptOnlyIfNoSourceCanStillHaveTheData(t *testing.T) {
 		{[]error{storage.ErrUnknownSegment}, false},
 	} {
 		err := joinReadErrors(slices.Clone(c.sources))
-		if errors.Is(err, storage.ErrUnavailable) == c.final || c.final && errors.Is(err, storage.ErrUnknownSegment) {
+		if errors.Is(err, storage.ErrUnavailable) == c.final || (c.final && errors.Is(err, storage.ErrUnknownSegment)) {
 			t.Errorf("%v: %v", c.sources, err)
 		}
 	}

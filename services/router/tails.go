@@ -104,7 +104,7 @@ func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, e
 	for c, beyond := range t.waiting {
 		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise
 		// spin.
-		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
+		if (t.known && end > beyond) || lost || (err != nil && !errors.Is(err, storage.ErrUnavailable)) {
 			c.Wake()
 			delete(t.waiting, c) // or the polls would continue for an idle fetch session
 		}

@@ -128,7 +128,7 @@ func (r *Router) awaitFollower(ctx context.Context, read followerRead) []reader.
 	rest := pause.Backoff{First: time.Millisecond, Most: lagWait / 5}
 	for began := time.Now(); ; {
 		got, err := r.tryFollower(ctx, read)
-		if len(got) > 0 || err != nil && !errors.Is(err, storage.ErrBeyondEnd) || r.lagging.has(read.broker) {
+		if len(got) > 0 || (err != nil && !errors.Is(err, storage.ErrBeyondEnd)) || r.lagging.has(read.broker) {
 			return got
 		}
 		if time.Since(began) >= lagWait {

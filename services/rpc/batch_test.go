@@ -120,7 +120,7 @@ func TestConcurrentCallsShareRequestsOfBoundedSize(t *testing.T) {
 		withFencer(t, func(t *testing.T, f *fencer) {
 			f.old = c.old
 			f.fenceAll(t, c.calls, make([]byte, c.bytes))
-			if _, dials := f.host.Sent(fencerPort); f.requests.Load() != c.want || !c.old && dials != 1 {
+			if _, dials := f.host.Sent(fencerPort); f.requests.Load() != c.want || (!c.old && dials != 1) {
 				t.Errorf("%s: %d requests on %d connections, want %d on one", name, f.requests.Load(), dials, c.want)
 			}
 		})

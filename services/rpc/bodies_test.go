@@ -135,7 +135,7 @@ func TestGzipIsChargedAtDecompressedSize(t *testing.T) {
 				for range 5 { // what was taken comes back
 					err := produceZeros(t, l, size, append(o, connecthttp.WithSendGzip())...)
 					if room > size != (err == nil) ||
-						err != nil && detailOf(t, err).GetReason() != v1.Reason_OVERLOADED {
+						(err != nil && detailOf(t, err).GetReason() != v1.Reason_OVERLOADED) {
 						t.Errorf("%s, with room for %d bytes: %v", name, room, err)
 					}
 				}

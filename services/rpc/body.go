@@ -116,11 +116,11 @@ func (b *body) admit(
 // reads.
 func (b *body) extendDeadline() error {
 	now := time.Now()
-	if b.ticket != nil && (b.size > 0 || b.frame != nil && b.frame.prepaid) &&
+	if b.ticket != nil && (b.size > 0 || (b.frame != nil && b.frame.prepaid)) &&
 		now.Sub(b.admitted) > bodyIdleTimeout+time.Duration(b.read/minBodyRate)*time.Second {
 		return os.ErrDeadlineExceeded
 	}
-	if b.until.Sub(now) >= bodyIdleTimeout/2 || !b.until.IsZero() && b.ticket.IsGuest() {
+	if b.until.Sub(now) >= bodyIdleTimeout/2 || (!b.until.IsZero() && b.ticket.IsGuest()) {
 		return nil
 	}
 	if err := b.control.SetReadDeadline(now.Add(bodyIdleTimeout)); err != nil {

@@ -467,7 +467,7 @@ func appendSignificantDigits(b []byte, text string) []byte {
 // returns nil. A scalar must round-trip exactly, because text such as 1.10 may not be a number.
 func parseJSON(b []byte) *structpb.Value {
 	again, err := canonicalizeJSON(b)
-	if err != nil || !bytes.Equal(again, b) && again[0] != '{' && again[0] != '[' {
+	if err != nil || (!bytes.Equal(again, b) && again[0] != '{' && again[0] != '[') {
 		return nil
 	}
 	return readValue(jsontext.NewDecoder(bytes.NewBuffer(again)))

@@ -135,7 +135,7 @@ func TestLargeRequestsStaySmall(t *testing.T) {
 		}
 		var own *Error
 		if refused := errors.As(err, &own) && own.Reason == v1.Reason_LIMIT_EXCEEDED; refused != c.refused ||
-			!refused && err != nil {
+			(!refused && err != nil) {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 // isLoopbackHost reports whether a host is a name or an address of loopback.
 func isLoopbackHost(host string) bool {
 	ip := net.ParseIP(host)
-	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
+	return host == "localhost" || strings.HasSuffix(host, ".localhost") || (ip != nil && ip.IsLoopback())
 }
 
 // Origins lists the web origins, such as https://app.example.net, that may use the API in addition
@@ -25,7 +25,7 @@ type Origins []string
 func (o Origins) Check() error {
 	for _, origin := range o {
 		u, err := url.Parse(origin)
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "" ||
 			strings.Contains(u.Host, "*") || strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" || u.User != nil {
 			return fmt.Errorf("%q: want http:// or https://, the host, and an optional port", origin)
 		}
@@ -103,7 +103,7 @@ func (o Origins) isCrossSite(r *http.Request) bool {
 		return plain && origin != ""
 	}
 	return plain ||
-		r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/")
+		(r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/"))
 }
 
 // Hosts lists the allowed Host headers in addition to loopback. Nil allows any.
@@ -127,7 +127,7 @@ const anyAddress = "<ip>"
 
 func (h Hosts) allow(host string) bool {
 	return host == "" || isLoopbackHost(host) || slices.ContainsFunc(h, func(own string) bool {
-		return normalizeHost(own) == host || own == anyAddress && net.ParseIP(host) != nil
+		return normalizeHost(own) == host || (own == anyAddress && net.ParseIP(host) != nil)
 	})
 }
 

@@ -246,7 +246,7 @@ func logPeerPanic(ctx context.Context, log *slog.Logger, procedure string, cause
 // are unchanged.
 func toPeerConnectError(err error) error {
 	var ce *connect.Error
-	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, storage.ErrOverloaded) {
+	if err == nil || (errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, storage.ErrOverloaded)) {
 		return err
 	}
 	code := connect.CodeUnavailable

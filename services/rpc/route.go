@@ -137,7 +137,7 @@ func (s *server) readBody(
 	}
 	b := bodyOf(ctx)
 	data, release, err = b.readAll()
-	if err != nil || len(data) == 0 || encoding == "" && !decompress.IsGzip(data) {
+	if err != nil || len(data) == 0 || (encoding == "" && !decompress.IsGzip(data)) {
 		return data, release, err
 	}
 	plain, err := s.gunzip.inflate(ctx, b.ticket, cmp.Or(encoding, decompress.Gzip), data, workspace)

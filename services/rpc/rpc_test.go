@@ -323,7 +323,8 @@ func TestMissingContentTypeIsNamed(t *testing.T) {
 		if err := errors.Join(err, res.Body.Close()); err != nil {
 			t.Fatal(err)
 		}
-		if res.StatusCode != want || want == 415 && !strings.Contains(string(body), "Content-Type: application/json") {
+		if res.StatusCode != want ||
+			(want == 415 && !strings.Contains(string(body), "Content-Type: application/json")) {
 			t.Errorf("%q: %d %s", kind, res.StatusCode, body)
 		}
 	}

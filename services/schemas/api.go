@@ -85,7 +85,7 @@ func (s *Service) findNamed(ctx context.Context, n *v1.SchemaName) (k *Known, ve
 			return nil, 0, err
 		}
 		name.ID, version = v.ID, v.Number
-	case subject != "" || byID == byGUID || name.ID < 0 || byGUID && len(n.GetGuid()) != len(name.GUID):
+	case subject != "" || byID == byGUID || name.ID < 0 || (byGUID && len(n.GetGuid()) != len(name.GUID)):
 		return nil, 0, rpc.Fail(
 			v1.Reason_INVALID_ARGUMENT,
 			nil,

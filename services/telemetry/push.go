@@ -139,7 +139,7 @@ func warnIgnored(ctx context.Context, log *slog.Logger, name, value, want string
 
 // CheckEndpoint validates a collector URL.
 func CheckEndpoint(s string) error {
-	if u, err := url.Parse(s); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+	if u, err := url.Parse(s); err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
 		return errors.New("want a URL such as http://collector:4318")
 	}
 	return nil

@@ -69,7 +69,7 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 		return out, err
 	}
 	keep, err := s.shouldKeepTargetClaim(ctx, st, b, m)
-	if err != nil || m.DryRun || out.Missing.Count > 0 && !m.WithoutMissing {
+	if err != nil || m.DryRun || (out.Missing.Count > 0 && !m.WithoutMissing) {
 		return out, err
 	}
 	version := st.TieringVersion
@@ -154,7 +154,7 @@ func (s *Service) shouldKeepTargetClaim(
 ) (keep bool, err error) {
 	if c := st.Claim(m.To); c.Epoch > 0 {
 		if at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil ||
-			last && at.Token == c.Token {
+			(last && at.Token == c.Token) {
 			return true, err
 		}
 	}

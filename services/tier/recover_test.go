@@ -137,7 +137,7 @@ func checkRecoveredTopic(w *World, t, lost *metadata.Topic, disk survivorDisk) {
 			continue
 		}
 		kept, _, _ := seg.Remaining()
-		if kept < disk[was.ID].End || kept < was.End && seg.Loss() == nil {
+		if kept < disk[was.ID].End || (kept < was.End && seg.Loss() == nil) {
 			w.T.Errorf("segment %s of %d records ends at %d; the survivor has %d",
 				was.ID, was.End, kept, disk[was.ID].End)
 		}

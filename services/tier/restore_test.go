@@ -102,8 +102,8 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			len(did.Failed) != 1 || !ok || *p.Settings.RetentionMaxAge != week {
 			t.Errorf("policies %+v, %+v, %v", did, p, err)
 		}
-		if p, _ := n.CachedState().NamedPolicy(root.DefaultPolicy); p.Settings.ReplicationFactor != nil &&
-			*p.Settings.ReplicationFactor != 1 || p.Settings.RetentionMaxAge == nil {
+		if p, _ := n.CachedState().NamedPolicy(root.DefaultPolicy); (p.Settings.ReplicationFactor != nil &&
+			*p.Settings.ReplicationFactor != 1) || p.Settings.RetentionMaxAge == nil {
 			t.Errorf("default came back as %+v", p.Settings)
 		}
 		if did, err = s.Restore.Policies(t.Context(), "mem:/old", from); err != nil || len(did.Kept) != 2 {

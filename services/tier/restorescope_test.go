@@ -161,7 +161,7 @@ func TestInterruptedRestoreCanBeRepeated(t *testing.T) {
 				whole, _ := run(hasTopic, want, -1)
 				for steps, stopped := 1, true; stopped; steps++ {
 					var got []string
-					if got, stopped = run(hasTopic, want, steps); !slices.Equal(got, whole) || !stopped && steps < 5 {
+					if got, stopped = run(hasTopic, want, steps); !slices.Equal(got, whole) || (!stopped && steps < 5) {
 						t.Fatalf("%+v, stopped after step %d:\n%q\nwant\n%q", want, steps, got, whole)
 					}
 				}

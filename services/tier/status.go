@@ -71,7 +71,7 @@ func (s *Service) Status() Status {
 		tiering := func() bool { // most topics do not need it, and it is the larger part of a visit
 			if !resolved {
 				p := s.Topics.Policy(t)
-				isTiered, resolved = p.Tiering || !p.Resolved && p.Bucket != "", true // uploads wait for a policy
+				isTiered, resolved = p.Tiering || (!p.Resolved && p.Bucket != ""), true // uploads wait for a policy
 			}
 			return isTiered
 		}

@@ -154,7 +154,7 @@ func (p *publisher) ReadStaged(
 	if r := t.Range(id); r != nil {
 		seg = r.SegmentAt(from)
 	}
-	if seg == nil || seg.Loss() != nil && seg.Loss().From <= from {
+	if seg == nil || (seg.Loss() != nil && seg.Loss().From <= from) {
 		return nil, fmt.Errorf("at offset %d of range %s: %w", from, id, transaction.ErrStagingLost)
 	}
 	batches, _, err := p.s.deps.Replicas.ReadBelow(ctx, seg, from, storage.EndBefore(p.record.Span.End), pageBytes,
@@ -204,7 +204,7 @@ func (p *publisher) Append(ctx context.Context, outputs []transaction.Output) er
 // shard can have lost its role, or its partitions.
 func (p *publisher) findTopic(ctx context.Context, o transaction.Output) (*metadata.Topic, error) {
 	t, err := p.s.cp.CachedActiveTopic(o.Topic)
-	if errors.Is(err, metadata.ErrNotApplied) || err == nil && int(o.Partition) >= t.Partitions.Count {
+	if errors.Is(err, metadata.ErrNotApplied) || (err == nil && int(o.Partition) >= t.Partitions.Count) {
 		if t, err = p.s.cp.ReadTopic(ctx, o.Name); err == nil && t.UID != o.Topic {
 			err = storage.ErrTopicNotFound
 		}

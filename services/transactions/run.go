@@ -107,7 +107,7 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 	}
 	if time.Since(w.expiredAt) > expireEvery && s.deps.ClockFault() == "" {
 		expired := table.ListExpired(now(), maxExpired)
-		if len(expired) == 0 || s.cp.ExpireTransactions(ctx, expired) == nil && len(expired) < maxExpired {
+		if len(expired) == 0 || (s.cp.ExpireTransactions(ctx, expired) == nil && len(expired) < maxExpired) {
 			w.expiredAt = time.Now()
 		}
 	}

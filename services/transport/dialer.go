@@ -93,7 +93,7 @@ func (d *Dialer) closeStale(ctx context.Context, now time.Time) {
 		// A broker may be dialed at an address that it does not gossip from, such as its IPv6 one.
 		conns = slices.DeleteFunc(conns, func(c *namedConn) bool {
 			return confirmed(c.ip) ||
-				now.Sub(c.lookedUp) < siblingRecheckInterval && slices.ContainsFunc(c.siblings, confirmed)
+				(now.Sub(c.lookedUp) < siblingRecheckInterval && slices.ContainsFunc(c.siblings, confirmed))
 		})
 		if len(conns) == 0 {
 			continue

@@ -115,5 +115,5 @@ func RequireSecure(addr string, secure, insecure bool) error {
 // anything.
 func IsLoopback(host string) bool {
 	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
+	return host == "localhost" || (ip != nil && ip.IsLoopback())
 }

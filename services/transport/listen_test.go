@@ -46,7 +46,7 @@ func TestKeyFile(t *testing.T) {
 	reload := func(changed bool, fault string) {
 		t.Helper()
 		got, err := k.Reload(use)
-		if got != changed || (err == nil) != (fault == "") || err != nil && !strings.Contains(err.Error(), fault) {
+		if got != changed || (err == nil) != (fault == "") || (err != nil && !strings.Contains(err.Error(), fault)) {
 			t.Fatalf("reload: %v, %v; want %v, %q", got, err, changed, fault)
 		}
 	}
@@ -208,7 +208,7 @@ func TestRequireSecure(t *testing.T) {
 	} {
 		err := RequireSecure(c.addr, c.secure, c.insecure)
 		if (err == nil) != c.ok ||
-			err != nil && (!errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "\n")) {
+			(err != nil && (!errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "\n"))) {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}

@@ -382,7 +382,7 @@ func TestChangedFilesAreReloaded(t *testing.T) {
 	reload := func(s *Source, changed bool, fault string) {
 		t.Helper()
 		got, err := s.Reload()
-		if got != changed || (err == nil) != (fault == "") || err != nil && !strings.Contains(err.Error(), fault) {
+		if got != changed || (err == nil) != (fault == "") || (err != nil && !strings.Contains(err.Error(), fault)) {
 			t.Fatalf("reload: %v, %v; want %v, %q", got, err, changed, fault)
 		}
 	}

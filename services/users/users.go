@@ -202,7 +202,7 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 		}
 		if old != nil && old.Equal(user) {
 			// If this is a retry, the first attempt may have revoked something.
-			revokes = revokes || req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version
+			revokes = revokes || (req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version)
 			return nil, nil
 		}
 		if err := checkVersion(user.Name, old, req.ExpectVersion); err != nil {
@@ -322,7 +322,7 @@ func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.
 
 // SetAccess changes the mode or the token secret.
 func (s *Service) SetAccess(ctx context.Context, req *v1.SetAccessRequest) (*v1.SetAccessResponse, error) {
-	if m := req.GetMode(); m < 0 || m > v1.AccessMode_ENFORCE || m == 0 && !req.GetRevokeTokens() {
+	if m := req.GetMode(); m < 0 || m > v1.AccessMode_ENFORCE || (m == 0 && !req.GetRevokeTokens()) {
 		return nil, rpc.Fail(
 			v1.Reason_INVALID_ARGUMENT,
 			nil,

@@ -111,7 +111,7 @@ func FuzzDecoder(f *testing.F) {
 		if err != nil && !typed(err) {
 			t.Fatalf("untyped: %v", err)
 		}
-		if len(records) > int(h.Stored()) || err == nil && len(records) != int(h.Stored()) {
+		if len(records) > int(h.Stored()) || (err == nil && len(records) != int(h.Stored())) {
 			t.Fatalf("%d records of %d, %v", len(records), h.Stored(), err)
 		}
 	})

@@ -126,7 +126,7 @@ func TestFrozenBatches(t *testing.T) {
 			h.Epoch != want.Options.Epoch || h.Sequence != want.Options.Sequence {
 			t.Errorf("%s: header %+v", file, h)
 		}
-		if _, origins := readOrigins(t, frozen); want.Sparse != nil && !cmp.Equal(origins, want.Origins) ||
+		if _, origins := readOrigins(t, frozen); (want.Sparse != nil && !cmp.Equal(origins, want.Origins)) ||
 			h.Kafka != want.Options.Kafka || h.Pinned != want.Options.Pinned {
 			t.Errorf("%s: header %+v, origins %v", file, h, origins)
 		}

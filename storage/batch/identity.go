@@ -58,7 +58,7 @@ type ordinals struct {
 // countEarlier returns how many records before the current one share its position, at.
 func (d *Decoder) countEarlier(at storage.Position) uint64 {
 	c := &d.ordinals
-	if c.counts == nil || !c.all && at != c.only {
+	if c.counts == nil || (!c.all && at != c.only) {
 		*c = ordinals{
 			counts: map[storage.Position]uint64{}, only: at, all: c.counts != nil, next: d.header.Base, rest: d.plain,
 		}

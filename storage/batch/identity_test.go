@@ -32,7 +32,7 @@ func TestRecordIDsAreStableAcrossSplit(t *testing.T) {
 		for _, p := range parts {
 			names(p.Data, cut)
 		}
-		if len(cut) != len(records) || !o.Producer.IsZero() && !maps.Equal(whole, cut) {
+		if len(cut) != len(records) || (!o.Producer.IsZero() && !maps.Equal(whole, cut)) {
 			rt.Fatalf("whole %q, cut %q", slices.Sorted(maps.Keys(whole)), slices.Sorted(maps.Keys(cut)))
 		}
 	})

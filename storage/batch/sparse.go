@@ -92,7 +92,7 @@ func (b *SparseBuilder) addRecord(r *Record, offset storage.Offset, appended sto
 // a mirror's batch may be stamped afterwards. Invalid options give storage.ErrInvalid.
 func (b *SparseBuilder) Build(dst []byte, o SparseOptions) ([]byte, error) {
 	n, span := len(b.entries), o.End.Next()-o.Base
-	if span > MaxSpan || n > 0 && (b.entries[0].offset < o.Base || !o.End.Holds(b.entries[n-1].offset)) {
+	if span > MaxSpan || (n > 0 && (b.entries[0].offset < o.Base || !o.End.Holds(b.entries[n-1].offset))) {
 		return dst, fmt.Errorf("build sparse batch: offsets %d to %d are too many, or exclude a record: %w",
 			o.Base, o.End, storage.ErrInvalid)
 	}

@@ -27,7 +27,7 @@ type Part struct {
 // storage.ErrTooLarge if larger time deltas push a part over the batch size limit.
 func Split(b []byte, into []storage.Slice) ([]Part, error) {
 	for i, s := range into {
-		if !s.Valid() || i > 0 && into[i-1].Last() >= s.First() {
+		if !s.Valid() || (i > 0 && into[i-1].Last() >= s.First()) {
 			return nil, fmt.Errorf("split batch: slice %d (%s) is invalid, overlaps or is out of order: %w",
 				i, s, storage.ErrInvalid)
 		}

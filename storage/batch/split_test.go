@@ -57,7 +57,7 @@ func TestSplitKeepsEverything(t *testing.T) {
 				rt.Fatalf("part %d: %d records, %d indexes", n, len(rs), len(p.Indexes))
 			}
 			for i, at := range p.Indexes {
-				if seen[at] || i > 0 && p.Indexes[i-1] >= at {
+				if seen[at] || (i > 0 && p.Indexes[i-1] >= at) {
 					rt.Fatalf("part %d: indexes %v", n, p.Indexes)
 				}
 				seen[at], got[at] = true, rs[i]

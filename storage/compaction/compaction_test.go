@@ -100,7 +100,7 @@ func TestRetiredIsBoundedAndNeverEarly(t *testing.T) {
 		r = r.With(RetiredObjects{First: i, Last: i, MaxAttempt: 1, Time: storage.Time(i + 1)})
 	}
 	for i := range uint32(2 * maxRetired) {
-		if since := r.Since(i, 1); since <= storage.Time(i) || i < maxRetired-1 && since != storage.Time(i+1) {
+		if since := r.Since(i, 1); since <= storage.Time(i) || (i < maxRetired-1 && since != storage.Time(i+1)) {
 			t.Fatalf("seq %d was replaced at %d", i, since)
 		}
 	}

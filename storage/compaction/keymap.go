@@ -93,7 +93,7 @@ func (m *keyMap) probe(sum [sumBytes]byte, matches func(uint32) bool, ignored by
 		slot := m.slots[i*slotBytes:][:slotBytes]
 		stored := [sumBytes]byte(slot)
 		stored[sumBytes-1] &^= ignored
-		if n := numberIn(slot); n == 0 || stored == sum && matches(n) {
+		if n := numberIn(slot); n == 0 || (stored == sum && matches(n)) {
 			return slot
 		}
 	}

@@ -187,7 +187,7 @@ func (r *RangePass) isExpired(o storage.Offset) bool {
 }
 
 func (r *RangePass) precedes(o storage.Offset, m marker) bool {
-	return r.index < m.in.index && r.branch.isRelated(m.in.branch) || r == m.in && o < m.offset
+	return (r.index < m.in.index && r.branch.isRelated(m.in.branch)) || (r == m.in && o < m.offset)
 }
 
 // Verdict says whether a record is kept, or why it is removed.

@@ -121,7 +121,7 @@ func (w *Writer) writeBatch(raw []byte) error {
 // EachRecord decodes a batch with d, and calls fn for each record that consumers can read,
 // including a shadow tombstone.
 func EachRecord(d *batch.Decoder, h *batch.Header, raw []byte, fn func(*batch.Record) error) error {
-	if h.Kind == batch.KindControl && !h.IsShadow() || h.Kind == batch.KindLost {
+	if (h.Kind == batch.KindControl && !h.IsShadow()) || h.Kind == batch.KindLost {
 		return nil
 	}
 	if _, err := d.Open(raw); err != nil {

@@ -107,7 +107,7 @@ func (s *Checks) Record(own *Check, h *batch.Header, b []byte) {
 
 // mayWatch reports whether the position of any check lies within the bounds of a batch.
 func (s *Checks) mayWatch(h *batch.Header) bool {
-	if s.byPosition == nil || h.Lowest == h.Highest && !h.Pinned {
+	if s.byPosition == nil || (h.Lowest == h.Highest && !h.Pinned) {
 		return s.byPosition[h.Lowest] != nil
 	}
 	for p := range s.byPosition {

@@ -161,7 +161,7 @@ func (c *Check) Examine(d *batch.Decoder, b []byte) error {
 }
 
 func mayHold(h *batch.Header, p storage.Position) bool {
-	return h.Kind == batch.KindData && (h.Pinned || h.Lowest <= p && p <= h.Highest)
+	return h.Kind == batch.KindData && (h.Pinned || (h.Lowest <= p && p <= h.Highest))
 }
 
 // note saves the decoder's current record if it has the key. That includes a tombstone: otherwise

@@ -75,7 +75,7 @@ func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 			}
 			ok := !found && len(want) == 0
 			for _, w := range want {
-				ok = ok || found && m == w
+				ok = ok || (found && m == w)
 			}
 			if !ok && len(want) == 0 && found && m.Boot == 0 {
 				ok = true // bootstrap had completed

@@ -81,7 +81,7 @@ func (f *Filter) Match(r *batch.Record) bool {
 	if f.Decode != nil && len(f.Contains) > 0 {
 		text = f.Decode(r)
 	}
-	return bytes.Contains(text, f.Contains) || f.UnescapeJSON && containsUnescaped(text, f.Contains)
+	return bytes.Contains(text, f.Contains) || (f.UnescapeJSON && containsUnescaped(text, f.Contains))
 }
 
 func (f *Filter) isSpent() bool { return f != nil && f.IsSpent != nil && f.IsSpent() }
@@ -94,9 +94,9 @@ func Bound(unixSeconds int64, nanos int) *storage.Time {
 	const second, earliest, latest = 1_000_000_000, -1 << 63, 1<<63 - 1
 	t := storage.Time(unixSeconds*second + int64(nanos))
 	switch {
-	case unixSeconds > latest/second || unixSeconds > 0 && t < 0:
+	case unixSeconds > latest/second || (unixSeconds > 0 && t < 0):
 		t = latest
-	case unixSeconds < earliest/second-1 || unixSeconds < 0 && t > 0:
+	case unixSeconds < earliest/second-1 || (unixSeconds < 0 && t > 0):
 		t = earliest
 	}
 	return &t

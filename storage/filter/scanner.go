@@ -79,7 +79,7 @@ func (s *Scanner) scan(f *Filter, data []byte, from, to uint32) (indexes []uint3
 		if r.Erase && s.filter.HasKey() && slices.Equal(r.Key, s.filter.Key) {
 			s.marker = int(i)
 		}
-		if s.guessed = i >= from && f.isSpent(); s.guessed || i >= from && f.Match(&r) {
+		if s.guessed = i >= from && f.isSpent(); s.guessed || (i >= from && f.Match(&r)) {
 			s.indexes = append(s.indexes, i)
 		}
 	}
@@ -183,7 +183,7 @@ func (s *Scanner) keepLastMatches(candidates []uint32, n int) (matches []uint32,
 	}
 	left = -1
 	for i, index := range slices.Backward(candidates) {
-		if len(matches) == n || s.filter.isSpent() && i < len(candidates)-1 {
+		if len(matches) == n || (s.filter.isSpent() && i < len(candidates)-1) {
 			left = int(index)
 			break
 		}

@@ -20,7 +20,7 @@ func (f *Frontier) Advance(p Position, v View) bool {
 		}
 		next = at.Slice.Last() + 1
 	}
-	if first == end || next <= p.Slice.Last() && next != 0 {
+	if first == end || (next <= p.Slice.Last() && next != 0) {
 		return false
 	}
 	moved := []Position{p}

@@ -345,7 +345,7 @@ func Finished(p Position, r Range) bool { return r.Closed && storage.EndBefore(p
 // HasUnreportedLoss reports whether p is past the data that a restore recovered. The consumer must
 // be notified before it continues.
 func HasUnreportedLoss(p Position, r Range) bool {
-	return r.Gone || r.Lossy && storage.EndBefore(p.Offset) > r.End
+	return r.Gone || (r.Lossy && storage.EndBefore(p.Offset) > r.End)
 }
 
 // Recover moves positions with an unreported loss to just past the end of the ranges that the

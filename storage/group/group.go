@@ -364,8 +364,8 @@ func SameAssignment(a, b *Group, m MemberID) bool {
 		return out
 	}
 	there := func(g *Group) bool { return slices.ContainsFunc(g.Members, func(o Member) bool { return o.ID == m }) }
-	return a == b || there(a) == there(b) && (a.Generation == b.Generation && len(a.Positions) == len(b.Positions) ||
-		slices.Equal(part(a), part(b)))
+	return a == b || (there(a) == there(b) &&
+		((a.Generation == b.Generation && len(a.Positions) == len(b.Positions)) || slices.Equal(part(a), part(b))))
 }
 
 // commit advances a position of the member, and releases it if it is revoked and idle.

@@ -93,7 +93,7 @@ func (all Offsets) CountMetadata() (n int) {
 // Check returns storage.ErrInvalid or storage.ErrTooLarge unless a group can have these offsets.
 func (all Offsets) Check() error {
 	for i, o := range all {
-		if o.Partition < 0 || o.Partition >= partition.Max || i > 0 && all[i-1].Partition >= o.Partition ||
+		if o.Partition < 0 || o.Partition >= partition.Max || (i > 0 && all[i-1].Partition >= o.Partition) ||
 			len(o.Metadata) > MaxMetadata {
 			return fmt.Errorf("offset of partition %d: %w", o.Partition, storage.ErrInvalid)
 		}

@@ -70,7 +70,7 @@ func (l *log) restore(closed []bool, part func(records int) int) map[storage.Pos
 	n := len(l.ranges)
 	for i, r := range l.ranges[:n] {
 		switch {
-		case r.Gone || i < len(closed) && closed[i]:
+		case r.Gone || (i < len(closed) && closed[i]):
 		case i >= len(closed):
 			r.records = nil
 			r.Range = frontier.Range{
@@ -214,7 +214,7 @@ func (w *world) assigned(g *Group) {
 	for _, m := range g.Members {
 		n := 0
 		for _, p := range g.Positions {
-			if p.Next == m.ID || p.Owner == m.ID && p.Next.IsZero() {
+			if p.Next == m.ID || (p.Owner == m.ID && p.Next.IsZero()) {
 				n++
 			}
 		}
@@ -246,7 +246,7 @@ func (w *world) join(name string) {
 	m.response = w.servePoll(m.id, m.request, 0)
 	m.Join(m.id.String(), m.response.Cursor, w.readClock())
 	for _, o := range w.members { // a restarted member reuses its name
-		o.dead = o.dead || name != "" && o.name == name
+		o.dead = o.dead || (name != "" && o.name == name)
 	}
 	w.members = append(w.members, m)
 }
@@ -340,7 +340,7 @@ func (w *world) step(keys []storage.Position) {
 		w.log.split(r)
 	case what == 5:
 		w.log.merge(r)
-	case what == 6 && len(w.members) < 5 || m == nil:
+	case (what == 6 && len(w.members) < 5) || m == nil:
 		w.join(rapid.SampledFrom([]string{"", "a"}).Draw(w.T, "name"))
 	case what == 7:
 		w.evict(rapid.IntRange(0, 1).Draw(w.T, "leader"), rapid.IntRange(0, 3).Draw(w.T, "behind"))

@@ -585,7 +585,7 @@ const checkpointFiles = 3
 func (j *Journal) CheckpointDue() bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return j.prepErr != nil && len(j.inUse) > 1 ||
+	return (j.prepErr != nil && len(j.inUse) > 1) ||
 		j.usedBytes() >= min(j.cfg.MaxBytes/2, checkpointFiles*j.cfg.FileBytes)
 }
 

@@ -107,7 +107,7 @@ func TestStaleBytesInRecycledFilesAreNotReplayed(t *testing.T) {
 		}
 		at := r.First
 		must(t, r.Replay(func(g uint64, k Kind, _ storage.SegmentID, data []byte) error {
-			if g < at || k == KindAppend && len(data) != 3000 {
+			if g < at || (k == KindAppend && len(data) != 3000) {
 				t.Fatalf("group %d: %s of %d bytes", g, k, len(data))
 			}
 			at = g
@@ -444,7 +444,7 @@ func FuzzGroup(f *testing.F) {
 			seen += entryHeaderSize + len(data)
 			return nil
 		})
-		if seen > len(b) || err != nil && !errors.Is(err, storage.ErrCorrupt) {
+		if seen > len(b) || (err != nil && !errors.Is(err, storage.ErrCorrupt)) {
 			t.Errorf("%d bytes of entries, %v", seen, err)
 		}
 	})

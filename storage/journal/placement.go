@@ -72,7 +72,7 @@ func findRuns(g *group, minBytes int64) (runs []*Run) {
 	}
 	return slices.DeleteFunc(runs, func(r *Run) bool {
 		size := r.Body().Len()
-		return size < half || size < minBytes && 2*size <= g.bytes
+		return size < half || (size < minBytes && 2*size <= g.bytes)
 	})
 }
 

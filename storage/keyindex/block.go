@@ -94,7 +94,7 @@ func parseNode(b []byte) (node, error) {
 	if len(b) > 0 && b[0] > version {
 		return node{}, fmt.Errorf("key index of version %d: %w", b[0], storage.ErrNewerFormat)
 	}
-	if len(b) < nodeHeaderBytes || b[1] != kindSection && b[1] != kindDirectory {
+	if len(b) < nodeHeaderBytes || (b[1] != kindSection && b[1] != kindDirectory) {
 		return node{}, errMalformed
 	}
 	end := nodeHeaderBytes + childBytes*uint64(binary.LittleEndian.Uint32(b[2:]))

@@ -187,7 +187,7 @@ func FuzzRun(f *testing.F) {
 		run := memRun{Run{Span{0, 8}, Block{at, uint32(len(root)), crc32.Checksum(root, castagnoli)}}, data}
 		q := Query{Span: Span{0, 100}, Position: log[3]}
 		err := run.Narrow(&q, func(b Block) ([]byte, error) { return run.read(b.At, int(b.Bytes)) })
-		if q.From > run.To || err != nil && q.From > 0 {
+		if q.From > run.To || (err != nil && q.From > 0) {
 			t.Fatal(q, err)
 		}
 		_, _ = Merge(io.Discard, []Source{{run.Run, run.read}}, 0)

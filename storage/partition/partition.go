@@ -218,5 +218,5 @@ func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
 	case t.Count > Max || min(t.Floor, r.Base, int64(r.Number)) < 0 || max(t.Floor, r.Base) >= MaxOffset:
 		return false
 	}
-	return t.Count == 0 || int(r.Number) < t.Count && (sealed || r.Pinned && slice == SliceOf(r.Number, t.Count))
+	return t.Count == 0 || (int(r.Number) < t.Count && (sealed || (r.Pinned && slice == SliceOf(r.Number, t.Count))))
 }

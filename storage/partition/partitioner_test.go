@@ -47,16 +47,16 @@ func TestTombstoneReachesEveryValueAndNoOtherPartition(t *testing.T) {
 		h.NotAtHome = state%2 == 1 && len(h.Moved()) > 0
 		home, others := h.PlanTombstone()
 		markHome, marked := h.PlanErasure()
-		if home == h.NotAtHome || markHome != home || !home && (len(others) == 0 || len(marked) == 0) {
+		if home == h.NotAtHome || markHome != home || (!home && (len(others) == 0 || len(marked) == 0)) {
 			t.Fatalf("%+v: the home gets a tombstone: %t, and the others are %v and %v", h, home, others, marked)
 		}
 		for n := range int32(4) {
 			trace, held := h.Others[n]
-			if gets := slices.Contains(others, n); gets && !held || !gets && held && !trace.Tombstone {
+			if gets := slices.Contains(others, n); (gets && !held) || (!gets && held && !trace.Tombstone) {
 				t.Fatalf("%+v: the tombstone goes to %v", h, others)
 			}
-			if gets := slices.Contains(marked, n); gets && (!held || trace.Inherited) ||
-				!gets && held && trace == (partition.Trace{}) {
+			if gets := slices.Contains(marked, n); (gets && (!held || trace.Inherited)) ||
+				(!gets && held && trace == (partition.Trace{})) {
 				t.Fatalf("%+v: the marker goes to %v", h, marked)
 			}
 		}

@@ -96,7 +96,7 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	switch {
 	case !ok:
 		return false, nil
-	case len(value) == 0 || value[0] == 0 || value[0] <= version && len(value)%sizeOfMark(value[0]) != 1 ||
+	case len(value) == 0 || value[0] == 0 || (value[0] <= version && len(value)%sizeOfMark(value[0]) != 1) ||
 		len(value) > 1+Max*sizeOfMark(value[0]):
 		return false, fmt.Errorf("producer table of %d bytes: %w", len(value), storage.ErrInvalid)
 	case value[0] > version:

@@ -97,7 +97,7 @@ func (w *kafkaWorld) deliver(r *kafkaRange, s storage.Slice, b *kafkaBatch) bool
 		w.store(b, keys, at)
 	case Duplicate:
 	default:
-		if i := slices.Index(w.inFlight, b); i == 0 || i > 0 && !w.pinned {
+		if i := slices.Index(w.inFlight, b); i == 0 || (i > 0 && !w.pinned) {
 			w.t.Fatalf("%+v is in flight, and got verdict %d", b, verdict)
 		}
 		return false
@@ -116,7 +116,7 @@ func (w *kafkaWorld) store(b *kafkaBatch, keys []storage.Position, at Location) 
 	}
 	w.last[0] = b
 	for _, k := range keys {
-		if _, twice := w.stored[kafkaRecord{b, k}]; twice || w.last[k] != nil && w.last[k].epoch > b.epoch {
+		if _, twice := w.stored[kafkaRecord{b, k}]; twice || (w.last[k] != nil && w.last[k].epoch > b.epoch) {
 			w.t.Fatalf("%+v is stored twice, or after a later epoch", b)
 		}
 		w.stored[kafkaRecord{b, k}], w.last[k] = at, b

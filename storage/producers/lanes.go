@@ -55,7 +55,7 @@ func classifyLane(marks []Mark, h *batch.Header) (v Verdict, _ Location) {
 // addLaneMark keeps a fence only while no slice has its sequence.
 func (t *Table) addLaneMark(id storage.ProducerID, m Mark) {
 	marks := t.lanes[id]
-	if len(marks) > 0 && (marks[0].Sequence > m.Sequence || marks[0].Sequence == m.Sequence && m.Fence) {
+	if len(marks) > 0 && (marks[0].Sequence > m.Sequence || (marks[0].Sequence == m.Sequence && m.Fence)) {
 		return
 	}
 	t.setLane(id, append(slices.DeleteFunc(marks, func(o Mark) bool {

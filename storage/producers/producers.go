@@ -198,17 +198,17 @@ func (t *Table) addMark(id storage.ProducerID, m Mark) {
 		t.unlink(s)
 	}
 	t.pushNewest(s)
-	if len(s.marks) > 0 && (s.marks[0].Epoch > m.Epoch || s.marks[0].Epoch == m.Epoch && m.Fence) {
+	if len(s.marks) > 0 && (s.marks[0].Epoch > m.Epoch || (s.marks[0].Epoch == m.Epoch && m.Fence)) {
 		return // an old epoch, or a redundant fence
 	}
 	t.marks -= len(s.marks)
 	// A newer batch for the same keys supersedes the older one, unless a Kafka producer sent it.
 	s.marks = slices.DeleteFunc(s.marks, func(o Mark) bool {
-		superseded := o.Sequence == m.Sequence || o.Sequence < m.Sequence && m.KafkaRecords == 0
+		superseded := o.Sequence == m.Sequence || (o.Sequence < m.Sequence && m.KafkaRecords == 0)
 		if superseded && o.Sequence < m.Sequence && m.Slice.Covers(o.Slice) {
 			t.keepReplaced(s, o)
 		}
-		return o.Epoch < m.Epoch || o.Fence || m.Slice.Covers(o.Slice) && superseded
+		return o.Epoch < m.Epoch || o.Fence || (m.Slice.Covers(o.Slice) && superseded)
 	})
 	if len(s.marks) == maxMarksPerProducer {
 		s.marks = slices.Delete(s.marks, 0, 1)

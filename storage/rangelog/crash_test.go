@@ -312,7 +312,7 @@ func (c *script) busyCheckpoint(ids ...storage.SegmentID) {
 	}
 	syncs := 0
 	c.fs.Inject(func(op faultfs.Op) error {
-		if op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir ||
+		if (op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir) ||
 			!bytes.HasPrefix([]byte(op.Name), []byte(layout.SegmentsDir)) {
 			return nil
 		}

@@ -129,7 +129,7 @@ func (c *script) failedStore() {
 		}
 		got, err := c.s.Read(id, r.header.Base, r.tally.End, 8<<20, nil)
 		if end := storage.EndBefore(r.header.Base); err != nil ||
-			r.tally.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.tally.End) {
+			(r.tally.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.tally.End)) {
 			c.t.Errorf("read of %s after the failure: %d batches, %v", id, len(got), err)
 		}
 	}

@@ -118,7 +118,7 @@ func TestRebuildIndexIsByteEqual(t *testing.T) {
 				for _, keep := range []func(memfs.Unit) bool{nil, func(memfs.Unit) bool { return true },
 					func(u memfs.Unit) bool { return coin(uint64(at), uint64(u.Index)) }} {
 					got, err := fileBytes(m.CrashClone(keep), layout.FileName(segA))
-					if err != nil || string(got) != string(old) && string(got) != string(want) {
+					if err != nil || (string(got) != string(old) && string(got) != string(want)) {
 						t.Fatalf("crash at %s: %d bytes that are neither, %v", op, len(got), err)
 					}
 				}

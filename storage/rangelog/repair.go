@@ -235,7 +235,7 @@ func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recor
 	}
 	defer func() { _ = f.Close() }() // opened for reading only
 	h, raw, err := segment.ReadHeader(f)
-	if errors.Is(err, storage.ErrCorrupt) || err == nil && h.ID != id {
+	if errors.Is(err, storage.ErrCorrupt) || (err == nil && h.ID != id) {
 		return have, nil, fmt.Errorf("prefix of %s: its header does not verify: %w", id, storage.ErrUnknownSegment)
 	}
 	if err != nil {

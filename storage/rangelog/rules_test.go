@@ -470,7 +470,7 @@ func TestOpenThatFailsLeavesNothing(t *testing.T) {
 			err := c.s.Create(raw, func(err error) { acked = err == nil })
 			_, _ = c.s.j.WriteGroup()
 			fired = c.fs.Fired() > 0
-			if fired && (acked || err == nil && c.s.Failed() == nil) {
+			if fired && (acked || (err == nil && c.s.Failed() == nil)) {
 				t.Errorf("operation %d failed and the open was acknowledged", n)
 			}
 			for _, keep := range []func(memfs.Unit) bool{nil, func(memfs.Unit) bool { return true }} {

@@ -298,7 +298,7 @@ func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool,
 func (s *Store) truncateForSeal(
 	ctx context.Context, r *replica, end storage.End, digest storage.Digest,
 ) (segment.Tally, error) {
-	done := func() bool { return r.m.Damaged() != nil || !r.m.Cutting() && r.tally.End == r.m.Queued() }
+	done := func() bool { return r.m.Damaged() != nil || (!r.m.Cutting() && r.tally.End == r.m.Queued()) }
 	if err := s.waitFor(ctx, r, done); err != nil {
 		return segment.Tally{}, err
 	}

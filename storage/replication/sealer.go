@@ -361,7 +361,7 @@ func (v Vote) outranks(other Vote) bool {
 // holds reports whether the replica has all data below the chosen end. One that is longer than a
 // sealed replica is truncated when it is sealed locally.
 func (v Vote) holds(chosen Vote) bool {
-	return v.End == chosen.End && v.Digest == chosen.Digest || chosen.Sealed && v.End > chosen.End
+	return (v.End == chosen.End && v.Digest == chosen.Digest) || (chosen.Sealed && v.End > chosen.End)
 }
 
 // chooseEnd takes end, size and digest from a sealed replica, or else from the fence response with

@@ -174,7 +174,7 @@ func (b *simBroker) giveEntry(e *simEntry) {
 		return
 	}
 	c, f := b.copies[e.seg], b.disk.files[e.seg]
-	if c == nil || e.kind != entryOpen && f == nil { // dropped since
+	if c == nil || (e.kind != entryOpen && f == nil) { // dropped since
 		b.disk.files[e.seg] = nil
 		return
 	}
@@ -298,14 +298,15 @@ func (b *simBroker) takeUp(seg int, r *recovered) {
 		} // replay removes no file: the entry that it found may still be lost
 		return
 	}
-	if t.sealed || t.dropped && r.end != r.base { // a late fence may make a stub of what was dropped: it holds nothing
+	// A late fence may make a stub of a dropped segment. The stub holds nothing.
+	if t.sealed || (t.dropped && r.end != r.base) {
 		w.violates("INV-S13", "broker %d takes segment %d up again, which it had ended", b.index, seg)
 	}
 	want := t.end
 	if s := w.segs[seg].sealed; s != nil { // a cut to the recorded end may be readable and not durable
 		want = min(want, s.End)
 	}
-	if !faulted && (r.end < want || t.fenced && !r.fenced) {
+	if !faulted && (r.end < want || (t.fenced && !r.fenced)) {
 		w.violates("INV-S13", "broker %d recovers segment %d at %d fenced %v, durable was %d fenced %v",
 			b.index, seg, r.end, r.fenced,
 			t.end, t.fenced)
@@ -447,7 +448,7 @@ func (b *simBroker) verify(seg int) {
 	}
 	b.w.branch("restarted copy verified")
 	for _, s := range b.disk.files[seg].batches {
-		if s.rot || s.b.bad && b.w.cfg.lax&laxBytes == 0 {
+		if s.rot || (s.b.bad && b.w.cfg.lax&laxBytes == 0) {
 			b.w.note("rot found at a restart", b.index, seg)
 			c.m.Damage(storage.ErrCorrupt)
 			return

@@ -449,7 +449,7 @@ func (w *world) openNext() bool {
 	}
 	var up []int
 	for _, b := range w.brokers {
-		if b.serves() && (w.settling || !b.paused && w.side[b.index] == w.side[coordA]) && !b.failed {
+		if b.serves() && (w.settling || (!b.paused && w.side[b.index] == w.side[coordA])) && !b.failed {
 			up = append(up, b.index)
 		}
 	}
@@ -486,7 +486,7 @@ func (w *world) openReplicas(m *simSegment) bool {
 	}
 	for i := len(m.set) - 1; i >= 0; i-- {
 		member := m.set[i]
-		if m.confirmed[member] || i == 0 && len(m.confirmed) < m.q-1 {
+		if m.confirmed[member] || (i == 0 && len(m.confirmed) < m.q-1) {
 			continue
 		}
 		w.call(coordA, indexOf(member), func(b *simBroker, reply func(func())) {

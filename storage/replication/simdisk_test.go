@@ -320,7 +320,7 @@ func (r *recovered) replay(e *simEntry) *recovered {
 			r.log = r.log[:len(r.log)-1]
 		}
 		r.missing = r.missing &&
-			(len(r.log) == 0 && r.end > r.base || len(r.log) > 0 && r.log[len(r.log)-1].b.end() < r.end)
+			((len(r.log) == 0 && r.end > r.base) || (len(r.log) > 0 && r.log[len(r.log)-1].b.end() < r.end))
 	}
 	return r
 }

@@ -173,7 +173,7 @@ func (w *world) duePass() bool {
 		return false
 	}
 	why, urgent, due := s.p.SealDue()
-	if !due || !urgent && !w.chance(.1) {
+	if !due || (!urgent && !w.chance(.1)) {
 		return false
 	}
 	w.branch("primary asks: " + string(why))

@@ -200,7 +200,7 @@ func (w *world) note(name string, args ...any) {
 
 // violates ends the history. A contract that is broken without a loss is not enough for a control.
 func (w *world) violates(inv, format string, args ...any) {
-	if w.broken != "" || w.cfg.lossOnly && !losses[inv] {
+	if w.broken != "" || (w.cfg.lossOnly && !losses[inv]) {
 		return
 	}
 	w.broken = inv + ": " + fmt.Sprintf(format, args...)

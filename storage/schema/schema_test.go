@@ -41,7 +41,7 @@ func TestFrameNamesItsSchemaInAPrefixOrAHeader(t *testing.T) {
 		"short header":    {data: "\x00\x00\x00\x00\x07", headers: []batch.RecordHeader{header(ValueHeader, "\x01")}},
 	} {
 		f, ok := ParseFrame([]byte(c.data), c.headers, ValueHeader)
-		if ok != (c.want != Name{}) || ok && (f.Name != c.want || string(f.Payload) != c.payload) {
+		if ok != (c.want != Name{}) || (ok && (f.Name != c.want || string(f.Payload) != c.payload)) {
 			t.Errorf("%s: got %+v, %t", name, f, ok)
 		}
 	}

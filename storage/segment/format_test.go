@@ -201,7 +201,7 @@ func TestRebuildFooter(t *testing.T) {
 	for size := int(tally.Pos); size < len(file); size++ { // cut off: what is left must prove that no batch is missing
 		pos, footer, err := RebuildFooter(bytes.NewReader(file), int64(size), nil)
 		if proof := size-int(tally.Pos) >= 40; proof != (err == nil) ||
-			proof && (pos != tally.Pos || !bytes.Equal(footer, file[pos:])) {
+			(proof && (pos != tally.Pos || !bytes.Equal(footer, file[pos:]))) {
 			t.Fatalf("%d bytes of the footer: rebuilt at %d, %v", size-int(tally.Pos), pos, err)
 		}
 	}
@@ -253,7 +253,7 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 			if e.Pos > p.pos || e.Offset > p.base || p.pos-e.Pos > indexStep {
 				t.Fatalf("batch %d at %d: seek gives %d", i, p.pos, e.Pos)
 			}
-			if e := tally.SeekTime(p.time); e.Time > p.time || e.Time == p.time && e.Pos > p.pos {
+			if e := tally.SeekTime(p.time); e.Time > p.time || (e.Time == p.time && e.Pos > p.pos) {
 				t.Fatalf("batch %d at time %d: seek gives time %d", i, p.time, e.Time)
 			}
 		}

@@ -253,7 +253,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 			t.lastMax = storage.Time(le.Uint64(b[footerFixed+count*indexEntry+i*timeEntry:]))
 		}
 		if p := t.Index[i]; p.Pos < headerBytes || p.Pos >= t.Pos ||
-			i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset) {
+			(i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset)) {
 			return bad("index order")
 		}
 	}

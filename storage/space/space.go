@@ -139,7 +139,7 @@ const (
 // limits reports whether a topic gets only a share of the room. A backlog can use half the margin
 // above the refusal of staging. Beyond that, its uploads are too slow, or have just begun to hang.
 func (r *Report) limits(uploads Uploads) bool {
-	return r.IsShort() && (uploads == Stalled || uploads == Backlogged && r.Room() < r.Reserve*5/4)
+	return r.IsShort() && (uploads == Stalled || (uploads == Backlogged && r.Room() < r.Reserve*5/4))
 }
 
 // Write is a batch for an open segment.

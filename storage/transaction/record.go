@@ -124,7 +124,7 @@ type Target struct {
 // Has reports whether batches for a partition, or for ByKey, belong to the target.
 func (t *Target) Has(number int32) bool {
 	_, found := slices.BinarySearch(t.Partitions, number)
-	return found || number == ByKey && len(t.Partitions) == 0
+	return found || (number == ByKey && len(t.Partitions) == 0)
 }
 
 // reachesAny reports whether the target's records can be published in one of some partitions.
@@ -250,7 +250,7 @@ func (r *Record) HoldsSpan() bool {
 // checkIdentity returns nil if a Kafka producer is the current one.
 func (r *Record) checkIdentity(who Identity) error {
 	switch {
-	case r.Native || r.Producer == 0 || who.Producer != r.Producer && who != r.LastBy:
+	case r.Native || r.Producer == 0 || (who.Producer != r.Producer && who != r.LastBy):
 		return ErrUnknownProducer
 	case who != r.Identity && who == r.LastBy && r.Last == TimedOut:
 		return fmt.Errorf("the transaction was aborted after its timeout of %d ms: %w", r.TimeoutMS, ErrFenced)

@@ -405,7 +405,7 @@ func (s *simulation) process(name string, w *worker) (err error) {
 // runSink commits the prepared transactions after a restart, without Init, and by the old rules.
 func (s *simulation) runSink() {
 	for restarted := len(s.prepared); len(s.prepared) > 0 || s.checkpoint < checkpoints; {
-		for len(s.prepared) > 1 || len(s.prepared) > 0 && (s.checkpoint == checkpoints || s.rng.IntN(2) == 0) {
+		for len(s.prepared) > 1 || (len(s.prepared) > 0 && (s.checkpoint == checkpoints || s.rng.IntN(2) == 0)) {
 			first := s.prepared[0]
 			_ = s.end(&producer{id: first.id, who: first.who}, first.events, true, s.mode != classic && restarted <= 0)
 			s.prepared, restarted = s.prepared[1:], restarted-1

@@ -95,7 +95,7 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 	var costs [KafkaPartitions]int64
 	var own [KafkaPartitions]bool
 	for other := range t.All("") {
-		if other.Native || other.ID == r.ID || other.State == Idle && now-other.Time > hour {
+		if other.Native || other.ID == r.ID || (other.State == Idle && now-other.Time > hour) {
 			continue
 		}
 		n := other.Partition

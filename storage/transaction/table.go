@@ -210,7 +210,7 @@ func (t *Table) checkRoom(old, next *Record) error {
 	case more <= 0:
 	case next.Size() > LimitRecord.Max:
 		return LimitRecord.Exceeded(next.Size())
-	case free < 0 || next.Owner != 0 && held > shareFactor*free:
+	case free < 0 || (next.Owner != 0 && held > shareFactor*free):
 		return errNoRoom
 	}
 	return nil
@@ -220,7 +220,7 @@ func (t *Table) checkRoom(old, next *Record) error {
 // lanes than stay free, so its stuck transactions cannot block those of others.
 func (t *Table) assignCommit(r *Record) error {
 	free := usableLanes - t.total.lanes
-	if free == 0 || r.Owner != 0 && t.owners[r.Owner].lanes >= free {
+	if free == 0 || (r.Owner != 0 && t.owners[r.Owner].lanes >= free) {
 		return ErrNoLane
 	}
 	if t.last.Generation == 0 || t.last.Number == maxNumber {

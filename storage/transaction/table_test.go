@@ -327,7 +327,7 @@ func TestProducerMovesAmongFewPartitionsAndNotToThatOfAnother(t *testing.T) {
 	s.now += hour / 2
 	for i := range 100 * moveEvery {
 		broker := s.rng.Int32N(brokers + 1) // the last one has only the partition of the idle ID
-		isNear := func(n int32) bool { return n%brokers == broker || broker == brokers && n == taken }
+		isNear := func(n int32) bool { return n%brokers == broker || (broker == brokers && n == taken) }
 		r, err := c.Add(t.Context(), "x", who, Addition{Begins: true, IsNear: isNear})
 		expect(t, "begin", err, nil)
 		used[r.Partition] = true

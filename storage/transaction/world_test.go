@@ -109,7 +109,7 @@ func (w *world) step(t *task) {
 	w.current = t
 	_, alive := t.resume()
 	w.current, t.done = outer, !alive
-	if t.onBroker && w.chance(.02) || w.chance(.002) {
+	if (t.onBroker && w.chance(.02)) || w.chance(.002) {
 		t.wake = w.now + w.rng.IntN(300)
 	}
 }

@@ -55,7 +55,7 @@ func kernelReportsSyncfsErrors(release string) bool {
 	if _, err := fmt.Sscanf(release, "%d.%d", &major, &minor); err != nil {
 		return false
 	}
-	return major > 5 || major == 5 && minor >= 17
+	return major > 5 || (major == 5 && minor >= 17)
 }
 
 func allocate(fd int, off, n int64) error {

@@ -153,7 +153,7 @@ func TestOSDirectIsDirect(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		found = found || flags&unix.O_DIRECT != 0 && flags&unix.O_DSYNC != 0
+		found = found || (flags&unix.O_DIRECT != 0 && flags&unix.O_DSYNC != 0)
 	}
 	if !found {
 		t.Error("no descriptor of the file has O_DIRECT and O_DSYNC")

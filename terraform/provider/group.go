@@ -228,7 +228,7 @@ func (g *group) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	var now, next groupModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
-	if resp.Diagnostics.HasError() || next.needsReset(now) && g.reset(ctx, next, false, &resp.Diagnostics) == nil {
+	if resp.Diagnostics.HasError() || (next.needsReset(now) && g.reset(ctx, next, false, &resp.Diagnostics) == nil) {
 		return
 	}
 	resp.State.Raw = req.Plan.Raw

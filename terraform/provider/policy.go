@@ -151,7 +151,7 @@ func readPolicyModel(ctx context.Context, from attributes, diags *diag.Diagnosti
 		at := path.Root(f.Name)
 		diags.Append(from.GetAttribute(ctx, at, &v)...)
 		if v == nil || v.IsNull() || v.IsUnknown() {
-			w.unknown = w.unknown || v != nil && v.IsUnknown()
+			w.unknown = w.unknown || (v != nil && v.IsUnknown())
 			continue
 		}
 		if err := f.Parse(w.set, attributeText(v)); err != nil {
@@ -345,7 +345,7 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 		var v attr.Value
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root(f.Name), &v)...)
 		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set ||
-			set && !isEquivalent(f, attributeText(v), f.Text(found.GetSettings())) {
+			(set && !isEquivalent(f, attributeText(v), f.Text(found.GetSettings()))) {
 			resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(f.Name),
 				settingValue(f, found.GetSettings()))...)
 		}

@@ -194,7 +194,7 @@ func (s *subject) Update(ctx context.Context, req resource.UpdateRequest, resp *
 	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
 	if resp.Diagnostics.HasError() ||
-		!next.Compatibility.Equal(now.Compatibility) && !s.setLevel(ctx, next, &resp.Diagnostics) {
+		(!next.Compatibility.Equal(now.Compatibility) && !s.setLevel(ctx, next, &resp.Diagnostics)) {
 		return
 	}
 	if !next.hasSchemaOf(now) && !s.register(ctx, &next, &resp.Diagnostics) {

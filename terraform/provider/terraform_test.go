@@ -130,7 +130,7 @@ func (w *workspace) terraform(code int, args ...string) string {
 	cmd.Dir, cmd.Env = w.folder, w.env
 	out, err := cmd.CombinedOutput()
 	exit, failed := errors.AsType[*exec.ExitError](err)
-	if err != nil && !failed || cmd.ProcessState.ExitCode() != code {
+	if (err != nil && !failed) || cmd.ProcessState.ExitCode() != code {
 		w.Fatalf("terraform %s: exit code %d (%v, %v), want %d:\n%s",
 			strings.Join(args, " "), cmd.ProcessState.ExitCode(), err, exit, code, out)
 	}

@@ -24,7 +24,7 @@ import (
 func typed(err error) bool {
 	var d *Damage
 	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, ErrGone) ||
-		errors.As(err, &d) && errors.Is(err, storage.ErrCorrupt)
+		(errors.As(err, &d) && errors.Is(err, storage.ErrCorrupt))
 }
 
 // With or without retries, a read returns correct data or a typed error in bounded time, and
@@ -75,7 +75,7 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 			if len(got) > 0 || !typed(err) {
 				t.Fatalf("%s: %d batches, %v", what, len(got), err)
 			}
-			if kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt) ||
+			if (kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt)) ||
 				(kind == memstore.Delayed) != errors.Is(err, ErrGone) {
 				t.Fatalf("%s: %v", what, err)
 			}
@@ -90,8 +90,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 	if times > 0 && failed > times && kind != memstore.Delayed {
 		t.Errorf("%s: %d reads failed", what, failed)
 	}
-	if (kind == memstore.WrongBody || repeat && kind != memstore.Denied403 && kind != memstore.Delayed) && times == 1 &&
-		failed > 0 {
+	if (kind == memstore.WrongBody || (repeat && kind != memstore.Denied403 && kind != memstore.Delayed)) &&
+		times == 1 && failed > 0 {
 		t.Errorf("%s: one more attempt would have helped", what)
 	}
 	s.Reveal()

@@ -306,7 +306,7 @@ func TestManyReaders(t *testing.T) {
 				got, err := r.Read(ctx, m.Object, from, m.End, maxBytes, nil)
 				cancel()
 				if err != nil {
-					if len(got) > 0 || !typed(err) && !errors.Is(err, context.Canceled) {
+					if len(got) > 0 || (!typed(err) && !errors.Is(err, context.Canceled)) {
 						t.Errorf("%d batches, %v", len(got), err)
 					}
 					continue

@@ -216,7 +216,7 @@ func (v *view) checkPosition(h *batch.Header, at batchPosition) error {
 		i++
 	}
 	if i < len(v.t.Index) &&
-		(v.t.Index[i].Pos < next.pos || v.t.Index[i].Pos == next.pos && v.t.Index[i].Offset != next.offset) {
+		(v.t.Index[i].Pos < next.pos || (v.t.Index[i].Pos == next.pos && v.t.Index[i].Offset != next.offset)) {
 		return damagef(v.o.Key, at.pos, "the batch there of %d bytes to offset %d does not fit the index",
 			h.Size(), h.End())
 	}

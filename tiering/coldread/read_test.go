@@ -336,7 +336,8 @@ func TestCacheIsBounded(t *testing.T) {
 		}
 		stop()
 		sound(t, r)
-		if st := r.Stats(); cache < 0 && st.Entries != 0 || cache == 200<<10 && (st.Entries < 10 || st.Evicted == 0) {
+		if st := r.Stats(); (cache < 0 && st.Entries != 0) ||
+			(cache == 200<<10 && (st.Entries < 10 || st.Evicted == 0)) {
 			t.Errorf("a cache of %d: %+v", cache, st)
 		}
 	}

@@ -97,7 +97,7 @@ func (p *checker) checkListOrder(ctx context.Context) (string, error) {
 			return "", err
 		}
 		got, rest := listKeys(page), want[i:]
-		if len(got) > len(rest) || !slices.Equal(got, rest[:len(got)]) || len(got) < len(rest) && !page.More {
+		if len(got) > len(rest) || !slices.Equal(got, rest[:len(got)]) || (len(got) < len(rest) && !page.More) {
 			return "", fault("a listing does not continue after the given key (start-after), " +
 				"so a restore could miss objects: use another store")
 		}

@@ -281,8 +281,8 @@ func TestDiagnosesRealS3Server(t *testing.T) {
 		"s3://" + bucket + "?path_style=true&endpoint=http://127.0.0.1:1": "is unreachable",
 	} {
 		// versitygw has no lifecycle API.
-		if found := examine(t, url); want == "" && !slices.Equal(not(found), []string{"lifecycle: warning"}) ||
-			want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want)) {
+		if found := examine(t, url); (want == "" && !slices.Equal(not(found), []string{"lifecycle: warning"})) ||
+			(want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want))) {
 			t.Errorf("%s: %+v", url, found)
 		}
 	}

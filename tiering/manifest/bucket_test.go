@@ -226,7 +226,7 @@ func TestWriteIsExactUnderStoreFaults(t *testing.T) {
 						}
 						body.Close()
 					}
-					if err == nil && !bytes.Equal(got, file) || before && !bytes.Equal(got, file) {
+					if (err == nil && !bytes.Equal(got, file)) || (before && !bytes.Equal(got, file)) {
 						t.Errorf("fault %d, %d times, there before %v: error %v, %d bytes of %d are there",
 							kind, times, before, err, len(got), len(file))
 					}

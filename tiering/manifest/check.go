@@ -37,7 +37,7 @@ func (t *Topic) Check() error {
 	segments := 0
 	for i := range t.Ranges {
 		r := &t.Ranges[i]
-		if r.ID.Topic != t.UID || i > 0 && CompareRanges(t.Ranges[i-1].ID, r.ID) >= 0 {
+		if r.ID.Topic != t.UID || (i > 0 && CompareRanges(t.Ranges[i-1].ID, r.ID) >= 0) {
 			return invalid("range %s belongs to another topic or is out of order", r.ID)
 		}
 		if err := r.check(); err != nil {
@@ -62,7 +62,7 @@ func (t *Topic) Check() error {
 
 func (t *Topic) checkCompaction() error {
 	c := &t.Compaction
-	if c.Attempt < compaction.FirstAttempt && (c.Attempt > 0 || c.FinishTime != 0 || len(c.Erasures) > 0) ||
+	if (c.Attempt < compaction.FirstAttempt && (c.Attempt > 0 || c.FinishTime != 0 || len(c.Erasures) > 0)) ||
 		c.Finished > c.Attempt || len(c.Erasures) > compaction.MaxErasures+compaction.RememberedErasures ||
 		slices.ContainsFunc(c.Erasures, func(e compaction.Erasure) bool { return t.Range(e.Range(t.UID)) == nil }) {
 		return invalid("malformed compaction state")
@@ -78,7 +78,7 @@ func (t *Topic) checkCompaction() error {
 			s.Compacted.Pass < compaction.FirstAttempt || s.Compacted.Pass > c.Attempt)
 	}
 	for i := range t.Ranges {
-		if r := &t.Ranges[i]; c.Attempt == 0 && r.Compaction != (compaction.Range{}) ||
+		if r := &t.Ranges[i]; (c.Attempt == 0 && r.Compaction != (compaction.Range{})) ||
 			max(r.Compaction.Clean, r.Compaction.Wanted) > r.SealedEnd.Next() ||
 			slices.ContainsFunc(r.Segments, malformed) {
 			return invalid("range %s: malformed compaction state", r.ID)
@@ -117,7 +117,7 @@ func (r *Range) check() error {
 		s := &r.Segments[i]
 		boundary = boundary || s.Base == r.Start
 		switch {
-		case i > 0 && r.Segments[i-1].LastSeq() >= s.Seq || s.LastSeq() >= r.NextSegment:
+		case (i > 0 && r.Segments[i-1].LastSeq() >= s.Seq) || s.LastSeq() >= r.NextSegment:
 			return invalid("range %s: segment %d is out of order", r.ID, s.Seq)
 		case storage.EndBefore(s.Base) != at:
 			return invalid("range %s: segment %d begins at %d, the one before ends at %d", r.ID, s.Seq, s.Base, at)
@@ -129,7 +129,7 @@ func (r *Range) check() error {
 		}
 		at = s.End
 	}
-	if at != r.SealedEnd || !boundary || len(r.Segments) > 0 && r.Segments[0].Base > r.Start {
+	if at != r.SealedEnd || !boundary || (len(r.Segments) > 0 && r.Segments[0].Base > r.Start) {
 		return invalid("range %s: its segments do not reach from %d to %d", r.ID, r.Start, r.SealedEnd)
 	}
 	return nil
@@ -162,7 +162,7 @@ func (s *Segment) check() error {
 	switch {
 	case !s.HasData() || o.Bytes <= dataBytes || o.Bytes > 1<<62:
 		return invalid("an object of %d bytes for %d bytes of data", o.Bytes, dataBytes)
-	case o.Attempt == 0 || o.Origin.IsZero() && o.Attempt > s.Attempt:
+	case o.Attempt == 0 || (o.Origin.IsZero() && o.Attempt > s.Attempt):
 		return invalid("an object under attempt %d of %d", o.Attempt, s.Attempt)
 	}
 	return checkPlace(o.Bucket, o.Origin)
@@ -215,7 +215,7 @@ func (t *Topic) checkLineage() error {
 				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end",
 					r.ID, p.Range)
 			}
-			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) ||
+			if (len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range)) ||
 				!parent.Slice.Overlaps(r.Slice) {
 				return invalid("range %s: slice %s is not that of parent %s", r.ID, r.Slice, p.Range)
 			}
@@ -305,7 +305,7 @@ func (t *Topic) checkGroups() error {
 	}
 	for i := range t.Groups {
 		g := &t.Groups[i]
-		if !isValidText(g.Name, 1, MaxName) || i > 0 && t.Groups[i-1].Name >= g.Name || g.Frontier.Topic != t.UID {
+		if !isValidText(g.Name, 1, MaxName) || (i > 0 && t.Groups[i-1].Name >= g.Name) || g.Frontier.Topic != t.UID {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", g.Name)
 		}
 		if err := g.Frontier.Check(); err != nil {
@@ -313,7 +313,7 @@ func (t *Topic) checkGroups() error {
 		}
 		for _, p := range g.Frontier.Positions {
 			r := byID[p.Range]
-			if r == nil || !r.Slice.Covers(p.Slice) || r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd {
+			if r == nil || !r.Slice.Covers(p.Slice) || (r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd) {
 				return invalid("group %.40q has an invalid position in range %s", g.Name, p.Range)
 			}
 		}
@@ -331,16 +331,16 @@ func (c *Cluster) Check() error {
 	}
 	for i := range c.Policies {
 		p := &c.Policies[i]
-		if !isValidText(p.Name, 1, MaxName) || i > 0 && c.Policies[i-1].Name >= p.Name ||
+		if !isValidText(p.Name, 1, MaxName) || (i > 0 && c.Policies[i-1].Name >= p.Name) ||
 			len(p.Settings) > MaxSettings {
 			return invalid("policy %.40q has no name, is out of order, or has more than %d settings",
 				p.Name, MaxSettings)
 		}
 		for k, s := range p.Settings {
 			switch {
-			case !isValidText(s.Key, 1, MaxSettingKey) || k > 0 && p.Settings[k-1].Key >= s.Key:
+			case !isValidText(s.Key, 1, MaxSettingKey) || (k > 0 && p.Settings[k-1].Key >= s.Key):
 				return invalid("policy %.40q: setting %.40q has no key or is out of order", p.Name, s.Key)
-			case !isValidText(s.Text, 0, MaxSettingText) || s.Off && s.Text != "" || hasCredentials(s.Text):
+			case !isValidText(s.Text, 0, MaxSettingText) || (s.Off && s.Text != "") || hasCredentials(s.Text):
 				return invalid("policy %.40q: setting %s is too long, off and set at once, or holds credentials",
 					p.Name, s.Key)
 			}

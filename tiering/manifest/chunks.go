@@ -32,7 +32,7 @@ func countFitting(groups []GroupPosition) int {
 		if len(groups[i].Name) > MaxName {
 			messages += len(groups[i].Name) / 32
 		}
-		if i == MaxGroups || i > 0 && messages > maxMessages {
+		if i == MaxGroups || (i > 0 && messages > maxMessages) {
 			return i
 		}
 	}

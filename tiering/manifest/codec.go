@@ -530,7 +530,7 @@ func clusterFromProto(p *intrav1.ClusterManifest) (*Cluster, error) {
 		for _, sp := range pp.Settings {
 			s := Setting{Key: sp.Key, Text: sp.GetText(), Off: sp.GetOff()}
 			_, off := sp.Value.(*intrav1.ManifestSetting_Off)
-			d.bad = d.bad || sp.Value == nil || off && !s.Off
+			d.bad = d.bad || sp.Value == nil || (off && !s.Off)
 			pol.Settings = append(pol.Settings, s)
 		}
 		c.Policies = append(c.Policies, pol)

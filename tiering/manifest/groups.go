@@ -51,7 +51,7 @@ func (g *Groups) Check() error {
 		if len(p.Offsets) > 0 {
 			check, longest = p.Offsets.Check, group.MaxKafkaName
 		}
-		if !isValidText(p.Name, 1, longest) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
+		if !isValidText(p.Name, 1, longest) || (i > 0 && g.Groups[i-1].Name >= p.Name) || p.Frontier.Topic != g.Topic {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
 		}
 		if err := check(); err != nil {
@@ -169,7 +169,7 @@ func WriteGroups(
 		}
 	}
 	groups, err := read()
-	if err != nil || len(groups) == 0 && ref.Version == 0 {
+	if err != nil || (len(groups) == 0 && ref.Version == 0) {
 		return 0, err
 	}
 	return ref.Version + 1, Write(ctx, b, &Groups{Cluster: c, Topic: topic, Version: ref.Version + 1, Groups: groups})

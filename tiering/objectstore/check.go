@@ -45,7 +45,7 @@ func CheckPut(key string, c Content) error {
 	if err := CheckKey("put", key); err != nil {
 		return err
 	}
-	if c.Size < 0 || c.Size > MaxPut || c.Bytes == nil && c.Size > 0 {
+	if c.Size < 0 || c.Size > MaxPut || (c.Bytes == nil && c.Size > 0) {
 		return failf("put", key, ErrInvalid, "%d bytes: one put takes 0 to %d, larger objects are uploaded in parts",
 			c.Size, MaxPut)
 	}
@@ -95,7 +95,7 @@ func (r Range) Within(key string, size int64) (int64, error) {
 	if n < 0 {
 		n = size - r.Offset
 	}
-	if n < 0 || r.Offset > size-n || n == 0 && r.Offset > 0 {
+	if n < 0 || r.Offset > size-n || (n == 0 && r.Offset > 0) {
 		return 0, failf("get", key, ErrRange, "%d bytes from %d of an object of %d", r.Length, r.Offset, size)
 	}
 	return n, nil

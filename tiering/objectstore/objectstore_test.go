@@ -133,12 +133,12 @@ func TestWithin(t *testing.T) {
 			return
 		}
 		n, err := r.Within("o", size)
-		fits := r.Offset < size && (r.Length < 0 || r.Offset+r.Length <= size) || r == objectstore.Whole
-		if fits != (err == nil) || err != nil && !errors.Is(err, objectstore.ErrRange) {
+		fits := (r.Offset < size && (r.Length < 0 || r.Offset+r.Length <= size)) || r == objectstore.Whole
+		if fits != (err == nil) || (err != nil && !errors.Is(err, objectstore.ErrRange)) {
 			t.Fatalf("%v of %d: %d, %v", r, size, n, err)
 		}
-		if fits && (n < 0 || r.Offset+n > size || r.Length >= 0 && n != r.Length ||
-			r.Length < 0 && r.Offset+n != size) {
+		if fits && (n < 0 || r.Offset+n > size || (r.Length >= 0 && n != r.Length) ||
+			(r.Length < 0 && r.Offset+n != size)) {
 			t.Fatalf("%v of %d: %d", r, size, n)
 		}
 	})
@@ -216,8 +216,8 @@ func TestSenderWithholdsCorruptTail(t *testing.T) {
 		}
 		s = objectstore.NewSender(c)
 		got, err := io.ReadAll(iotest.OneByteReader(s))
-		if good && (err != nil || !bytes.Equal(got, data)) ||
-			!good && (!errors.Is(err, storage.ErrCorrupt) || len(got) >= len(data)) {
+		if (good && (err != nil || !bytes.Equal(got, data))) ||
+			(!good && (!errors.Is(err, storage.ErrCorrupt) || len(got) >= len(data))) {
 			t.Fatalf("%d of %d bytes, %v", len(got), len(data), err)
 		}
 	})
@@ -270,7 +270,7 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 	} {
 		b := objectstore.NewBody(t.Context(), io.NopCloser(c.r), objectstore.Whole, n, info)
 		got, err := io.ReadAll(iotest.HalfReader(b))
-		if !errors.Is(err, c.want) || c.want == nil && !bytes.Equal(got, data) {
+		if !errors.Is(err, c.want) || (c.want == nil && !bytes.Equal(got, data)) {
 			t.Errorf("%s: %q, %v", name, got, err)
 		}
 		if _, again := b.Read(make([]byte, 1)); err != nil && !errors.Is(again, c.want) {

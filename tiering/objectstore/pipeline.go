@@ -42,7 +42,7 @@ func NewPipeline(ctx context.Context) *Pipeline {
 // Add starts a task that holds the given memory until its result has been used. To make room, it
 // first uses earlier results. If one of those fails, it returns the error and starts nothing.
 func (p *Pipeline) Add(bytes int64, task Task) error {
-	for len(p.started) == pipelineTasks || len(p.started) > 0 && p.bytes+bytes > pipelineBytes {
+	for len(p.started) == pipelineTasks || (len(p.started) > 0 && p.bytes+bytes > pipelineBytes) {
 		if err := p.takeOldest()(); err != nil {
 			return err
 		}

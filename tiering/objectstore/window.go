@@ -56,7 +56,7 @@ func (w *Window) Size(ctx context.Context, prefix, key string) (size int64, err 
 func (w *Window) moveTo(ctx context.Context, prefix, after string) (err error) {
 	continues := func() bool {
 		n := len(w.page.Objects)
-		return !w.page.More || n > 0 && w.page.Objects[n-1].Key > after
+		return !w.page.More || (n > 0 && w.page.Objects[n-1].Key > after)
 	}
 	if w.loaded && w.prefix == prefix && w.after <= after && continues() {
 		return nil

@@ -217,9 +217,9 @@ func (s Set) Apply(p tiering.Policy, partitions int, segmentBytes uint64) tierin
 // limit can, because partitions can be added.
 func (s Set) Extends(p tiering.Policy) bool {
 	own := s.Apply(p, 1, 0)
-	return p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0) ||
-		p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value) ||
-		p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet)
+	return (p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0)) ||
+		(p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value)) ||
+		(p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet))
 }
 
 // ToProto returns the stored form, which is nil for the zero value.

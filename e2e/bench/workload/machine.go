@@ -33,8 +33,9 @@ func Settle(ctx context.Context, dir string, limit time.Duration) error {
 			return err
 		}
 		after, err := readUsage(dir, nil, nil)
-		if err != nil || after.machineCPU-before.machineCPU < maxCores*interval.Seconds() &&
-			after.deviceBytes-before.deviceBytes < maxDeviceRate*interval.Seconds() {
+		if err != nil ||
+			(after.machineCPU-before.machineCPU < maxCores*interval.Seconds() &&
+				after.deviceBytes-before.deviceBytes < maxDeviceRate*interval.Seconds()) {
 			return err
 		}
 	}

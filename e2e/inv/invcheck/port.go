@@ -18,7 +18,7 @@ type declaration struct {
 func splitDeclarations(path, source string) []declaration {
 	var out []declaration
 	for _, t := range tokenize(source) {
-		if len(out) == 0 || t.kind.IsKeyword() && source[t.start-1] == '\n' {
+		if len(out) == 0 || (t.kind.IsKeyword() && source[t.start-1] == '\n') {
 			out = append(out, declaration{path: path, source: source})
 		}
 		last := &out[len(out)-1]

@@ -99,7 +99,7 @@ func (t *Topic) Rewind(reader Reader, certain bool) {
 
 // areOrdered reports whether a reader gets two records of a key in the order of their writes.
 func areOrdered(a, b *Record, reader Reader) bool {
-	return a.route == b.route && (a.layout == b.layout || a.route == xxhash && !reader.isKafka())
+	return a.route == b.route && (a.layout == b.layout || (a.route == xxhash && !reader.isKafka()))
 }
 
 // HasOnePlace reports whether a reader gets all records of a key in order.
@@ -125,7 +125,7 @@ func (t *Topic) Check(read Read) error {
 	keys := map[string]bool{}
 	for _, r := range t.records {
 		_, earlier := t.positions[read.Reader][r.ID]
-		r.visible = r.visible || read.Reader == Consumer && returned[r.ID]
+		r.visible = r.visible || (read.Reader == Consumer && returned[r.ID])
 		mayComeLater := r.pending && !(r.visible && read.Reader == Consumer)
 		r.atRisk, keys[r.Key] = false, true
 		switch {
@@ -162,7 +162,7 @@ func (t *Topic) owesMarker(read Read, r *Record) bool {
 
 // checkGaps requires a reason for a gap, and a gap where a cursor skips an expired record.
 func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
-	if !t.damaged && (read.Loss || read.Gap && !t.MayShrink()) {
+	if !t.damaged && (read.Loss || (read.Gap && !t.MayShrink())) {
 		return Violate("gap", "the %s of %s reports a gap without a reason (lost: %v)", read.Reader, t.Name, read.Loss)
 	}
 	if read.Reader != Cursor {
@@ -172,7 +172,7 @@ func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
 		return Violate("gap", "the cursor of %s has passed records that are lost, and gets no gap", t.Name)
 	}
 	for _, r := range t.records {
-		r.reported = r.reported || r.fate != must && (read.Gap || t.positions[Cursor] == nil)
+		r.reported = r.reported || (r.fate != must && (read.Gap || t.positions[Cursor] == nil))
 		r.reported = r.reported || (r.marker && read.hasMarker(r.Key))
 		_, earlier := t.positions[Cursor][r.ID]
 		isSkipped := !earlier && !returned[r.ID] && !read.Partial && !r.pending
@@ -266,7 +266,7 @@ func (t *Topic) checkReturned(read Read) (map[int]bool, error) {
 // identify returns the record that a reader has seen, or nil for a tombstone of a broker.
 func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 	i := slices.IndexFunc(t.records, func(r *Record) bool {
-		made := s.ID == 0 && (r.marker || r.shadow && reader.isKafka())
+		made := s.ID == 0 && (r.marker || (r.shadow && reader.isKafka()))
 		return (r.ID == s.ID || made) && r.Key == s.Key && r.Value == s.Value
 	})
 	switch {
@@ -283,7 +283,7 @@ func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 
 // CheckPlace checks that a record keeps its Kafka offset, and that no other has had it.
 func (t *Topic) CheckPlace(r *Record, at Place) error {
-	if other := t.offsets[at]; other != 0 && other != r.ID || r.place != nil && *r.place != at {
+	if other := t.offsets[at]; (other != 0 && other != r.ID) || (r.place != nil && *r.place != at) {
 		return Violate("offset", "record %d of %s is at %v; it was at %v, and record %d was there",
 			r.ID, t.Name, at, r.place, other)
 	}
@@ -310,7 +310,7 @@ func (t *Topic) checkRow(read Read, key string) error {
 	all, rows := t.listKey(key), map[int32]Seen{}
 	last := all[len(all)-1]
 	deletesEverywhere := last.goesEverywhere() && !last.marker && last.layout == t.layout
-	if last.pending || last.expires || !deletesEverywhere && !t.HasOnePlace(key, read.Reader) {
+	if last.pending || last.expires || (!deletesEverywhere && !t.HasOnePlace(key, read.Reader)) {
 		return nil // retention can overtake a reader, and partitions have no mutual order
 	}
 	for _, s := range read.Records {

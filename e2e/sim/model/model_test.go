@@ -207,7 +207,7 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.Write(s.Key, s.Value, Native)
 		}
 		err := c.run(f)
-		if v, failed := errors.AsType[*Violation](err); failed != (c.kind != "") || failed && v.Kind != c.kind {
+		if v, failed := errors.AsType[*Violation](err); failed != (c.kind != "") || (failed && v.Kind != c.kind) {
 			t.Errorf("%s: got %v, want %q", name, err, c.kind)
 		}
 	}

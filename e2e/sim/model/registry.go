@@ -88,6 +88,6 @@ func (s Shape) IsCompatible(level string, versions []Shape) bool {
 		versions = versions[max(0, len(versions)-1):]
 	}
 	return direction == "NONE" || !slices.ContainsFunc(versions, func(old Shape) bool {
-		return direction != "FORWARD" && !s.canRead(old) || direction != "BACKWARD" && !old.canRead(s)
+		return (direction != "FORWARD" && !s.canRead(old)) || (direction != "BACKWARD" && !old.canRead(s))
 	})
 }

@@ -146,7 +146,7 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 		case less && !shown:
 			return Violate("surprise", "%s kept %+v, and now keeps %+v, but only %q were shown",
 				t.Name, before[t], t.Effective(), change.Shown)
-		case !t.Protected || confirmed && !change.OnlyLimits:
+		case !t.Protected || (confirmed && !change.OnlyLimits):
 			t.holds = nil
 		case confirmed:
 			for i, h := range t.holds {

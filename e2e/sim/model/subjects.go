@@ -29,7 +29,7 @@ func (s *Subject) Register(text string, referred *Version) *Version {
 		}
 		next.Number = v.Number + 1
 	}
-	if s.ReadOnly || referred != nil && referred.Deleted {
+	if s.ReadOnly || (referred != nil && referred.Deleted) {
 		return nil
 	}
 	if referred != nil {
@@ -45,9 +45,9 @@ func (s *Subject) Delete(number int32, permanently bool) {
 		return number != 0 && v.Number != number
 	})
 	// A soft-deleted schema still has to decode, so it needs the text of its references.
-	needsIt := func(referrer *Version) bool { return !referrer.Deleted || permanently && !referrer.purged }
+	needsIt := func(referrer *Version) bool { return !referrer.Deleted || (permanently && !referrer.purged) }
 	for _, v := range named {
-		if s.ReadOnly || permanently && !v.Deleted || slices.ContainsFunc(v.referrers, needsIt) {
+		if s.ReadOnly || (permanently && !v.Deleted) || slices.ContainsFunc(v.referrers, needsIt) {
 			return
 		}
 	}

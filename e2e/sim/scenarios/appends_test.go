@@ -28,7 +28,7 @@ type logCall struct {
 // logModel has the length of a range as its state.
 var logModel model[int, logCall] = func(length int, c logCall) (bool, int) {
 	if c.value == "" {
-		return c.position == length || c.position < length && !c.atTail, length
+		return c.position == length || (c.position < length && !c.atTail), length
 	}
 	return c.outcome != refused && c.position == length, length + 1
 }

@@ -68,8 +68,8 @@ func (f *fixture) sendUntilKnown(req *v1.ProduceIfRequest, rng *rand.Rand) (*v1.
 		api := malachiv1connect.NewConditionalServiceClient(f.connectTo(all[rng.IntN(len(all))]))
 		res, err := api.ProduceIf(f.newCallContext(rng), req)
 		e := client.AsError("produce", err)
-		known := e == nil || !e.Temporary() && !e.OutcomeUnknown
-		if known && rng.IntN(8) > 0 || pause.For(ctx, 50*time.Millisecond) != nil {
+		known := e == nil || (!e.Temporary() && !e.OutcomeUnknown)
+		if (known && rng.IntN(8) > 0) || pause.For(ctx, 50*time.Millisecond) != nil {
 			return res, e
 		}
 	}

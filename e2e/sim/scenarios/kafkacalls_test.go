@@ -156,7 +156,7 @@ func (f *fixture) fetchFrom(index int32, offset int64) (records []*kgo.Record) {
 	f.t.Helper()
 	for i, all, end := 0, f.Running(), f.findOffset(index, latest); offset != end; i++ {
 		page, next := f.fetchOnce(all[i%len(all)], index, offset, 1<<(i%3*10))
-		if next > end || next == offset && !kerr.IsRetriable(page.Err) && page.HighWatermark != next {
+		if next > end || (next == offset && !kerr.IsRetriable(page.Err) && page.HighWatermark != next) {
 			f.t.Fatalf("partition %d leads from %d to %d, and ends at %d: %v", index, offset, next, end, page.Err)
 		}
 		records, offset = append(records, page.Records...), next

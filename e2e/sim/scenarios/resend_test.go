@@ -138,7 +138,7 @@ func TestConditionalResendForAMovedKeyHasAnUnknownOutcome(t *testing.T) {
 			}
 			res, err := produceIf(f.ctx, req)
 			if moved := homeAmong(2) != homeAmong(3); res.GetDuplicate() == moved ||
-				moved && (!client.AsError("", err).OutcomeUnknown || client.AsError("", err).Temporary()) {
+				(moved && (!client.AsError("", err).OutcomeUnknown || client.AsError("", err).Temporary())) {
 				f.t.Errorf("key %d (moved: %t) returned %v, %v", i, moved, res, err)
 			}
 		}

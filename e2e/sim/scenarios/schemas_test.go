@@ -303,7 +303,7 @@ func TestValidationCoversEveryRoute(t *testing.T) {
 				if err := write(
 					value,
 				); err == nil ||
-					!strings.Contains(route, "Kafka") && !strings.Contains(err.Error(), reason) {
+					(!strings.Contains(route, "Kafka") && !strings.Contains(err.Error(), reason)) {
 					f.t.Errorf("%s: got %v, want %q", route, err, reason)
 				}
 			}
@@ -542,7 +542,7 @@ func TestSalvageReturnsTheSchemasOfItsRecords(t *testing.T) {
 			f.t.Errorf("the record of the lost schema does not decode: %v", records)
 		}
 		for subject, id := range map[string]int32{valueSubject: newer, "note": imported, "notes": 0} {
-			if v, err := f.registry().GetVersion(f.ctx, subject, -1, false); err != nil || id != 0 && v.ID != id {
+			if v, err := f.registry().GetVersion(f.ctx, subject, -1, false); err != nil || (id != 0 && v.ID != id) {
 				f.t.Errorf("the latest version of %s is %v: %v", subject, v, err)
 			}
 		}

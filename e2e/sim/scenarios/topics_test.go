@@ -100,7 +100,7 @@ func (f *fixture) callOnTopic(h *topicHistory, api malachiv1connect.AdminService
 		h.seen.Store(t.GetMetaVersion())
 		c.uid = t.GetUid()
 	}
-	if c.outcome == notFound || c.outcome != refused && c.verb != "read" { // the others have no effect
+	if c.outcome == notFound || (c.outcome != refused && c.verb != "read") { // the others have no effect
 		h.end(from, c.outcome, c)
 	}
 	return err == nil

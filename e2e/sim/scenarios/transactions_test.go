@@ -199,7 +199,7 @@ func TestTransferIsWholeAfterACrashAtEachStep(t *testing.T) {
 			f.start(f.Brokers()...)
 			f.awaitNoTransaction()
 			n := count(topic, delay.String())
-			if m := count(other, delay.String()); n != m || n > 1 || acknowledged && n == 0 {
+			if m := count(other, delay.String()); n != m || n > 1 || (acknowledged && n == 0) {
 				f.t.Fatalf("after %v, the topics have %d and %d records; acknowledged: %v", delay, n, m, acknowledged)
 			}
 			if !acknowledged {

@@ -148,7 +148,7 @@ func (c Config) SignInSettings() *v1.OidcSettings {
 func checkURL(text string) error {
 	u, err := url.Parse(text)
 	if err != nil || u.Host == "" || u.User != nil ||
-		u.Scheme != "https" && (u.Scheme != "http" || !transport.IsLoopback(u.Hostname())) {
+		(u.Scheme != "https" && (u.Scheme != "http" || !transport.IsLoopback(u.Hostname()))) {
 		return errors.New("want an https:// URL without a password, or http:// on loopback")
 	}
 	return nil

@@ -292,7 +292,7 @@ func TestProofNamesThePersonAndExplainsMissingClaims(t *testing.T) {
 				t.Fatal(err)
 			}
 			hints := strings.Join(v.Explain(p), "\n")
-			if p.SubjectName != c.name || !strings.Contains(hints, c.hint) || c.hint == "" && hints != "" {
+			if p.SubjectName != c.name || !strings.Contains(hints, c.hint) || (c.hint == "" && hints != "") {
 				t.Errorf("%v: name %q, hints %q", c.claims, p.SubjectName, hints)
 			}
 		}

@@ -294,7 +294,7 @@ func (a *assessment) isSustained(bad, all func(*minute) uint64) bool {
 	for age := 1; age < 15 && minutes < sustainedMinutes; age++ {
 		if total := a.sum(all, age, age+1); float64(a.sum(bad, age, age+1)) > maxBadShare*float64(total) {
 			minutes++
-		} else if total > 0 || minutes == 0 && age == sustainedMinutes {
+		} else if total > 0 || (minutes == 0 && age == sustainedMinutes) {
 			return false
 		}
 	}
@@ -304,6 +304,6 @@ func (a *assessment) isSustained(bad, all func(*minute) uint64) bool {
 // areBatchesFailing does not wait for sustainedMinutes if no batch succeeds.
 func (a *assessment) areBatchesFailing() bool {
 	failed := a.sum((*minute).GetFailedBatches, 0, 2)
-	return failed >= minFailedBatches && failed == a.sum((*minute).GetBatches, 0, 2) ||
+	return (failed >= minFailedBatches && failed == a.sum((*minute).GetBatches, 0, 2)) ||
 		a.isSustained((*minute).GetFailedBatches, (*minute).GetBatches)
 }

@@ -471,8 +471,8 @@ func TestNeverTwoClusters(t *testing.T) {
 				if c.set.members == nil && clusters["0 members"] != states {
 					t.Errorf("one of two identically configured brokers bootstrapped: %v", clusters)
 				}
-			} else if all := c.set.living(); whole && clusters[fmt.Sprint(all, " members")] == 0 ||
-				whole && c.wipes > 0 && clusters["founded again"] == 0 {
+			} else if all := c.set.living(); (whole && clusters[fmt.Sprint(all, " members")] == 0) ||
+				(whole && c.wipes > 0 && clusters["founded again"] == 0) {
 				t.Errorf("the brokers never came together, or a wiped one never founded again: %v", clusters)
 			}
 			t.Logf("%d states (all: %v): %v", states, whole, clusters)

@@ -50,7 +50,7 @@ func isDestination(a string) bool {
 // names often have.
 func isHost(h string) bool {
 	_, err := netip.ParseAddr(h)
-	return err == nil || h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t")
+	return err == nil || (h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t"))
 }
 
 // suggestAddress guesses the intended host:port from a URL, a bare host or a bare port.

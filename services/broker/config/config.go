@@ -212,7 +212,7 @@ func (c Config) WithDefaults() Config {
 func (c Config) commonListenHost() (name string) {
 	for _, addr := range []string{c.API, c.Ops, c.RPC, c.Raft, c.Gossip} {
 		host, _, err := net.SplitHostPort(addr)
-		if _, ip := netip.ParseAddr(host); err != nil || ip == nil || name != "" && host != name {
+		if _, ip := netip.ParseAddr(host); err != nil || ip == nil || (name != "" && host != name) {
 			return ""
 		}
 		name = host
@@ -349,7 +349,7 @@ func (c Config) validateNetwork() (faults []error) {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
 	}
-	if (c.TLS.Cert == "") != (c.TLS.Key == "") || c.TLS.CA != "" && c.TLS.Cert == "" {
+	if (c.TLS.Cert == "") != (c.TLS.Key == "") || (c.TLS.CA != "" && c.TLS.Cert == "") {
 		fault("tls_cert, tls_key and tls_ca: set tls_cert and tls_key together; tls_ca requires both")
 	}
 	if host, _ := suggestAddress(c.Advertise, ""); c.Advertise != "" && !isHost(c.Advertise) {

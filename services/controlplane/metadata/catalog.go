@@ -75,7 +75,7 @@ func (c *Catalog) owns(i int, name string) bool {
 func (c *Catalog) FindTopic(uid storage.TopicUID) (found *Topic, deleted bool) {
 	for _, v := range c.views { // after a split, the last view that has the topic is the current one
 		t := v.st.topic(uid)
-		if v.st.hasTombstone(uid) || t != nil && t.State == TopicDeleting {
+		if v.st.hasTombstone(uid) || (t != nil && t.State == TopicDeleting) {
 			return nil, true
 		}
 		found = cmp.Or(t, found)

@@ -399,8 +399,8 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	}
 	more := Details{PrimaryBoot: storage.Boot(p.PrimaryBoot), OpenNonce: Nonce(d.id(p.OpenNonce))}
 	if s.State < SegmentOpen || s.State > SegmentAbandoned ||
-		len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base &&
-			s.State != SegmentAbandoned ||
+		(len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base &&
+			s.State != SegmentAbandoned) ||
 		len(s.Replicas)+len(p.Incoming) > MaxReplicas ||
 		max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
 		p.ReplicaVersion > math.MaxUint32 {
@@ -450,7 +450,7 @@ func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
 	if len(o.OriginCluster) > 0 {
 		at.origin = Origin{storage.ClusterID(d.id(o.OriginCluster)), storage.TopicUID(d.id(o.OriginTopic))}
 	}
-	if o.Attempt == 0 || o.Attempt > p.Attempt && at.origin == (Origin{}) || !d.allowed.accepts(func(r *rules) bool {
+	if o.Attempt == 0 || (o.Attempt > p.Attempt && at.origin == (Origin{})) || !d.allowed.accepts(func(r *rules) bool {
 		return len(o.Bucket) <= r.maxBucketURL
 	}) {
 		d.bad = true

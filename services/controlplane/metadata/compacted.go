@@ -135,8 +135,9 @@ func (t *Topic) findReplaced(r *Range, n Name) (why string, since storage.Time, 
 		return s.Folded() != nil && s.Folded().Page.Last == n.Segment.Seq
 	}):
 		return "", 0, true
-	case seg != nil && seg.ID == n.Segment && (seg.Uploading && seg.Attempt == n.Attempt ||
-		seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt):
+	case seg != nil && seg.ID == n.Segment &&
+		((seg.Uploading && seg.Attempt == n.Attempt) ||
+			(seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt)):
 		return "", 0, false
 	case n.Attempt >= t.Compaction.Attempt:
 		return "", 0, true // its pass may still record it

@@ -43,7 +43,7 @@ func (s *state) leaveFloor(t *Topic, lostHistory bool) {
 		used = used.AfterRestore(extent)
 	}
 	floor := used.NextFloor(extent)
-	if old := s.floorOf(t.Name); floor > old || floor > 0 && old >= partition.MaxFloor {
+	if old := s.floorOf(t.Name); floor > old || (floor > 0 && old >= partition.MaxFloor) {
 		s.floors.ReplaceOrInsert(floorEntry{HashName(t.Name), floor})
 	}
 }

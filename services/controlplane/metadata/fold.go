@@ -101,8 +101,8 @@ func (s *state) fold(c *Fold) Result {
 	}
 	old := r.Closed[from:to]
 	for _, seg := range old {
-		if at := seg.Place(); !seg.Foldable() && (seg.State != SegmentFolded || seg.DeleteTime() != 0) ||
-			at != nil && (at.Origin != nil || at.Bucket != f.Bucket) {
+		if at := seg.Place(); (!seg.Foldable() && (seg.State != SegmentFolded || seg.DeleteTime() != 0)) ||
+			(at != nil && (at.Origin != nil || at.Bucket != f.Bucket)) {
 			res.Detail = "a segment has replicas, is being changed, or is in another bucket"
 			return res
 		}
@@ -126,7 +126,7 @@ func (s *state) unfold(c *Unfold) Result {
 	}
 	if !covers(c.Entries, old) || slices.ContainsFunc(c.Entries, func(seg *Segment) bool {
 		return seg.State == SegmentOpen || len(seg.Replicas)+len(seg.Incoming()) > 0 || seg.Uploading ||
-			seg.DeleteTime() != 0 || seg.HasData() && seg.Object == nil
+			seg.DeleteTime() != 0 || (seg.HasData() && seg.Object == nil)
 	}) {
 		res.Outcome, res.Detail = OutcomeInvalid, "the entries do not cover the folded entry, or are not in the bucket"
 		return res
@@ -164,7 +164,7 @@ func (s *state) replaceEntries(t *Topic, r *Range, from, to int, with ...*Segmen
 // only when that segment has been removed from the front of the range. Superseded and unrecorded
 // pages stay until then, so the sweep cannot race a fold, and older manifests remain complete.
 func (r *Range) findObsoletePage(last uint32) string {
-	if len(r.Closed) > 0 && r.Closed[0].ID.Seq <= last || r.Open != nil && r.Open.ID.Seq <= last {
+	if (len(r.Closed) > 0 && r.Closed[0].ID.Seq <= last) || (r.Open != nil && r.Open.ID.Seq <= last) {
 		return ""
 	}
 	return "its segments have expired"

@@ -113,8 +113,9 @@ func (s *Segment) Foldable() bool {
 	if d.DeleteTime != 0 || d.Loss != nil || len(d.Incoming) > 0 || d.Compacted != nil {
 		return false
 	}
-	return s.State == SegmentAbandoned || s.State == SegmentSealed && len(s.Replicas) == 0 &&
-		s.LocalWanted == 0 && s.hasCurrentObject() && s.Object.Attempt == s.Attempt && !s.Uploading
+	return s.State == SegmentAbandoned ||
+		(s.State == SegmentSealed && len(s.Replicas) == 0 && s.LocalWanted == 0 &&
+			s.hasCurrentObject() && s.Object.Attempt == s.Attempt && !s.Uploading)
 }
 
 // PageEntry converts an abandoned segment, or a sealed one with an object, to its form in a page.
@@ -246,5 +247,5 @@ func correctFoldedTimes(s *Segment, f Folded, right func(storage.Time) storage.T
 
 // needsPageLevel reports whether a build without pages would reject the entry.
 func (s *Segment) needsPageLevel() bool {
-	return s.State == SegmentFolded || s.State == SegmentAbandoned && len(s.Replicas) == 0
+	return s.State == SegmentFolded || (s.State == SegmentAbandoned && len(s.Replicas) == 0)
 }

@@ -113,7 +113,7 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 	}
 	for i, r := range ranges {
 		switch {
-		case r.ID.Topic != uid || i > 0 && compareRangeIDs(ranges[i-1].ID, r.ID) >= 0:
+		case r.ID.Topic != uid || (i > 0 && compareRangeIDs(ranges[i-1].ID, r.ID) >= 0):
 			return "ranges of another topic, or out of order"
 		case r.Len() > 0 || r.State == RangeSealing || storage.EndBefore(r.Start) > r.SealedEnd:
 			return "a range with segments, without a decision, or with its start beyond its end"
@@ -130,7 +130,7 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 	next := storage.Position(0)
 	owners := ownersOf(ranges)
 	for i, r := range owners {
-		if r.Slice.First() != next || i > 0 && next == 0 {
+		if r.Slice.First() != next || (i > 0 && next == 0) {
 			return "the active ranges do not cover the keyspace once"
 		}
 		next = r.Slice.Last() + 1 // 0 at the end of the keyspace
@@ -201,7 +201,7 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 	case seg.State == SegmentOpen || seg.LastSeq() >= r.NextSegment || seg.End > r.SealedEnd ||
 		seg.End < storage.EndBefore(seg.Base):
 		return "a segment that is open, or past the end of its range"
-	case first && seg.Base > at || !first && seg.Base != at:
+	case (first && seg.Base > at) || (!first && seg.Base != at):
 		return "a hole between segments"
 	case seg.HasData() && seg.Object == nil:
 		return "a segment with data but no object"

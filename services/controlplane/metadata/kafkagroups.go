@@ -241,7 +241,7 @@ func (t *Topic) OffsetsAt(f frontier.Frontier) (out group.Offsets) {
 					at = min(at, part.Offset)
 				}
 			}
-			if r.SealedEnd.Holds(at) || r == p.Head() && at <= storage.MaxOffset {
+			if r.SealedEnd.Holds(at) || (r == p.Head() && at <= storage.MaxOffset) {
 				next = r.Partition.OffsetOf(at)
 				break
 			}

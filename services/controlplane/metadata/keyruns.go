@@ -77,7 +77,7 @@ func (s *state) validKeyRuns(r *Range, next KeyRuns) bool {
 	for _, run := range next.Runs {
 		if run.Len() == 0 || run.Within(free) != run.Span || run.Bucket == "" ||
 			len(run.Bucket) > s.rules().maxBucketURL ||
-			run.Version != next.Version && !slices.Contains(r.Keys.Runs, run) { // its object may be deleted
+			(run.Version != next.Version && !slices.Contains(r.Keys.Runs, run)) { // its object may be deleted
 			return false
 		}
 		free.From = run.To

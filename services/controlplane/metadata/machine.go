@@ -346,7 +346,7 @@ func validArcs(arcs []Arc) string {
 		return "no arcs or too many"
 	}
 	for i, a := range arcs {
-		if a.Last < a.First || i > 0 && arcs[i-1].Last >= a.First {
+		if a.Last < a.First || (i > 0 && arcs[i-1].Last >= a.First) {
 			return "arcs are not sorted or overlap"
 		}
 	}

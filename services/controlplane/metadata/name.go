@@ -36,8 +36,8 @@ func (r *rules) validName(of, name string) error {
 	}
 	for i := range len(name) {
 		c := name[i]
-		alnum := c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '_' && underscore
-		if !alnum && (i == 0 || c != '.' && c != '_' && c != '-') {
+		alnum := (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || (c == '_' && underscore)
+		if !alnum && (i == 0 || (c != '.' && c != '_' && c != '-')) {
 			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",
 				of, name, i+1, of, allowed, storage.ErrInvalid)
 		}

@@ -365,7 +365,7 @@ func TestReplicasAgree(t *testing.T) {
 		"*metadata.ReplaceRanges 1 merge", "*metadata.ReplaceRanges 4", "*metadata.ReplaceRanges 5",
 	}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ {
+	for round := 0; round < 6 || (round < 60 && slices.ContainsFunc(branches, missing)); round++ {
 		// Some branches are rare.
 		testseed.StartRound(t, round)
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
@@ -467,7 +467,7 @@ func (h *history) check(t *rapid.T, v *View) {
 		topic := e.topic
 		if old := h.versions[topic.UID]; old != nil {
 			if topic.MetaVersion < old.MetaVersion ||
-				topic.MetaVersion == old.MetaVersion && !reflect.DeepEqual(topic, old) {
+				(topic.MetaVersion == old.MetaVersion && !reflect.DeepEqual(topic, old)) {
 				t.Fatalf("topic %s changed from version %d to %d", topic.Name, old.MetaVersion, topic.MetaVersion)
 			}
 		}
@@ -487,7 +487,7 @@ func (h *history) check(t *rapid.T, v *View) {
 			}
 			next = r.Slice.Last() + 1
 			if topic.RangeAt(r.Slice.First()) != r || topic.RangeAt(r.Slice.Last()) != r ||
-				i == len(topic.owners)-1 && next != 0 {
+				(i == len(topic.owners)-1 && next != 0) {
 				t.Fatalf("topic %s: owner %s is not found at its ends", topic.Name, r.ID)
 			}
 		}
@@ -525,12 +525,12 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 	if old.Object == nil && old.LocalWanted > 0 {
 		untiered.LocalWanted = old.LocalWanted
 	}
-	if deleted != 0 && now.DeleteTime() != deleted ||
-		old.LocalWanted < now.LocalWanted && (old.Object == nil || now.Object != nil && !now.Outdated()) {
+	if (deleted != 0 && now.DeleteTime() != deleted) ||
+		(old.LocalWanted < now.LocalWanted && (old.Object == nil || (now.Object != nil && !now.Outdated()))) {
 		t.Fatalf("%s was deleted and is not, or more copies are wanted: %+v, then %+v", now.ID, old, now)
 	}
-	if now.ReplicaVersion == old.ReplicaVersion && !reflect.DeepEqual(was, untiered) &&
-		now.LocalWanted == old.LocalWanted || now.ReplicaVersion < old.ReplicaVersion ||
+	if (now.ReplicaVersion == old.ReplicaVersion && !reflect.DeepEqual(was, untiered) &&
+		now.LocalWanted == old.LocalWanted) || now.ReplicaVersion < old.ReplicaVersion ||
 		now.ReplicaVersion > old.ReplicaVersion+1 {
 		t.Fatalf("the copies of %s changed from %+v to %+v", now.ID, old, now)
 	}
@@ -553,7 +553,7 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 	}
 	wasEnd, _, _ := old.Remaining()
 	isEnd, _, _ := now.Remaining()
-	if added+dropped > 1 || len(now.Replicas) == 0 && now.Object == nil && now.DeleteTime() == 0 && now.HasData() ||
+	if added+dropped > 1 || (len(now.Replicas) == 0 && now.Object == nil && now.DeleteTime() == 0 && now.HasData()) ||
 		isEnd > wasEnd || now.Attempt < old.Attempt {
 		t.Fatalf("the copies of %s changed from %+v to %+v", now.ID, old, now)
 	}
@@ -567,7 +567,7 @@ func (h *history) checkRange(t *rapid.T, r *Range) {
 	if len(r.Closed) > 0 {
 		end = storage.EndBefore(r.Closed[0].Base)
 	}
-	if first == 0 && end != 0 && r.Start == 0 || end > storage.EndBefore(r.Start) {
+	if (first == 0 && end != 0 && r.Start == 0) || end > storage.EndBefore(r.Start) {
 		t.Fatalf("range %s: its first entry %d begins at %d, its start is %d", r.ID, first, end, r.Start)
 	}
 	for i, s := range r.Closed {

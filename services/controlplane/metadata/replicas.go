@@ -21,7 +21,7 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 		return res
 	}
 	if c.Broker == 0 || c.Change < ReplicaIncoming || c.Change > ReplicaDrop ||
-		c.Change == ReplicaConfirm && c.Boot == 0 ||
+		(c.Change == ReplicaConfirm && c.Boot == 0) ||
 		c.Wanted < 0 || c.Wanted > MaxReplicas {
 		return no(OutcomeInvalid, "malformed change of replicas")
 	}
@@ -30,8 +30,8 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	}
 	holds, comes := slices.Contains(seg.Replicas, c.Broker), slices.Contains(seg.Incoming(), c.Broker)
 	if uint64(seg.ReplicaVersion) == c.ExpectVersion+1 &&
-		(c.Change == ReplicaIncoming && comes || c.Change == ReplicaConfirm && holds ||
-			c.Change == ReplicaDrop && !holds && !comes) {
+		((c.Change == ReplicaIncoming && comes) || (c.Change == ReplicaConfirm && holds) ||
+			(c.Change == ReplicaDrop && !holds && !comes)) {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	}
@@ -101,7 +101,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 		return res
 	case uint64(seg.ReplicaVersion) != c.ExpectVersion:
 		return no(OutcomeConflict, "the segment has changed since")
-	case c.LostFrom < seg.Base || from > end || from == end && !extendsLoss(d.Loss, c.Places):
+	case c.LostFrom < seg.Base || from > end || (from == end && !extendsLoss(d.Loss, c.Places)):
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
 	case !validPlaces(c.Places, seg.Base, from, c.DataBytes, d.Compacted != nil || r.Partition.Copied) ||
 		len(c.Places) > s.rules().maxLostPlaces:

@@ -58,7 +58,7 @@ func (r *frameReader) readSchemas(st *state) error {
 	var all intrav1.SchemaEdit
 	for found := false; ; found = true {
 		kind, err := r.peek()
-		if err != nil || kind != frameSchemas && !found {
+		if err != nil || (kind != frameSchemas && !found) {
 			return err
 		}
 		if kind != frameSchemas {

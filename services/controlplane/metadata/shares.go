@@ -91,8 +91,8 @@ func (s *state) checkRoom(old, next usage) (_ Owner, refusal string) {
 	if old.owner != next.owner {
 		old = usage{}
 	}
-	if moreBytes > 0 && held.kafkaBytes+next.kafkaBytes-old.kafkaBytes > shareFactor*freeBytes ||
-		moreGroups > 0 && held.groups+moreGroups > shareFactor*freeGroups {
+	if (moreBytes > 0 && held.kafkaBytes+next.kafkaBytes-old.kafkaBytes > shareFactor*freeBytes) ||
+		(moreGroups > 0 && held.groups+moreGroups > shareFactor*freeGroups) {
 		return 0, noShare // INV-O11
 	}
 	return next.owner, ""

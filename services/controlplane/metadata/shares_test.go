@@ -105,7 +105,7 @@ func TestAUserLeavesRoomForTheGroupsOfOthers(t *testing.T) {
 				if r, _ := m.Apply(
 					entry,
 				); r.Outcome != OutcomeOK ||
-					len(r.Groups) > 0 && r.Groups[0].Outcome != OutcomeOK {
+					(len(r.Groups) > 0 && r.Groups[0].Outcome != OutcomeOK) {
 					return added
 				}
 			}

@@ -301,7 +301,7 @@ func (w *frameWriter) writeSplit(st *state) {
 }
 
 func (r *frameReader) readSplit(st *state, h *intrav1.MetadataSnapshotHeader) error {
-	if h.Outgoing && (r.nested || len(st.arcs) == 0) || h.IncomingChunks > 0 && len(st.arcs) > 0 {
+	if (h.Outgoing && (r.nested || len(st.arcs) == 0)) || (h.IncomingChunks > 0 && len(st.arcs) > 0) {
 		return corrupt("misplaced state of a split")
 	}
 	if h.Outgoing {

@@ -114,7 +114,8 @@ func (s *state) forgetObject(c *ForgetObject) Result {
 	switch {
 	case seg == nil:
 		return res
-	case seg.Object == nil && c.Attempt > 0 && (c.Attempt < seg.Attempt || c.Attempt == seg.Attempt && !seg.Uploading):
+	case seg.Object == nil && c.Attempt > 0 &&
+		(c.Attempt < seg.Attempt || (c.Attempt == seg.Attempt && !seg.Uploading)):
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	case seg.Object == nil || seg.Object.Attempt != c.Attempt:
@@ -228,7 +229,7 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 		changed = changed || next.CorrectedUntil != t.CorrectedUntil
 	}
 	switch {
-	case c.By < 0 || ahead && c.Until <= 0 || !ahead && (c.Now <= 0 || c.Now > c.Beyond) ||
+	case c.By < 0 || (ahead && c.Until <= 0) || (!ahead && (c.Now <= 0 || c.Now > c.Beyond)) ||
 		c.ExpectVersion > t.MetaVersion:
 		res.Outcome, res.Detail = OutcomeInvalid, "malformed correction of times"
 	case ahead && c.Until <= t.CorrectedUntil, !ahead && !changed:
@@ -286,7 +287,7 @@ func (s *state) forgetSegments(c *ForgetSegments) Result {
 	if t == nil {
 		return refused
 	}
-	if c.BeforeSeq > r.NextSegment || r.Open != nil && r.Open.ID.Seq < c.BeforeSeq {
+	if c.BeforeSeq > r.NextSegment || (r.Open != nil && r.Open.ID.Seq < c.BeforeSeq) {
 		return Result{
 			Outcome:     OutcomeConflict,
 			UID:         t.UID,
@@ -371,7 +372,7 @@ func (r *Range) ObsoleteReason(seg *Segment, n Name) (why string, since storage.
 		return "its segment was abandoned", 0
 	case seg.DeleteTime() != 0:
 		return "its segment precedes the start of its range", seg.DeleteTime()
-	case n.Attempt == 0 || seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt:
+	case n.Attempt == 0 || (seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt):
 		return "", 0
 	case r.Restored && !seg.LossKnown():
 		return "", 0 // a recovery could not read the bucket, and an earlier attempt may hold more

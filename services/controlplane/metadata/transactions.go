@@ -53,10 +53,10 @@ func (s Staging) FindStart(id storage.RangeID) (storage.Offset, bool) {
 // IsIntact implements transaction.Staging.
 func (s Staging) IsIntact(span transaction.Span) bool {
 	r := s.Range(span.Range)
-	return span.Start == span.End || r != nil && r.Start <= span.Start &&
+	return span.Start == span.End || (r != nil && r.Start <= span.Start &&
 		!slices.ContainsFunc(r.Closed, func(seg *Segment) bool {
 			return seg.Loss() != nil && seg.Base < span.End && seg.End.Holds(span.Start)
-		})
+		}))
 }
 
 func (s *state) findStaging() *Topic {

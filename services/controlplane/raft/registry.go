@@ -111,7 +111,7 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	b, ok := r.brokers[raftio.GetNodeInfo(shard, replica)]
 	heard := r.sourceAddrs[replica]
 	r.mu.RUnlock()
-	if _, own := voters.Of(r.self, replica); own || ok && b == r.self {
+	if _, own := voters.Of(r.self, replica); own || (ok && b == r.self) {
 		return r.address, r.address, nil
 	}
 	if !ok && r.owner != nil {

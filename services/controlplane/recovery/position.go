@@ -61,7 +61,7 @@ func (p Position) findGroup(shard uint64) (GroupPosition, bool) {
 // with a quorum may differ, because a sole voter elects itself whenever it is opened.
 func (p Position) matches(other Position) bool {
 	return slices.EqualFunc(p.Groups, other.Groups, func(a, b GroupPosition) bool {
-		return a == b || a.Shard == b.Shard && a.Quorum && b.Quorum
+		return a == b || (a.Shard == b.Shard && a.Quorum && b.Quorum)
 	})
 }
 

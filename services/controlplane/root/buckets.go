@@ -13,7 +13,7 @@ func (s *State) claimBucket(c *ClaimBucket) (*State, Result) {
 	}
 	i, there := s.bucketIndex(c.URL)
 	switch last := s.Claim(c.URL); {
-	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Confirmed():
+	case c.URL == "" || len(c.URL) > s.rules().maxURL || (c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Confirmed()):
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed claim"}
 	case there && s.Buckets[i].MovedTo != "":
 		return s, Result{Outcome: OutcomeConflict, Detail: "the bucket has moved"}
@@ -72,7 +72,7 @@ func (d *decoder) decodeClaim(p *intrav1.BucketClaim) (c tiering.Claim) {
 
 func (d *decoder) decodeBuckets(all []*intrav1.BucketRecord) (out []Bucket) {
 	for i, b := range all {
-		d.bad = d.bad || i > 0 && all[i-1].Url >= b.Url || b.Claim != nil && b.MovedTo != ""
+		d.bad = d.bad || (i > 0 && all[i-1].Url >= b.Url) || (b.Claim != nil && b.MovedTo != "")
 		out = append(out, Bucket{
 			URL: b.Url, Claim: d.decodeClaim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs,
 		})

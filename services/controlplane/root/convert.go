@@ -130,7 +130,7 @@ func idsToProto(ids []storage.BrokerID) (out []uint64) {
 // ids reads sorted broker ids.
 func (d *decoder) ids(in []uint64) (out []storage.BrokerID) {
 	for i, id := range in {
-		d.bad = d.bad || i > 0 && in[i-1] >= id
+		d.bad = d.bad || (i > 0 && in[i-1] >= id)
 		out = append(out, storage.BrokerID(id))
 	}
 	return out
@@ -209,7 +209,7 @@ func (d *decoder) decodeBroker(b *intrav1.BrokerRecord) Broker {
 func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	var all []NamedPolicy
 	for i, r := range p.Policies {
-		if i > 0 && p.Policies[i-1].GetName() >= r.GetName() || r.GetSettings() == nil || r.Version == 0 ||
+		if (i > 0 && p.Policies[i-1].GetName() >= r.GetName()) || r.GetSettings() == nil || r.Version == 0 ||
 			r.Version > p.PolicyVersion {
 			d.bad = true
 			return st

@@ -134,8 +134,9 @@ func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 // HoldAfter returns the hold to store with a topic that changes from before to after, or the zero
 // value if the stored one stays. A confirmed change ends the topic's holds.
 func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) keep.Hold {
-	if !after.DeletionProtection || !confirmed &&
-		before.DeletionProtection && before.Policy == after.Policy && before.Overrides == after.Overrides {
+	if !after.DeletionProtection ||
+		(!confirmed && before.DeletionProtection &&
+			before.Policy == after.Policy && before.Overrides == after.Overrides) {
 		return keep.Hold{}
 	}
 	h := keep.Hold{PolicyVersion: c.After.PolicyVersion}

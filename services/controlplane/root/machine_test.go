@@ -343,7 +343,7 @@ func TestReplicasAgree(t *testing.T) {
 		"*root.ClaimBucket 1", "*root.ClaimBucket 7", "*root.ClaimBucket 8", "*root.MoveBucket 1", "*root.MoveBucket 7",
 	}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ {
+	for round := 0; round < 15 || (round < 200 && slices.ContainsFunc(branches, missing)); round++ {
 		// Some branches are rare.
 		testseed.StartRound(t, round)
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
@@ -399,7 +399,7 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 		}
 		first, second := apply(t, twice, cmd), apply(t, twice, cmd)
 		if ra.Outcome != first.Outcome || !bytes.Equal(state, snapshot(t, twice)) ||
-			first.Outcome == OutcomeOK && (second.Outcome != OutcomeOK || !second.Already) {
+			(first.Outcome == OutcomeOK && (second.Outcome != OutcomeOK || !second.Already)) {
 			t.Fatalf("%T applied twice: %+v, %+v, %+v", cmd, ra, first, second)
 		}
 		if ra.Outcome == OutcomeOK {
@@ -428,7 +428,7 @@ func neverFalls(t *rapid.T, before, after *State) {
 			t.Fatalf("broker %s came back", id)
 		}
 	}
-	if len(after.rules().validatePolicy(after.Policy)) > 0 && after.Bootstrapped() ||
+	if (len(after.rules().validatePolicy(after.Policy)) > 0 && after.Bootstrapped()) ||
 		after.PolicyVersion < before.PolicyVersion {
 		t.Fatalf("the policy became %+v", after.Policy)
 	}
@@ -444,8 +444,8 @@ func neverFalls(t *rapid.T, before, after *State) {
 		}
 		isDirect := before.Level >= levelDirectDecommission && b.State == BrokerDraining
 		if now.Generation < b.Generation || now.StateVersion < b.StateVersion ||
-			!isDirect && b.State+now.State == BrokerDraining+BrokerDecommissioning &&
-				b.State != now.State && b.State != BrokerActive && now.State != BrokerActive {
+			(!isDirect && b.State+now.State == BrokerDraining+BrokerDecommissioning &&
+				b.State != now.State && b.State != BrokerActive && now.State != BrokerActive) {
 			t.Fatalf("broker %+v became %+v", b, now)
 		}
 		if !ok || now.Boot < b.Boot || now.JournalGroup < b.JournalGroup {

@@ -36,12 +36,12 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 		source, loaded := views[v.Split.Source], views[v.ID].Initialized()
 		rest, part := source.WithoutOutgoing(), outgoingTo(v, source)
 		// A source that kept its quorum may still own the arc, and be newer than the local view.
-		stopped := loaded || v.Split.Finished || v.Confirmed && slices.Contains(recovered, v.Split.Source)
+		stopped := loaded || v.Split.Finished || (v.Confirmed && slices.Contains(recovered, v.Split.Source))
 		if part == nil && stopped && source.OwnsArc(v.Split.Arc) {
 			rest, part = source.Cut(&metadata.GiveArc{Target: v.ID, Arc: v.Split.Arc, RingVersion: st.Ring.Version})
 		}
 		v.Confirmed = v.Confirmed || loaded || part != nil
-		if part == nil || !loaded && !slices.Contains(recovered, v.ID) {
+		if part == nil || (!loaded && !slices.Contains(recovered, v.ID)) {
 			continue // the split resumes when the brokers run
 		}
 		views[v.Split.Source] = rest
@@ -85,7 +85,7 @@ func isShared(v *root.Vnode, views map[uint32]*metadata.View) bool {
 	for id, view := range views {
 		for _, a := range view.Arcs() {
 			inside, overlaps := arc.Holds(a.First) && arc.Holds(a.Last), a.First <= arc.Last && arc.First <= a.Last
-			if id == v.ID && !inside || id != v.ID && overlaps {
+			if (id == v.ID && !inside) || (id != v.ID && overlaps) {
 				return true
 			}
 		}

@@ -81,7 +81,7 @@ func (r *Router) Route(name string) (vnode uint32, ok bool) {
 // That is not a rejection: the same command must be sent to the owner.
 func IsStaleRoute(res metadata.Result) bool {
 	return res.Outcome == metadata.OutcomeStaleRoute ||
-		len(res.Groups) > 0 && res.Groups[0].Outcome == metadata.OutcomeStaleRoute
+		(len(res.Groups) > 0 && res.Groups[0].Outcome == metadata.OutcomeStaleRoute)
 }
 
 // Cached returns the newest local state that holds a name, or nil. frozen means that the state is
@@ -107,7 +107,7 @@ func (r *Router) Cached(name string) (view *metadata.View, frozen bool) {
 func (r *Router) Views(yield func(*metadata.View) bool) {
 	for _, n := range r.byID {
 		view := n.view()
-		if !yield(view) || view.Outgoing() != nil && !yield(view.Outgoing()) {
+		if !yield(view) || (view.Outgoing() != nil && !yield(view.Outgoing())) {
 			return
 		}
 	}

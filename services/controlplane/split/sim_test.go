@@ -345,7 +345,7 @@ func (s *sim) finish() {
 }
 
 func sameTopic(a, b *metadata.Topic) bool {
-	return a == b || a != nil && b != nil && a.UID == b.UID && a.MetaVersion == b.MetaVersion && a.State == b.State
+	return a == b || (a != nil && b != nil && a.UID == b.UID && a.MetaVersion == b.MetaVersion && a.State == b.State)
 }
 
 // checkOwners checks that each name has one owner or is frozen, in the vnodes of the ring.
@@ -358,14 +358,14 @@ func (s *sim) checkOwners() {
 				owners++
 			}
 			part := view.Outgoing()
-			frozen = frozen || part != nil && part.Owns(name) && s.ring().Vnode(part.Vnode()) != nil
+			frozen = frozen || (part != nil && part.Owns(name) && s.ring().Vnode(part.Vnode()) != nil)
 			t, _ := s.oracle.View().Topic(name)
 			if t != nil && t.Owners()[0].Open != nil && v.Arc().Holds(metadata.HashName(name)) &&
 				!NeedsBroker(view, simBroker) {
 				s.t.Fatalf("vnode %d releases a broker that holds a segment of %s", v.ID, name)
 			}
 		}
-		if owners > 1 || owners == 0 && !frozen {
+		if owners > 1 || (owners == 0 && !frozen) {
 			s.t.Fatalf("%s has %d owners in ring %+v", name, owners, s.ring())
 		}
 	}
@@ -399,7 +399,7 @@ func (s *sim) checkCache(b *broker) {
 		default:
 			b.seen[uid] = t.MetaVersion
 		}
-		if n := listed[uid]; n > 1 || n == 1 && t == nil || n == 0 && t != nil && !b.offline {
+		if n := listed[uid]; n > 1 || (n == 1 && t == nil) || (n == 0 && t != nil && !b.offline) {
 			s.t.Fatalf("topic %s is listed %d times, and found as %+v", uid, n, t)
 		}
 	}
@@ -450,7 +450,7 @@ func (s *sim) checkRecovery(b *broker) {
 				owners = append(owners, out.Vnodes[id])
 			}
 		}
-		if len(owners) > 1 || len(owners) == 0 && len(out.Missing) == 0 {
+		if len(owners) > 1 || (len(owners) == 0 && len(out.Missing) == 0) {
 			s.t.Fatalf("after a recovery %s has %d owners, and vnodes %v are missing", name, len(owners), out.Missing)
 		}
 		if before, _ := b.router.Cached(name); before != nil && len(owners) == 1 {

@@ -144,7 +144,7 @@ func Fullest(ring root.Ring, topics func(vnode uint32) int) uint32 {
 	width := func(v root.Vnode) uint64 { return v.Arc().Last - v.Arc().First }
 	best := ring.Vnodes[0]
 	for _, v := range ring.Vnodes[1:] {
-		if more := topics(v.ID) - topics(best.ID); more > 0 || more == 0 && width(v) > width(best) {
+		if more := topics(v.ID) - topics(best.ID); more > 0 || (more == 0 && width(v) > width(best)) {
 			best = v
 		}
 	}

@@ -124,23 +124,23 @@ func (l *planner) sortByAge(rs []Replica) []Replica {
 // isRetired reports whether a replica's broker was removed or its number retired.
 func (l *planner) isRetired(r Replica) bool {
 	b, known := l.brokers[r.Broker]
-	return known && r.Number < b.MinNumber || !known && l.Removed(r.Broker)
+	return (known && r.Number < b.MinNumber) || (!known && l.Removed(r.Broker))
 }
 
 // planNonVoters keeps a replica on every broker that needs the group.
 func (l *planner) planNonVoters() (Change, bool) {
 	for _, b := range l.Brokers {
-		if _, there := l.Find(b.ID); there || b.Leaving && b.Free {
+		if _, there := l.Find(b.ID); there || (b.Leaving && b.Free) {
 			continue
 		}
 		// Without per-group numbers, an older leader would treat a higher number as retired.
 		if n := l.Number(b.ID, b.MinNumber); n <= MaxNumber && (l.Numbered || n == b.MinNumber) {
 			return Change{Follow, Replica{b.ID, n}}, true
 		}
-		l.blockedByLevel = l.blockedByLevel || !l.Numbered && !b.Leaving
+		l.blockedByLevel = l.blockedByLevel || (!l.Numbered && !b.Leaving)
 	}
 	for _, r := range l.Followers {
-		if b := l.brokers[r.Broker]; l.isRetired(r) || b.Leaving && b.Free {
+		if b := l.brokers[r.Broker]; l.isRetired(r) || (b.Leaving && b.Free) {
 			return Change{Remove, r}, true
 		}
 	}
@@ -178,7 +178,7 @@ func (l *planner) removeVoter(r Replica, heirs []Replica) (Change, string) {
 		return Change{Transfer, heirs[0]}, ""
 	case !l.Numbered && known && !b.Free && l.IsRunning(r) && !l.isStaying(r) && r.Number >= b.MinNumber:
 		return Change{}, waitsFree // it could not rejoin, and needs the group until its data has moved
-	case !l.Numbered && (l.isStaying(r) || known && r.Number >= b.MinNumber && b.Fixed && l.IsRunning(r)):
+	case !l.Numbered && (l.isStaying(r) || (known && r.Number >= b.MinNumber && b.Fixed && l.IsRunning(r))):
 		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
 	}
 	return Change{Remove, r}, ""

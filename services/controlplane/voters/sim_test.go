@@ -254,7 +254,7 @@ func (w *simWorld) change(g *simGroup, ch decision) {
 		return // Raft refuses it
 	}
 	w.commit(g) // a change is an entry of the log
-	small := ch.small || len(g.m.Voters) == 1 || len(g.m.Voters) < Wanted && g.passing
+	small := ch.small || len(g.m.Voters) == 1 || (len(g.m.Voters) < Wanted && g.passing)
 	g.m.Version++
 	g.m.Voters = slices.DeleteFunc(slices.Clone(g.m.Voters), func(r Replica) bool { return r == ch.Replica })
 	g.m.Followers = slices.DeleteFunc(slices.Clone(g.m.Followers), func(r Replica) bool { return r == ch.Replica })

@@ -52,8 +52,8 @@ func (h *history) addSample(t traffic.Volume, took, after time.Duration, r Rates
 		return false, false
 	}
 	w := h.whole
-	return exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes) ||
-		exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records), true
+	return (exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes)) ||
+		(exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records)), true
 }
 
 // exceededBy reports whether the traffic is above either threshold.

@@ -102,7 +102,7 @@ func (w *world) step(faulty bool) string {
 	d := w.machine.Step(w.observe(faulty))
 	w.note("critical %d, uploaded %d, improvable %d: %+v", w.critical, w.uploaded, w.improvable, d)
 	w.overlapped = w.overlapped || w.running
-	unsafe := !w.removed && !w.overlapped && w.critical > 0 || waited && w.improvable > 0
+	unsafe := (!w.removed && !w.overlapped && w.critical > 0) || (waited && w.improvable > 0)
 	switch {
 	case w.ready && d.Waits != "":
 		return "it became unready"

@@ -67,8 +67,8 @@ type Machine struct {
 
 // NeedsCounts reports whether the next step depends on the counts of an observation.
 func (m *Machine) NeedsCounts(peers []Peer) bool {
-	return !m.ready && m.waited || slices.ContainsFunc(peers, func(p Peer) bool {
-		return !p.Responds && !m.seenRunning[p.ID] && (!m.ready || p.Offline && p.Succeeded)
+	return (!m.ready && m.waited) || slices.ContainsFunc(peers, func(p Peer) bool {
+		return !p.Responds && !m.seenRunning[p.ID] && (!m.ready || (p.Offline && p.Succeeded))
 	})
 }
 

@@ -99,7 +99,7 @@ func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lag
 			return err
 		}
 		lag.next[p] = at
-		if lag.oldest.IsZero() || !at.IsZero() && at.Before(lag.oldest) {
+		if lag.oldest.IsZero() || (!at.IsZero() && at.Before(lag.oldest)) {
 			lag.oldest = at
 		}
 	}

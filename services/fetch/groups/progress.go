@@ -161,7 +161,7 @@ func (s *Service) sampleProgress(ctx context.Context, c *sampler) {
 // listActive returns the groups with members, in the topics that are due.
 func (s *Service) listActive(c *sampler, changes watch.Changes) (active []controlplane.NamedGroup) {
 	add := func(g controlplane.NamedGroup) bool {
-		if len(g.Members) > 0 || g.IsKafka() && c.memberships[g.Name] != nil {
+		if len(g.Members) > 0 || (g.IsKafka() && c.memberships[g.Name] != nil) {
 			active = append(active, g)
 		}
 		return true

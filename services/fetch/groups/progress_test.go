@@ -48,7 +48,7 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 		for _, m := range members {
 			fresh = fresh || m.since.Equal(c.now)
 		}
-		if fresh != want || !want && len(members) > 0 {
+		if fresh != want || (!want && len(members) > 0) {
 			t.Errorf("after %s, the samples are %v", after, members)
 		}
 		c.lookups = 0

@@ -71,7 +71,7 @@ func (s *Service) awaitGained(ctx context.Context, m *member, cursor group.Place
 			return true, nil
 		}
 		err := s.deps.Await(wait, transaction.OnSlices(m.topic.UID, m.name, gained))
-		if errors.Is(err, transaction.ErrBusy) || err != nil && wait.Err() != nil {
+		if errors.Is(err, transaction.ErrBusy) || (err != nil && wait.Err() != nil) {
 			return false, nil
 		}
 		if err == nil {

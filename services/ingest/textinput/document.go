@@ -73,12 +73,12 @@ func startsDocument(text []byte) (found, certain bool) {
 
 // opensValue reports whether a line starts a JSON array or object, and does not complete it.
 func opensValue(line []byte) bool {
-	if len(line) == 0 || line[0] != '[' && line[0] != '{' {
+	if len(line) == 0 || (line[0] != '[' && line[0] != '{') {
 		return false
 	}
 	err := readValue(line)
 	return errors.Is(err, io.ErrUnexpectedEOF) ||
-		err != nil && (bytes.HasPrefix(line, []byte(`{"`)) || bytes.HasPrefix(line, []byte(`[{"`)))
+		(err != nil && (bytes.HasPrefix(line, []byte(`{"`)) || bytes.HasPrefix(line, []byte(`[{"`))))
 }
 
 // resemblesFragment reports whether a line that is not blank looks like the inside of a JSON value.

@@ -23,7 +23,7 @@ func (e EncodingError) Unwrap() error { return e.error }
 // detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a
 // second byte only if the first matches, so that interactive input does not block.
 func (l *Lines) detectUTF16() {
-	if first, _ := l.r.Peek(1); len(first) == 0 || first[0] != 0xff && first[0] != 0xfe {
+	if first, _ := l.r.Peek(1); len(first) == 0 || (first[0] != 0xff && first[0] != 0xfe) {
 		return
 	}
 	mark, _ := l.r.Peek(2)

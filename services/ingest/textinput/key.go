@@ -46,7 +46,7 @@ func readField(object []byte, path string) ([]byte, error) {
 		}
 		return nil, invalid("%s", advice)
 	}
-	if !utf8.Valid(at) || at == nil && !utf8.Valid(object) {
+	if !utf8.Valid(at) || (at == nil && !utf8.Valid(object)) {
 		return nil, invalid("%s", NotUTF8)
 	}
 	return at, nil

@@ -174,7 +174,7 @@ func FuzzNormalizeAgreesWithLines(f *testing.F) {
 		}
 		got, _, err := Normalize([]byte(text))
 		if (err == nil) != errors.Is(wantErr, io.EOF) ||
-			err == nil && strings.TrimRight(string(got), "\n") != strings.TrimRight(want.String(), "\n") {
+			(err == nil && strings.TrimRight(string(got), "\n") != strings.TrimRight(want.String(), "\n")) {
 			t.Errorf("%q: got %q, %v; want %q, %v", text, got, err, want.String(), wantErr)
 		}
 	})

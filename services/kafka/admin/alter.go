@@ -212,7 +212,7 @@ func (s service) alterTopic(
 		}
 	}
 	set, err := s.plan(ctx, c, state, t, changes)
-	if err != nil || set == t.Overrides || dryRun && set.KeepsLike(t.Overrides) { // MirrorMaker repeats its changes
+	if err != nil || set == t.Overrides || (dryRun && set.KeepsLike(t.Overrides)) { // MirrorMaker repeats its changes
 		return err
 	}
 	if dryRun {
@@ -236,7 +236,7 @@ func editCleanup(
 	state *root.State, t *metadata.Topic, e kmsg.IncrementalAlterConfigsRequestResourceConfig,
 ) (*string, error) {
 	appends := e.Op == kmsg.IncrementalAlterConfigOpAppend
-	if e.Name != override.NameCleanup || e.Value == nil || !appends && e.Op != kmsg.IncrementalAlterConfigOpSubtract {
+	if e.Name != override.NameCleanup || e.Value == nil || (!appends && e.Op != kmsg.IncrementalAlterConfigOpSubtract) {
 		return nil, kafka.Fail(kerr.InvalidConfig, "%.60q does not support this operation: set or delete it", e.Name)
 	}
 	operand, err := changes{e.Name: *e.Value}.applyTo(override.Set{})

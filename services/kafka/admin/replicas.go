@@ -123,7 +123,7 @@ func (s service) describeLogDirs(
 	}
 	topics, _ := s.Server.ListTopics(ctx)
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
-		return t.Partitions.Count == 0 || !visible(t.Name, "") || req.Topics != nil && wanted[t.Name] == nil
+		return t.Partitions.Count == 0 || !visible(t.Name, "") || (req.Topics != nil && wanted[t.Name] == nil)
 	})
 	dir, sizes := kmsg.NewDescribeLogDirsResponseDir(), s.MeasureRanges(ctx, topics)
 	nodes, state := c.Nodes(), s.ControlPlane.CachedState()
@@ -131,7 +131,7 @@ func (s service) describeLogDirs(
 		out, factor := kmsg.DescribeLogDirsResponseDirTopic{Topic: t.Name}, kafka.CountReplicas(state, t)
 		for number := range int32(t.Partitions.Count) {
 			if listed, _ := nodes.ListReplicas(t.UID, number, factor); !slices.Contains(listed, s.cfg.Self.NodeID()) ||
-				req.Topics != nil && !wanted[t.Name][number] {
+				(req.Topics != nil && !wanted[t.Name][number]) {
 				continue
 			}
 			p := kmsg.DescribeLogDirsResponseDirTopicPartition{Partition: number}

@@ -197,7 +197,7 @@ func (s service) findTopicToDelete(
 		return nil, err
 	}
 	t, err := s.readTopic(ctx, c, name, access.Manage, access.TopicDelete)
-	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && t.UID != id {
+	if errors.Is(err, storage.ErrTopicNotFound) || (err == nil && t.UID != id) {
 		return nil, kerr.UnknownTopicID
 	}
 	return t, err

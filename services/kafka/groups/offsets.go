@@ -225,7 +225,7 @@ func (s *Service) storeOffsets(
 			change.Replaced = append(change.Replaced, replaced)
 		}
 	}
-	if len(change.Offsets) == 0 || !changed && !s.needsRenewal(w) {
+	if len(change.Offsets) == 0 || (!changed && !s.needsRenewal(w)) {
 		return nil
 	}
 	if err := c.ChargeStored(ctx, measureGrowth(w.stored.Offsets, change.Offsets)); err != nil {

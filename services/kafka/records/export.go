@@ -56,7 +56,7 @@ func HasRecords(h *batch.Header, stored []byte, from storage.Offset) bool {
 // nothing if there is no such record, or on an error. Errors: those of batch.Decoder.
 func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64, f Format) ([]byte, error) {
 	d := &e.decoder
-	if h, err := d.Open(stored); err != nil || !h.HasData() && !h.IsShadow() {
+	if h, err := d.Open(stored); err != nil || (!h.HasData() && !h.IsShadow()) {
 		return dst, err
 	}
 	w, attributes := writer{out: dst}, uint16(0)

@@ -107,7 +107,7 @@ func TestTargetsHaveTheirOwnProducersAndPositions(t *testing.T) {
 		h, err := batch.Check(stored)
 		want := uint64(crc32.Checksum([]byte("kvdeleted"), castagnoli))<<32 | 7
 		if err != nil || seen[h.Producer] || !h.Kafka || h.Epoch != 7 || h.Sequence != want ||
-			to.Pinned && uint64(h.Lowest) != bits.Reverse64(uint64(to.Partition)) {
+			(to.Pinned && uint64(h.Lowest) != bits.Reverse64(uint64(to.Partition))) {
 			t.Errorf("%+v: %+v, %v", to, h, err)
 		}
 		seen[h.Producer] = true

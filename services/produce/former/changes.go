@@ -52,8 +52,8 @@ func (p placement) covers(t *metadata.Topic) bool {
 // canMove reports whether a request can be placed differently by b than by a, or by a placement
 // between them.
 func canMove(a, b partition.Topic, named bool) bool {
-	a.Choice = b.Choice                                               // it places nothing
-	if a == b || a.Count == 0 && b.Count == 0 && a.Epoch == b.Epoch { // an elastic topic ignores its partitioner
+	a.Choice = b.Choice                                                 // it places nothing
+	if a == b || (a.Count == 0 && b.Count == 0 && a.Epoch == b.Epoch) { // an elastic topic ignores its partitioner
 		return false
 	}
 	followsSlices := a.Partitioner == partition.XXHash && b.Partitioner == partition.XXHash &&

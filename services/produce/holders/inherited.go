@@ -86,6 +86,6 @@ func (s *inheritedSearch) findValues(ctx context.Context, r *metadata.Range) err
 // that did not get the tombstone.
 func (s *inheritedSearch) isInherited(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
-	missed := r.Partition.Number != home || s.NotAtHome[string(key)] && r.State == metadata.RangeSealed
+	missed := r.Partition.Number != home || (s.NotAtHome[string(key)] && r.State == metadata.RangeSealed)
 	return missed && s.precedes(r, home) && r.KeySlice().Holds(storage.PositionOfKey(key))
 }

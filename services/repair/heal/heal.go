@@ -83,7 +83,7 @@ func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error 
 // segment. It reads no records.
 func (c *Copies) IsShort(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
 	_, size, err := c.readRaw(ctx, b, seg.ID, 0, 1)
-	return err == nil && size < Recorded(seg).Bytes || errors.Is(err, storage.ErrUnknownSegment)
+	return (err == nil && size < Recorded(seg).Bytes) || errors.Is(err, storage.ErrUnknownSegment)
 }
 
 // planCopies returns the sets of brokers to copy from, in order: all healthy ones together, and

@@ -109,7 +109,7 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 			for k, r := range read {
 				lost := slices.Contains(rotten.lost, k)
 				if lost != (r.Header.Kind == batch.KindLost) ||
-					!lost && !bytes.Equal(r.Data, made.File[at[k].pos:at[k+1].pos]) {
+					(!lost && !bytes.Equal(r.Data, made.File[at[k].pos:at[k+1].pos])) {
 					t.Errorf("batch %d is of kind %s", k, r.Header.Kind)
 				}
 			}

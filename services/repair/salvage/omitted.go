@@ -13,7 +13,7 @@ func isDescribed(t *metadata.Topic, id storage.SegmentID) bool {
 		return false
 	}
 	seg := t.Segment(id)
-	return t.State != metadata.TopicActive || seg != nil && !hasAssumedLoss(seg)
+	return t.State != metadata.TopicActive || (seg != nil && !hasAssumedLoss(seg))
 }
 
 // hasAssumedLoss reports whether a loss was recorded without asking the segment's replicas. A loss

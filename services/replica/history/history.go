@@ -273,7 +273,7 @@ func (h *History) scanProducers(
 		batches, _, err := h.deps.ReadClosed(read, seg, from, PageBytes, alloc)
 		cancel()
 		if err != nil {
-			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
+			if (errors.Is(err, storage.ErrUnavailable) && !expired) || ctx.Err() != nil {
 				return nil, false, err
 			}
 			// The data is permanently unreadable or the producers have expired, so do not block the

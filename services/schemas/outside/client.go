@@ -57,7 +57,7 @@ func (c Config) Check() error {
 	case c == Config{}:
 	case c.URL == "":
 		return errors.New("schema_registry_user and schema_registry_password require schema_registry_url")
-	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery+u.Fragment != "" ||
+	case err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery+u.Fragment != "" ||
 		strings.Contains(u.Path, "://"): // Confluent's clients take a list
 		return errors.New("schema_registry_url: want one URL, such as https://registry.example.net:8081")
 	case u.User != nil:
@@ -147,7 +147,7 @@ func (c client) get(ctx context.Context, path string, into any) error {
 		return schema.LimitBytes.Exceeded(0)
 	}
 	err = json.Unmarshal(body, into)
-	if d, isDocument := into.(*document); err != nil || isDocument && d.Schema == "" {
+	if d, isDocument := into.(*document); err != nil || (isDocument && d.Schema == "") {
 		return fail("the answer is not that of a schema registry")
 	}
 	return nil

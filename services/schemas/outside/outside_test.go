@@ -131,7 +131,7 @@ func (f *fixture) expect(id schema.ID, want error) {
 
 func (f *fixture) expectSince(id schema.ID, since time.Time, want error) {
 	f.Helper()
-	if k, err := f.Find(f.Context(), schema.Name{ID: id}, since); !errors.Is(err, want) || err == nil && k.ID != id {
+	if k, err := f.Find(f.Context(), schema.Name{ID: id}, since); !errors.Is(err, want) || (err == nil && k.ID != id) {
 		f.Errorf("schema %d: got %v, want %v", id, err, want)
 	}
 }
@@ -478,7 +478,7 @@ func TestConfigNamesOneURLWithoutCredentials(t *testing.T) {
 		{URL: "https://a.example:8081,https://b.example:8081"}: false,
 		{URL: "https://a.example/,https://b.example/"}:         false,
 	} {
-		if err := cfg.Check(); (err == nil) != valid || err != nil && strings.Contains(err.Error(), "secret") {
+		if err := cfg.Check(); (err == nil) != valid || (err != nil && strings.Contains(err.Error(), "secret")) {
 			t.Errorf("%+v: %v", cfg, err)
 		}
 	}

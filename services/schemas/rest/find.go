@@ -47,8 +47,8 @@ func mayMatch(content *registry.Content, e *registry.Entry) bool {
 	lacks := func(all, some []registry.Reference) bool {
 		return slices.ContainsFunc(some, func(r registry.Reference) bool { return !slices.Contains(all, r) })
 	}
-	return e.Type == schema.Avro && len(content.References) == 0 ||
-		!lacks(e.References, content.References) && !lacks(content.References, e.References)
+	return (e.Type == schema.Avro && len(content.References) == 0) ||
+		(!lacks(e.References, content.References) && !lacks(content.References, e.References))
 }
 
 func (c *call) findForm(

@@ -117,7 +117,7 @@ func (f *fixture) checkIDs(seen map[schema.ID]sighting) {
 		}
 		before, known := seen[e.ID]
 		isLive := before.source != registry.Digest{} && !e.IsRetired()
-		if known && before.digest != now.digest || isLive && before != now {
+		if (known && before.digest != now.digest) || (isLive && before != now) {
 			f.t.Fatalf("schema %d has changed", e.ID)
 		}
 		seen[e.ID] = now

@@ -67,7 +67,7 @@ func (f *requestFaults) list(now time.Time, isOwn bool) map[string]error {
 	failing := map[string]error{}
 	for op, fault := range f.byOp {
 		if age := now.Sub(fault.at); fault.failures >= failuresToReport &&
-			(age < failureShownFor || isOwn && fault.refused && age < refusalShownFor) {
+			(age < failureShownFor || (isOwn && fault.refused && age < refusalShownFor)) {
 			failing[op] = fault.err
 		}
 	}

@@ -134,7 +134,7 @@ func (s *partitioned) observe() {
 	for _, w := range s.twin {
 		in := t.Range(w.segment.Range).Partition
 		at := place{in.Number, in.OffsetOf(w.offset)}
-		if old, known := s.values[at]; known && old != w.value || !known && at.offset < s.ends[at.partition] {
+		if old, known := s.values[at]; (known && old != w.value) || (!known && at.offset < s.ends[at.partition]) {
 			s.T.Fatalf("%+v has %s, but had %q, and the end was %d", at, w.value, old, s.ends[at.partition])
 		}
 		s.values[at] = w.value

@@ -114,7 +114,7 @@ func (p *pass) limitWork(work map[storage.RangeID]*rangeWork) {
 		}
 		w.at, w.end = r.Start, r.repair
 		hasShadows := p.plan.mayHaveMovedKeys(r) && r.Compaction.Aging.Before > r.Start && r.FirstDirty() <= r.horizon
-		if w.compacts = superseded || r.purge > 0 || hasShadows && p.plan.compacts; w.compacts {
+		if w.compacts = superseded || r.purge > 0 || (hasShadows && p.plan.compacts); w.compacts {
 			w.end = max(w.end, w.rules.Scanned())
 		}
 		total += 2 * r.CountBytes(w.at, w.end)

@@ -263,7 +263,7 @@ func (p *plan) mayReplace(r *rangePlan, i int) bool {
 		return false
 	}
 	old := p.hasElapsed(seg.SealTime, p.minAge)
-	if old && !p.topic.Transactions.Has(topicconfig.Output) || seg.CreateTime == 0 { // lanes never expire
+	if (old && !p.topic.Transactions.Has(topicconfig.Output)) || seg.CreateTime == 0 { // lanes never expire
 		return true
 	}
 	if !old && !wanted && seg.Base >= r.Compaction.Clean {
@@ -272,7 +272,7 @@ func (p *plan) mayReplace(r *rangePlan, i int) bool {
 	// A compacted segment has no producer table, so a later segment must hold it first.
 	heirs := p.topic.FindHeirs(r.Range, r.Closed[i+1:])
 	isIdle := seg.HasOnlyControls() && r.State != metadata.RangeSealed // a roll would only add another such
-	if len(heirs) > 0 && (wanted || old && p.policy.Compaction && !isIdle) {
+	if len(heirs) > 0 && (wanted || (old && p.policy.Compaction && !isIdle)) {
 		p.addRolls(heirs...)
 	}
 	return len(heirs) == 0
@@ -380,7 +380,7 @@ func (p *plan) delayMovedPurges() {
 // mayHaveMovedKeys reports whether a key of r can have an older value in another partition. No pass
 // removes that value, so a read by key would return it once the key's tombstone is gone.
 func (p *plan) mayHaveMovedKeys(r *rangePlan) bool {
-	return (p.resized[r.branch.Conversions] || r.Partition.Pinned && p.topic.Partitions.PartitionerChanged) &&
+	return (p.resized[r.branch.Conversions] || (r.Partition.Pinned && p.topic.Partitions.PartitionerChanged)) &&
 		r.Slice.Depth > 0
 }
 

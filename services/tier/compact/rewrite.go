@@ -117,7 +117,7 @@ func (p *pass) canJoin(w *rangeWork, a, b *run) bool {
 	}
 	return last.LostTail() == 0 && last.End.Next() == next.Base && len(a.segments) < maxRunSegments &&
 		(a.keptBytes == 0 || a.keptBytes+b.keptBytes <= float64(most)) &&
-		(w.compacts || a.changed > 0 && last.SealTime/erasureWindow == next.SealTime/erasureWindow)
+		(w.compacts || (a.changed > 0 && last.SealTime/erasureWindow == next.SealTime/erasureWindow))
 }
 
 // replace writes a run as a compacted segment and records it, unless nothing would change.

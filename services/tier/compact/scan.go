@@ -177,7 +177,7 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 		at := p.decoder.Offset()
 		if verdict := w.rules.Judge(h, rec, at); verdict != compaction.Keep {
 			t.removed++
-			t.purged = t.purged || verdict == compaction.Purged && !h.IsShadow()
+			t.purged = t.purged || (verdict == compaction.Purged && !h.IsShadow())
 			t.removedMarkers = t.removedMarkers || verdict == compaction.Expired
 			return nil
 		}

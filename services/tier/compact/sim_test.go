@@ -294,7 +294,7 @@ func (f *fixture) forgetLost(isSafe func(written) bool) {
 	for _, w := range f.twin {
 		r := t.Range(w.segment.Range)
 		w.lost = r == nil ||
-			w.offset >= r.Start && (r.SegmentAt(w.offset) == nil || r.SegmentAt(w.offset).Place() == nil)
+			(w.offset >= r.Start && (r.SegmentAt(w.offset) == nil || r.SegmentAt(w.offset).Place() == nil))
 		if w.lost && isSafe(w) {
 			f.T.Fatalf("uploaded record %+v is lost", w)
 		}

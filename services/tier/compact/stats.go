@@ -21,7 +21,7 @@ func (s *Service) Stats() Stats {
 	b, c := &intrav1.CompactionBacklog{}, &s.Counters
 	for t := range s.topics.Led() {
 		in := s.inputOf(t)
-		if t.Compaction.Attempt == 0 && !in.policy.Compaction || t.State != metadata.TopicActive ||
+		if (t.Compaction.Attempt == 0 && !in.policy.Compaction) || t.State != metadata.TopicActive ||
 			!s.topics.Leads(t.UID) {
 			continue
 		}

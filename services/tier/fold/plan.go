@@ -68,7 +68,7 @@ func (p planner) groupRuns(entries []*metadata.Segment) (out [][]*metadata.Segme
 			}
 		}
 		full := plain > 0 && size == p.cfg.PageEntries
-		if like != nil && (plain >= p.cfg.Segments || full || p.crowded && n >= crowdedRun) {
+		if like != nil && (plain >= p.cfg.Segments || full || (p.crowded && n >= crowdedRun)) {
 			out = append(out, entries[:n])
 		}
 		entries = entries[max(n, 1):]
@@ -86,8 +86,9 @@ func (p planner) isEligible(seg *metadata.Segment) bool {
 // canShare reports whether two entries can be in one page: they have the same bucket, and retention
 // counts from the restore for both or neither.
 func canShare(a, b *metadata.Segment) bool {
-	return a == nil || b.Place() == nil || a.Place().Bucket == b.Place().Bucket &&
-		(!hasData(a) || !hasData(b) || (a.CreateTime == 0) == (b.CreateTime == 0))
+	return a == nil || b.Place() == nil ||
+		(a.Place().Bucket == b.Place().Bucket &&
+			(!hasData(a) || !hasData(b) || (a.CreateTime == 0) == (b.CreateTime == 0)))
 }
 
 func hasData(seg *metadata.Segment) bool { return seg.CountWithData() > 0 }

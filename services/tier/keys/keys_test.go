@@ -400,7 +400,7 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 			if found := len(
 				got.GetRecords(),
 			) == 1; err != nil || found != (o < 7*segments) ||
-				!found && got.GetHasOlder() {
+				(!found && got.GetHasOlder()) {
 				t.Fatalf("key %s: %v, %v", key, got, err)
 			}
 			tiertest.Pass(0) // for read-ahead

@@ -277,7 +277,7 @@ func (l *localIndex) takePending() (open, sealed []*metadata.Segment) {
 		}
 		if seg.State == metadata.SegmentOpen {
 			open = append(open, seg)
-		} else if x.hasTable() || l.isAssigned(seg) && l.findBacklog(seg).Len() > 0 {
+		} else if x.hasTable() || (l.isAssigned(seg) && l.findBacklog(seg).Len() > 0) {
 			sealed = append(sealed, seg)
 		}
 	}
@@ -332,8 +332,8 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 		err = nil // a primary that cannot read its segment has it sealed
 	}
 	more = scanned > 0 && x.table.To < backlog.To
-	full := x.table.Entries() >= tableEntries || x.table.Entries() > share && l.entries.Load() > l.s.deps.MaxEntries
-	if full || err != nil || seg.State != metadata.SegmentOpen && !more {
+	full := x.table.Entries() >= tableEntries || (x.table.Entries() > share && l.entries.Load() > l.s.deps.MaxEntries)
+	if full || err != nil || (seg.State != metadata.SegmentOpen && !more) {
 		err = errors.Join(err, l.flush(ctx, id, x))
 	}
 	if err != nil {

@@ -72,7 +72,7 @@ func planChange(r *metadata.Range, unreadable func(any) bool) change {
 		}
 		for gap.Len() > 0 {
 			seg := r.SegmentAt(gap.From)
-			if seg == nil || !unreadable(seg.ID) && (seg.Place() == nil || !unreadable(seg.Place().Bucket)) {
+			if seg == nil || (!unreadable(seg.ID) && (seg.Place() == nil || !unreadable(seg.Place().Bucket))) {
 				break
 			}
 			gap.From = seg.End.Next()
@@ -110,7 +110,7 @@ func planMerge(r *metadata.Range, unreadable func(any) bool) change {
 		for first > 0 && end-first < maxMergedRuns && !unreadable(runs[first].Bucket) {
 			older := runs[first-1]
 			if older.To != runs[first].From || bytes+older.Bytes() > maxRunBytes || unreadable(older.Bucket) ||
-				!final && older.Bytes() > mergeRatio*bytes {
+				(!final && older.Bytes() > mergeRatio*bytes) {
 				break
 			}
 			first, bytes = first-1, bytes+older.Bytes()
@@ -128,7 +128,7 @@ func planBuild(r *metadata.Range, gap keyindex.Span, final bool) keyindex.Span {
 	span, due := keyindex.Span{From: gap.From, To: gap.From}, final
 	for segments, bytes := 0, uint64(0); span.To < gap.To && segments < maxBuildSegments; {
 		seg := r.SegmentAt(span.To)
-		if seg == nil || seg.Object == nil && seg.HasData() {
+		if seg == nil || (seg.Object == nil && seg.HasData()) {
 			break
 		}
 		span.To, segments, bytes = min(gap.To, seg.End.Next()), segments+seg.Count(), bytes+seg.DataBytes

@@ -94,7 +94,7 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 			hasty, cancel := context.WithTimeout(ctx, trimTimeout) // a former bucket may no longer exist
 			defer cancel()
 			if version := versions[t.UID]; version >= t.MetaVersion ||
-				version == 0 && !s.isOrphaned(hasty, t, map[root.Place]manifestState{}) {
+				(version == 0 && !s.isOrphaned(hasty, t, map[root.Place]manifestState{})) {
 				return nil
 			}
 			return s.updateManifest(ctx, b, t)

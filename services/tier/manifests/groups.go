@@ -51,13 +51,13 @@ func (p *groupBackup) isCurrent(groups []controlplane.NamedGroup) bool {
 }
 
 func isRestoredAlike(old *group.Group, g controlplane.NamedGroup) bool {
-	return old == g.Group || old.Generation == g.Generation &&
+	return old == g.Group || (old.Generation == g.Generation &&
 		slices.EqualFunc(old.Offsets, g.Offsets, func(a, b group.Offset) bool {
 			return a == b || clampOffset(g.Topic, a) == clampOffset(g.Topic, b)
 		}) &&
 		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool {
 			return clampToSealed(g.Topic, a.Position) == clampToSealed(g.Topic, b.Position)
-		})
+		}))
 }
 
 // clampToSealed maps all positions within a range's open segment to one, because no restore brings

@@ -326,7 +326,7 @@ func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	left, err := s.formerBuckets(ctx, t, all, known)
 	err = errors.Join(append(append(errs, err), s.writeToAll(ctx, left, t)...)...)
 	since := time.Duration(s.topics.Now() - t.DeleteTime)
-	if err == nil || ctx.Err() != nil || since >= 0 && since < TombstoneTimeout {
+	if err == nil || ctx.Err() != nil || (since >= 0 && since < TombstoneTimeout) {
 		return err
 	}
 	s.log.WarnContext(ctx, "failed to record a topic's deletion in a bucket; "+

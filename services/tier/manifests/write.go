@@ -35,7 +35,7 @@ func (s *Service) EnsureManifest(
 			wrote = true
 			return nil, s.writeForUpload(ctx, b, t, seg)
 		})
-		if wrote || err == nil && isKnown() {
+		if wrote || (err == nil && isKnown()) {
 			return err
 		}
 	}

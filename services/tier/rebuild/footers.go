@@ -121,7 +121,7 @@ func Entries(folded *metadata.Segment, objects []Object) (out []*metadata.Segmen
 		n := o.Name
 		// Offsets before or after the object need a seq for their own entry.
 		if n.Segment.Seq < seq || n.Segment.Seq > f.Last || n.Base < at || o.End > folded.End || !o.End.Holds(n.Base) ||
-			n.Base > at && n.Segment.Seq == seq || o.End < folded.End && n.Segment.Seq == f.Last {
+			(n.Base > at && n.Segment.Seq == seq) || (o.End < folded.End && n.Segment.Seq == f.Last) {
 			continue
 		}
 		if n.Base > at {

@@ -139,10 +139,10 @@ func overridesFor(st *root.State, t metadata.Topic, want keep.Rules) override.Se
 		have := rulesOf(st, &t)
 		return have.Age != want.Age, have.Bytes != want.Bytes
 	}
-	compacts := want.Compaction != keep.CompactionOff && rulesOf(st, &t).Compaction == want.Compaction ||
+	compacts := (want.Compaction != keep.CompactionOff && rulesOf(st, &t).Compaction == want.Compaction) ||
 		want.Compaction == keep.CompactionOn
 	// Under compaction, a limit applies only if the cleanup policy says so.
-	if age, bytes := differs(); compacts != p.Compaction || compacts && (age || bytes) {
+	if age, bytes := differs(); compacts != p.Compaction || (compacts && (age || bytes)) {
 		t.Overrides.Cleanup = 0
 		if compacts {
 			t.Overrides.Cleanup = override.Compact

@@ -94,7 +94,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 			was, resolved := before.state.PolicyOf(old)
 			now, _ := after.state.PolicyOf(old)
 			now.Version = was.Version
-			if keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || resolved && now != was {
+			if keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || (resolved && now != was) {
 				t.Fatalf("seed %d: an existing topic has changed from %+v to %+v", seed, was, now)
 			}
 		}
@@ -113,7 +113,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		same := now.Compaction == was.Compaction && now.Age.On == was.Age.On && now.Bytes.On == was.Bytes.On &&
 			now.Age.Value-was.Age.Value < time.Millisecond && now.Bytes.Value-was.Bytes.Value < 3
 		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= partition.Level
-		if now.LessThan(was) || exact && !same {
+		if now.LessThan(was) || (exact && !same) {
 			t.Fatalf("seed %d: the topic kept %+v, and keeps %+v with %+v", seed, was, now, restored.Overrides)
 		}
 	}

@@ -207,7 +207,7 @@ func listObjects(
 // hasAllRecords reports whether an object of this size can hold all of a segment's records. A
 // truncated footer can be rebuilt.
 func hasAllRecords(size int64, s *manifest.Segment) bool {
-	return size == int64(s.Object.Bytes) || size < int64(s.Object.Bytes) && size >= int64(s.Bytes)
+	return size == int64(s.Object.Bytes) || (size < int64(s.Object.Bytes) && size >= int64(s.Bytes))
 }
 
 // isAccountedFor reports whether an object that no plain entry names cannot add to its range r:
@@ -228,7 +228,7 @@ func isAccountedFor(r *manifest.Range, n tiering.Name) bool {
 	if s == nil {
 		return n.Segment.Seq < r.NextSegment
 	}
-	return s.Folded != nil && (!isLiveFolded(r, s) || s.Folded.Origin.IsZero() && n.Attempt == 1)
+	return s.Folded != nil && (!isLiveFolded(r, s) || (s.Folded.Origin.IsZero() && n.Attempt == 1))
 }
 
 // locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded

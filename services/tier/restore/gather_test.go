@@ -144,7 +144,7 @@ func TestObjectWithTruncatedFooterIsRestored(t *testing.T) {
 			t.Fatal(err)
 		}
 		if named := left-made.Bytes >= 40; named != (len(in.Unlisted) == 1) ||
-			named && (in.Unlisted[0].Size != size || in.Unlisted[0].Digest != made.Digest) {
+			(named && (in.Unlisted[0].Size != size || in.Unlisted[0].Digest != made.Digest)) {
 			t.Errorf("%d of %d bytes, in no manifest: %+v", left, size, in.Unlisted)
 		}
 	}

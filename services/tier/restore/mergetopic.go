@@ -297,7 +297,7 @@ func (m rangeMerger) fillHole(hole, seg *metadata.Segment) (*metadata.Segment, e
 	if seg != hole {
 		end = remainingOf(seg).End
 		// An unread bucket may hold the object, so no loss is recorded then.
-		if !seg.HasData() || m.onOthers(seg) || m.onDisk(seg, end) || m.partial && len(seg.Replicas) > 0 {
+		if !seg.HasData() || m.onOthers(seg) || m.onDisk(seg, end) || (m.partial && len(seg.Replicas) > 0) {
 			return seg, nil
 		}
 	}

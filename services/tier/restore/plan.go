@@ -381,7 +381,7 @@ func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End
 			last = int64(r.Segments[n-1].LastSeq())
 		}
 		missing := storage.EndBefore(o.Name.Base) > end
-		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || missing && int64(seq) < last+2 {
+		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || (missing && int64(seq) < last+2) {
 			p.addHole(o.Name.Base, o.End,
 				"object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
 			continue

@@ -438,7 +438,7 @@ func (s *Service) secondaryOpener(want Options) func(context.Context, string) (o
 func (s *Service) usesBucket(url string) bool {
 	return slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool {
 		reading, err := bucketurl.ReadOnly(own)
-		return s.topics.Place(own) == s.topics.Place(url) || err == nil && reading == url
+		return s.topics.Place(own) == s.topics.Place(url) || (err == nil && reading == url)
 	})
 }
 
@@ -668,7 +668,7 @@ func (s *Service) checkNotErasing(ctx context.Context, uid storage.TopicUID, pla
 		return nil
 	}
 	source, err := s.deps.ControlPlane.ReadTopic(ctx, source.Name)
-	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && source.UID != uid {
+	if errors.Is(err, storage.ErrTopicNotFound) || (err == nil && source.UID != uid) {
 		return nil
 	}
 	if err != nil {

@@ -121,7 +121,7 @@ func (s *Service) completeSchemas(
 	planned := *r.Plan.State
 	planned.UID = uid
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, planned.Name)
-	if errors.Is(err, storage.ErrTopicNotFound) || err == nil && !s.isRestoreOf(t, &planned, as != "") {
+	if errors.Is(err, storage.ErrTopicNotFound) || (err == nil && !s.isRestoreOf(t, &planned, as != "")) {
 		return nil
 	} else if err != nil {
 		return err
@@ -196,7 +196,7 @@ func (s *Survey) readSchemas(ctx context.Context, b objectstore.Bucket) error {
 // the lost brokers have not used.
 func (m *merger) mergeSchemas(v *metadata.View, b *metadata.Rebuild) error {
 	own := v.Schemas()
-	if !v.Owns(metadata.SchemasName) || own.Version() == 0 && len(m.schemas) == 0 {
+	if !v.Owns(metadata.SchemasName) || (own.Version() == 0 && len(m.schemas) == 0) {
 		return nil
 	}
 	table, merged := registry.Combine(append([]*registry.Table{own}, m.schemas...)...)

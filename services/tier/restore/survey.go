@@ -214,7 +214,7 @@ func (s *Survey) findOwnTopic(uid storage.TopicUID) (own *metadata.Topic) {
 // newestState returns the later of the survivor's state and the manifest. Both
 // are states of one Raft log, so the later one includes the earlier.
 func (b *backup) newestState(cluster storage.ClusterID, own *metadata.Topic) *manifest.Topic {
-	if own == nil || b.manifest != nil && b.manifest.MetaVersion > own.MetaVersion {
+	if own == nil || (b.manifest != nil && b.manifest.MetaVersion > own.MetaVersion) {
 		return b.manifest
 	}
 	return manifests.FromTopic(cluster, own)

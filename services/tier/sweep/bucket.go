@@ -209,7 +209,7 @@ func (s *sweeper) sweepUploads(ctx context.Context, prefix string) error {
 		} else if n, ok := tiering.ParseRunKey(s.o.Cluster, u.Key); ok {
 			v = s.o.ClassifyRun(n)
 		}
-		if v.DeleteReason == "" || s.withinGrace(u.Started) && !s.o.Purge {
+		if v.DeleteReason == "" || (s.withinGrace(u.Started) && !s.o.Purge) {
 			return nil
 		}
 		item := Item{Key: u.Key, Why: "multipart upload: " + v.DeleteReason}
@@ -317,7 +317,7 @@ func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 	var newer [keepManifests]objectstore.Info // sliding window of the last keys listed
 	remove := func(o objectstore.Info, why string, since time.Time) error {
 		item := Item{Key: o.Key, Bytes: o.Size, Why: why}
-		if s.withinGrace(since) || !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
+		if s.withinGrace(since) || (!o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace)) {
 			s.out.Waiting.Add(item)
 			return nil
 		}

@@ -75,7 +75,7 @@ func (v *View) Policy(t *metadata.Topic) tiering.Policy {
 		p.Bucket = cmp.Or(v.CachedState().Policy.TieringBucket, v.Bucket, p.Bucket)
 	}
 	p = v.WithDefaults(p)
-	if p.Delay > 0 && (len(t.Compaction.Pending()) > 0 || p.Compaction && t.WantsPass()) {
+	if p.Delay > 0 && (len(t.Compaction.Pending()) > 0 || (p.Compaction && t.WantsPass())) {
 		p.Delay = 0 // an operator is waiting for a pass, which needs the uploads
 	}
 	return p

@@ -167,8 +167,8 @@ func TestUploadIsAtomicUnderStoreFaults(t *testing.T) {
 					}
 					s.Reveal()
 					got := stored(t, s, job)
-					if err == nil && !bytes.Equal(got, file) ||
-						got != nil && !bytes.Equal(got, file) && kind != memstore.WrongBody {
+					if (err == nil && !bytes.Equal(got, file)) ||
+						(got != nil && !bytes.Equal(got, file) && kind != memstore.WrongBody) {
 						t.Errorf("fault %d, %d times, without checksums %v: error %v, %d bytes of %d are there",
 							kind, times, bare, err, len(got), len(file))
 					}

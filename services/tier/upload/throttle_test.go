@@ -41,7 +41,7 @@ func TestThrottleFollowsWriteRate(t *testing.T) {
 				read += step
 			}
 			speed := read / now.Sub(began).Seconds()
-			if speed < c.least || c.most > 0 && speed > c.most {
+			if speed < c.least || (c.most > 0 && speed > c.most) {
 				t.Errorf("%.0f MiB/s are read, want %.0f to %.0f", speed/(1<<20), c.least/(1<<20), c.most/(1<<20))
 			}
 		})

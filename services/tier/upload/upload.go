@@ -251,7 +251,7 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 			if taken == maxConcurrent {
 				break
 			}
-			if j.seg = record.Segment(j.seg.ID); j.seg == nil || j.seg.Object != nil && !j.seg.Outdated() ||
+			if j.seg = record.Segment(j.seg.ID); j.seg == nil || (j.seg.Object != nil && !j.seg.Outdated()) ||
 				j.seg.DeleteTime() != 0 {
 				continue
 			}

@@ -244,7 +244,7 @@ func (g *Group) Leave(id, instance string, now storage.Time) error {
 		return nil
 	}
 	gone, err := g.find(id, instance)
-	if gone == nil || err != nil && id != "" {
+	if gone == nil || (err != nil && id != "") {
 		return err
 	}
 	g.remove(func(m *session) bool { return m == gone }, now)

@@ -120,7 +120,7 @@ func (g *Group) needsRebalance(m *session, was Member) bool {
 		return g.state == Syncing || g.electProtocol() != g.protocol || g.hasOtherTopics(m.Member, was)
 	}
 	// The leader joins when it sees new partitions.
-	return !slices.Equal(m.Protocols, was.Protocols) || g.state == Stable && m == g.members[0]
+	return !slices.Equal(m.Protocols, was.Protocols) || (g.state == Stable && m == g.members[0])
 }
 
 // hasOtherTopics reports whether two subscriptions name different topics. Their bytes differ after
@@ -181,7 +181,7 @@ func (g *Group) finishJoining(overdue bool, now storage.Time) {
 	}
 	leader := slices.IndexFunc(g.members, func(m *session) bool { return m.waiter != nil })
 	missing := slices.ContainsFunc(g.members, func(m *session) bool { return m.waiter == nil })
-	if leader < 0 || !overdue && (missing || now < g.gatherUntil) {
+	if leader < 0 || (!overdue && (missing || now < g.gatherUntil)) {
 		return
 	}
 	g.members[0], g.members[leader] = g.members[leader], g.members[0]

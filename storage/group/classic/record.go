@@ -89,7 +89,7 @@ func (r Record) CheckTransaction(c Caller) error {
 		return nil
 	}
 	i := slices.IndexFunc(r.Members, func(m Member) bool {
-		return m.Instance == c.Instance && c.Instance != "" || m.ID == c.ID && c.Instance == ""
+		return (m.Instance == c.Instance && c.Instance != "") || (m.ID == c.ID && c.Instance == "")
 	})
 	switch {
 	case i < 0:

@@ -146,7 +146,7 @@ func (w *world) receive(c *client, r Reply) {
 		c.ID, c.Generation, c.joined, c.assignment = r.MemberID, r.Generation, &r, ""
 	default:
 		plan, _, _ := strings.Cut(r.Assignment, " ")
-		if known, ok := w.plans[c.Generation]; plan == "" || ok && known != plan {
+		if known, ok := w.plans[c.Generation]; plan == "" || (ok && known != plan) {
 			w.t.Fatalf("generation %d has the assignments %q and %q", c.Generation, known, plan)
 		}
 		w.plans[c.Generation], c.assignment = plan, r.Assignment
@@ -191,7 +191,7 @@ func (w *world) run(d storage.Time) {
 			}
 		}
 		for i, g := range w.coordinators {
-			if i == 0 || w.splitBrain && w.faulty {
+			if i == 0 || (w.splitBrain && w.faulty) {
 				g.Tick(w.now)
 				w.flush(i)
 			}

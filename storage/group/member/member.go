@@ -158,7 +158,7 @@ func (s *State) AcceptPage(req Request, p Page) {
 	s.inPage = true
 	s.fetched = p.Cursor
 	s.unflushed = s.unflushed || p.HasGaps
-	s.urgent = s.urgent || p.SplitPending && !s.cfg.Manual
+	s.urgent = s.urgent || (p.SplitPending && !s.cfg.Manual)
 	if !p.HasRecords {
 		s.atEnd = p.Last
 		s.FinishPage()

@@ -46,7 +46,7 @@ func (s *State) Renew(sent Clock, lease storage.Time, a Assignment) {
 	if a.Version >= s.assignment.Version {
 		s.assignment = a
 		s.search.observe(a)
-		s.urgent = s.urgent || a.Revoked || a.CommitWanted && !s.inPage
+		s.urgent = s.urgent || a.Revoked || (a.CommitWanted && !s.inPage)
 	}
 }
 

@@ -75,7 +75,7 @@ func (s *State) chooseStep(now Clock) Step {
 		return Heartbeat
 	case s.isBatchDue(now):
 		return DeliverBatch
-	case s.unflushed && (due && !s.cfg.Manual || s.urgent && s.cfg.CanFlush):
+	case s.unflushed && ((due && !s.cfg.Manual) || (s.urgent && s.cfg.CanFlush)):
 		return Flush
 	case due && s.committed < s.serial:
 		return Commit
@@ -107,7 +107,7 @@ func (s *State) mustAbandon(now Clock) bool {
 // WaitLimit is how long a Wait step may last.
 func (s *State) WaitLimit(now Clock) storage.Time {
 	limit := retryDelay
-	if s.unflushed && !s.cfg.Manual || s.committed < s.serial {
+	if (s.unflushed && !s.cfg.Manual) || s.committed < s.serial {
 		limit = min(limit, s.commitDelay-(now.Monotonic-s.lastCommit))
 	}
 	if s.batch.items > 0 {

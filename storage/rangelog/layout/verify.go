@@ -249,7 +249,7 @@ func (v *verifier) verifyFile(name string) (err error) {
 		if err := w.verifyPlaced(name, f); err != nil {
 			return err
 		}
-		if w.dropped || !w.sealed && !w.checkpointed {
+		if w.dropped || (!w.sealed && !w.checkpointed) {
 			// Dropped, or opened after the checkpoint, so that the journal holds the rest.
 			return nil
 		}
@@ -306,7 +306,8 @@ func (v *verifier) verifyLive(name string, f vfs.File, t segment.Tally, w *expec
 	if err != nil && !errors.Is(err, reached) {
 		return AsFileDamage(name, err)
 	}
-	if t.End != w.keep || w.keep == w.checkpoint.End && (t.Digest != w.checkpoint.Digest || t.Pos != w.checkpoint.Pos) {
+	if t.End != w.keep ||
+		(w.keep == w.checkpoint.End && (t.Digest != w.checkpoint.Digest || t.Pos != w.checkpoint.Pos)) {
 		return &FileDamage{
 			name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
 				t.End, uint64(t.Digest), w.keep, uint64(w.checkpoint.Digest)),

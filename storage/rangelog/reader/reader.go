@@ -70,7 +70,7 @@ func (h *Hints) Read(
 	t := &src.Tally
 	limit = min(limit, t.End)
 	switch {
-	case from < t.Base || !t.End.Holds(from) && storage.EndBefore(from) != t.End:
+	case from < t.Base || (!t.End.Holds(from) && storage.EndBefore(from) != t.End):
 		return nil, fmt.Errorf("read %s at %d: it holds %d to %d: %w", id, from, t.Base, t.End, storage.ErrBeyondEnd)
 	case !limit.Holds(from):
 		return nil, nil

@@ -66,7 +66,7 @@ func (r *resolver) check(reader, writer *node) error {
 func (n *node) matches(writer *node) bool {
 	namespace, short := n.splitName()
 	from, was := writer.splitName()
-	isAlias := n.aliases[was] && from == namespace || n.aliases[from+"."+was]
+	isAlias := (n.aliases[was] && from == namespace) || n.aliases[from+"."+was]
 	return n.kind == writer.kind && (short == was || isAlias)
 }
 

@@ -44,7 +44,7 @@ func TestIncompatibilityNamesTheField(t *testing.T) {
 		},
 	} {
 		err := compile(t, c.reader).CheckReads(compile(t, c.writer), new(schema.Budget))
-		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+		if (err == nil) != (c.want == "") || (err != nil && !strings.Contains(err.Error(), c.want)) {
 			t.Errorf("%s reads %s: got %v, want %q", c.reader, c.writer, err, c.want)
 		}
 	}

@@ -170,7 +170,7 @@ func (e *encoder) writeInteger(n *node, value any) error {
 		if v, ok = clock.parse(text); !ok {
 			return schema.Mismatchf("want a number, or text such as %s", clock.appendJSON(nil, 1))
 		}
-	} else if err != nil || n.kind == kindInt && v != int64(int32(v)) {
+	} else if err != nil || (n.kind == kindInt && v != int64(int32(v))) {
 		return n.want()
 	}
 	e.out = binary.AppendVarint(e.out, v)
@@ -258,7 +258,7 @@ func (n *node) rank(value any, isFloat bool) int {
 		return rankText
 	case n.kind == kindDouble:
 		return rankDouble
-	case n.kind == kindFloat || n.kind == kindMap || n.logical == nil && (n.kind == kindBytes || n.kind == kindFixed):
+	case n.kind == kindFloat || n.kind == kindMap || (n.logical == nil && (n.kind == kindBytes || n.kind == kindFixed)):
 		return rankLossy
 	}
 	return rankExact
@@ -274,7 +274,8 @@ func (e *encoder) writeUnion(n *node, value any) error {
 	isFloat := hasFloatSyntax(value)
 	for rank := range rankWrapped + 1 {
 		for i, branch := range n.branches {
-			v, fits := value, branch.rank(value, isFloat) == rank && !e.inDefault || rank == rankExact && e.inDefault
+			v := value
+			fits := (branch.rank(value, isFloat) == rank && !e.inDefault) || (rank == rankExact && e.inDefault)
 			isNamed := rank == rankWrapped || (rank == rankAmbiguous && !e.inDefault && n.ambiguous[branch.name])
 			if isNamed && len(wrapper) == 1 {
 				v, fits = wrapper[branch.name]

@@ -78,7 +78,8 @@ func (t timeType) appendJSON(dst []byte, v int64) []byte {
 	if t.perSecond > 0 {
 		seconds, nanos = v/t.perSecond, v%t.perSecond*(1e9/t.perSecond)
 	}
-	if seconds <= firstSecond || seconds > lastSecond || t.layout == timeOfDay && (v < 0 || seconds >= secondsPerDay) {
+	if seconds <= firstSecond || seconds > lastSecond ||
+		(t.layout == timeOfDay && (v < 0 || seconds >= secondsPerDay)) {
 		return strconv.AppendInt(dst, v, 10)
 	}
 	return append(time.Unix(seconds, nanos).UTC().AppendFormat(append(dst, '"'), t.layout), '"')
@@ -135,7 +136,7 @@ func (t decimalType) parse(text string, size int, b *schema.Budget) ([]byte, err
 		return nil, err
 	}
 	v, ok := new(big.Int).SetString(whole+fraction, 10)
-	if !ok || hasPower && err != nil || strings.ContainsAny(fraction, "+-") {
+	if !ok || (hasPower && err != nil) || strings.ContainsAny(fraction, "+-") {
 		return nil, schema.Mismatchf("want a decimal number")
 	}
 	factor, rest := new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(max(shift, -shift))), nil), new(big.Int)

@@ -103,7 +103,7 @@ func (p *parser) parse(tree any, namespace string) (_ *node, err error) {
 	k, builtIn := kinds[name]
 	n := &node{kind: k, name: name}
 	switch {
-	case !builtIn || k > kindString && !isObject:
+	case !builtIn || (k > kindString && !isObject):
 		return p.findNamed(name, namespace)
 	case k == kindArray:
 		n.items, err = p.parse(object["items"], namespace)
@@ -176,7 +176,7 @@ func (p *parser) define(k kind, object map[string]any, namespace string) (*node,
 	n := cmp.Or(p.named[name], &node{name: name})
 	if earlier := p.definitions[n]; reflect.DeepEqual(earlier, object) {
 		return n, nil
-	} else if builtIn, found := kinds[name]; earlier != nil || found && builtIn <= kindString {
+	} else if builtIn, found := kinds[name]; earlier != nil || (found && builtIn <= kindString) {
 		return nil, schema.Mismatchf("the type %s is defined twice", name)
 	}
 	p.named[name], p.definitions[n] = n, object
@@ -216,7 +216,7 @@ func parseSymbols(n *node, object map[string]any) (err error) {
 	}
 	fallback, _ := object["default"].(string)
 	_, n.hasDefault = n.index[fallback]
-	if object["symbols"] == nil || len(n.index) < len(n.symbols) || object["default"] != nil && !n.hasDefault {
+	if object["symbols"] == nil || len(n.index) < len(n.symbols) || (object["default"] != nil && !n.hasDefault) {
 		return schema.Mismatchf("the enum %s needs distinct symbols, and its default must be one of them", n.name)
 	}
 	return nil

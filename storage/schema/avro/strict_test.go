@@ -38,7 +38,7 @@ func TestSchemaThatStrictParsersRefuseHasAWarning(t *testing.T) {
 			s.(schema.Warner).ListWarnings(),
 			"",
 		); !strings.Contains(got, want) ||
-			want == "" && got != "" {
+			(want == "" && got != "") {
 			t.Errorf("%s: %q", field, got)
 		}
 	}

@@ -153,7 +153,7 @@ func (c *converter) convertDynamicRef(n *node, from *library.Schema) {
 
 func (c *converter) convertScope(resource *library.Schema) *node {
 	anchors := readField(resource, "dynamicAnchors")
-	if resource == c.root || c.scopes[resource] != nil || anchors.Len() == 0 && !resource.RecursiveAnchor {
+	if resource == c.root || c.scopes[resource] != nil || (anchors.Len() == 0 && !resource.RecursiveAnchor) {
 		return c.scopes[resource]
 	}
 	scope, targets := c.addNode(), map[string]*library.Schema{}

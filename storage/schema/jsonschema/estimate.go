@@ -74,7 +74,7 @@ func (e *estimate) addValue(v any, at position) (err error) {
 		return nil
 	}
 	e.schemas++
-	if at.depth != 2 || at.parent != "definitions" && (at.parent != "$defs" || !e.hasDefs) {
+	if at.depth != 2 || (at.parent != "definitions" && (at.parent != "$defs" || !e.hasDefs)) {
 		e.byName[at.name] = subtrees{e.byName[at.name].count + 1, e.byName[at.name].steps + e.steps - before}
 	}
 	return err

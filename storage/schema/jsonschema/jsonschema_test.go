@@ -96,7 +96,7 @@ func TestRefusalNamesFieldAndKeywordButNoValue(t *testing.T) {
 	for _, c := range refusals {
 		s := compile(t, c.schema)
 		out, err := s.AppendPayload([]byte("x"), []byte(c.record), "", new(schema.Budget))
-		if !isRefusal(err, c.want) || err != nil && (strings.Contains(err.Error(), "secret") || string(out) != "x") {
+		if !isRefusal(err, c.want) || (err != nil && (strings.Contains(err.Error(), "secret") || string(out) != "x")) {
 			t.Errorf("%s with %s: %q, %v; want %q", c.schema, c.record, out, err, c.want)
 		}
 	}
@@ -260,7 +260,7 @@ func FuzzRoundTrip(f *testing.F) {
 		checkError(t, err)
 		checkError(t, invalid)
 		again, refused := s.AppendPayload(nil, text, "", new(schema.Budget))
-		if (invalid == nil) != (refused == nil) || invalid == nil && !bytes.Equal(again, text) {
+		if (invalid == nil) != (refused == nil) || (invalid == nil && !bytes.Equal(again, text)) {
 			t.Fatalf("%q (%v) became %q (%v), and then %q (%v)", payload, invalid, text, err, again, refused)
 		}
 	})

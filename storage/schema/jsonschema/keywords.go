@@ -55,7 +55,7 @@ func (c *comparer) compareNumbers(reader *node, w written) error {
 		ok, _ := n.isMultiple(reader.multipleOf.number, c.budget) // CheckReads reports the limit
 		return ok
 	}
-	if reader.multipleOf == nil || w.types&typeFraction == 0 && isMultiple(parseNumber("1")) ||
+	if reader.multipleOf == nil || (w.types&typeFraction == 0 && isMultiple(parseNumber("1"))) ||
 		w.has(func(part *node) bool { return part.multipleOf != nil && isMultiple(part.multipleOf.number) }) {
 		return nil
 	}

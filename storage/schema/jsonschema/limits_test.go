@@ -40,7 +40,7 @@ func expectLimit(t *testing.T, name, want string, run func() error) {
 		got = limit.Name
 	}
 	// The race detector makes sync.Pool drop items, so regexp allocates its matchers again.
-	if got != want || want == "" && err != nil || allocated > 100 && !testrace.Enabled {
+	if got != want || (want == "" && err != nil) || (allocated > 100 && !testrace.Enabled) {
 		t.Errorf("%s: %.200v, after allocating %d MiB", name, err, allocated)
 	}
 }

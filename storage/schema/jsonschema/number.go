@@ -96,9 +96,9 @@ type bound struct {
 
 func (b *bound) admits(n number) bool {
 	order := n.compare(b.number)
-	return order == b.side || order == 0 && !b.exclusive
+	return order == b.side || (order == 0 && !b.exclusive)
 }
 
 func (b *bound) implies(other *bound) bool {
-	return b.side == other.side && (other.admits(b.number) || b.exclusive && b.number == other.number)
+	return b.side == other.side && (other.admits(b.number) || (b.exclusive && b.number == other.number))
 }

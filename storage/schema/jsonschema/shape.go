@@ -84,7 +84,7 @@ func (d *describer) describe(n *node) *shape.Type {
 		}
 	case len(t.Fields) > 0:
 		t.Kind = shape.Record
-	case len(s.branches) > 0 && (kind == shape.JSON || kind == shape.Map || kind == shape.List && s.items == nil):
+	case len(s.branches) > 0 && (kind == shape.JSON || kind == shape.Map || (kind == shape.List && s.items == nil)):
 		t.Kind = shape.Union
 		for _, branch := range s.branches {
 			t.Branches = append(t.Branches, d.describe(branch))
@@ -113,7 +113,7 @@ func (d *describer) describeProperties(parts []*node) (fields []shape.Field) {
 			if earlier == nil {
 				fields = append(fields, shape.Field{Name: name})
 			}
-			if earlier == nil || earlier.types == typeAny && property.types != typeAny {
+			if earlier == nil || (earlier.types == typeAny && property.types != typeAny) {
 				chosen[name] = property
 			}
 		}

@@ -57,7 +57,7 @@ func (c *converter) replaceUnevaluated(n *node) error {
 	}
 	closing, anything, names := c.addNode(), c.addNode(), map[string]*node{}
 	for _, part := range parts {
-		if part.additional != nil || part != n && part.unevaluatedProperties != nil {
+		if part.additional != nil || (part != n && part.unevaluatedProperties != nil) {
 			n.unevaluatedProperties = nil // no property is left for it
 			return nil
 		}

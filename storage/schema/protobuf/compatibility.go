@@ -92,7 +92,7 @@ func (c *comparer) compareFields(reader, writer *field) error {
 		keyErr := c.compareTypes(reader.message.fields[0], writer.message.fields[0])
 		return schema.InField("[*]", cmp.Or(keyErr, c.compareTypes(reader.message.fields[1], writer.message.fields[1])))
 	case reader.isNumeric() && writer.isNumeric() && reader.describeLabel() != writer.describeLabel() &&
-		(writer.isRepeated || reader.hasLabel && writer.hasLabel):
+		(writer.isRepeated || (reader.hasLabel && writer.hasLabel)):
 		return schema.Mismatchf(
 			"a number that is %s cannot be read as %s",
 			writer.describeLabel(),
@@ -106,7 +106,7 @@ func (c *comparer) compareFields(reader, writer *field) error {
 func (c *comparer) compareTypes(reader, writer *field) error {
 	if cmp.Or(families[reader.kind], reader.kind) != cmp.Or(families[writer.kind], writer.kind) ||
 		reader.isMap() != writer.isMap() ||
-		reader.message != nil && reader.message.localName != writer.message.localName {
+		(reader.message != nil && reader.message.localName != writer.message.localName) {
 		return schema.Mismatchf("%.200s cannot be read as %.200s", writer.describeType(), reader.describeType())
 	}
 	if reader.message != nil {

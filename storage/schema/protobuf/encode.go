@@ -125,7 +125,7 @@ func listMembers(m *message, object map[string]any) ([]member, error) {
 
 // hasNullValue reports whether null is a value of the field. Otherwise, it leaves the field unset.
 func (f *field) hasNullValue() bool {
-	return !f.isRepeated && (f.enum != nil && f.enum.isNull || f.message != nil && f.message.form == formValue)
+	return !f.isRepeated && ((f.enum != nil && f.enum.isNull) || (f.message != nil && f.message.form == formValue))
 }
 
 func (e *encoder) writeAny(m *message, object map[string]any) error {

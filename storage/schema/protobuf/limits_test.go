@@ -46,7 +46,7 @@ func checkCost(t *testing.T, name, limit string, maxMiB uint64, call func() erro
 		allocated := (after.TotalAlloc - before.TotalAlloc) >> 20
 		t.Log(allocated, "MiB")
 		exceeded, ok := errors.AsType[*storage.LimitError](err)
-		if ok && exceeded.Name != limit || !ok && (err != nil || limit != "") || allocated > maxMiB {
+		if (ok && exceeded.Name != limit) || (!ok && (err != nil || limit != "")) || allocated > maxMiB {
 			t.Errorf("%.200v, after allocating %d MiB", err, allocated)
 		}
 	})

@@ -109,7 +109,7 @@ func checkText(text string, b *schema.Budget) error {
 			valueTokens++
 		}
 		steps := 1 + valueTokens/8
-		reserves = reserves && token != ';' || token == scanner.Ident && s.TokenText() == "reserved"
+		reserves = (reserves && token != ';') || (token == scanner.Ident && s.TokenText() == "reserved")
 		if token == scanner.Comment || reserves {
 			steps += s.Column / 64
 		}

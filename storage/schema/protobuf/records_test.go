@@ -100,7 +100,7 @@ func TestRecordsAgreeWithTheLibrary(t *testing.T) {
 				m, _ := o.parse(body)
 				theirs, _ := proto.MarshalOptions{Deterministic: true}.MarshalAppend([]byte{0}, m)
 				got, err := s.AppendJSON(nil, theirs, new(schema.Budget))
-				if string(got) != text || name != "all" && len(theirs) != 1+len(body) { // they write zeros in entries
+				if string(got) != text || (name != "all" && len(theirs) != 1+len(body)) { // they write zeros in entries
 					t.Errorf("%s: %q became %s, %v", text, theirs, got, err)
 				}
 			}
@@ -147,7 +147,7 @@ func TestUnusualMessages(t *testing.T) {
 			t.Errorf("%q: got %v, want %s", c.body, err, c.invalid)
 		}
 		got, err := s.AppendJSON([]byte("x"), payload, new(schema.Budget))
-		if string(got) != "x"+c.json || c.json == "" && !strings.Contains(fmt.Sprint(err), c.invalid) {
+		if string(got) != "x"+c.json || (c.json == "" && !strings.Contains(fmt.Sprint(err), c.invalid)) {
 			t.Errorf("%q: got %s, %v, want %s", c.body, got, err, c.json)
 		}
 	}

@@ -97,7 +97,7 @@ func formatNumber(value any) string {
 	}
 	text, _ := value.(string)
 	if text == "NaN" || text == "Infinity" || text == "-Infinity" ||
-		jsontext.Value(text).Kind() == '0' && jsontext.Value(text).IsValid() {
+		(jsontext.Value(text).Kind() == '0' && jsontext.Value(text).IsValid()) {
 		return text
 	}
 	return ""

@@ -158,7 +158,7 @@ func (d *decoder) sortItems(items []item) ([]item, error) {
 	kept, isReplaced := len(items)-1, false // items[kept:] remain
 	for i := len(items) - 2; i >= 0; i-- {
 		f, later := items[i].field, items[kept].field
-		isReplaced = f.slot == later.slot && (isReplaced || f != later || !f.isRepeated && f.message == nil)
+		isReplaced = f.slot == later.slot && (isReplaced || f != later || (!f.isRepeated && f.message == nil))
 		if !isReplaced {
 			kept--
 			items[kept] = items[i]

@@ -104,8 +104,8 @@ func isJSONValue(items []item) bool {
 func (d *decoder) readTime(f form, seconds, nanos int64) bool {
 	inRange := seconds >= minTimestamp && seconds <= maxTimestamp && nanos >= 0 && nanos < 1e9
 	if f == formDuration {
-		inRange = seconds >= 0 && seconds <= maxDuration && nanos >= 0 && nanos < 1e9 ||
-			seconds <= 0 && seconds >= -maxDuration && nanos <= 0 && nanos > -1e9
+		inRange = (seconds >= 0 && seconds <= maxDuration && nanos >= 0 && nanos < 1e9) ||
+			(seconds <= 0 && seconds >= -maxDuration && nanos <= 0 && nanos > -1e9)
 	}
 	if !inRange || d.isStrict {
 		return inRange

@@ -26,7 +26,7 @@ func (t *Table) PlanEdit(next *Table, now storage.Time) *intrav1.SchemaEdit {
 		ExpectVersion: t.version, Version: max(t.version+1, uint64(max(now, 0))), Settings: next.settings.toProto(),
 	}
 	for e := range next.Entries() {
-		if old := t.getEntry(e.ID); old == nil || old != e && !e.IsRetired() { // ApplyEdit retires the others
+		if old := t.getEntry(e.ID); old == nil || (old != e && !e.IsRetired()) { // ApplyEdit retires the others
 			edit.Entries = append(edit.Entries, e.toProto())
 		}
 	}
@@ -70,7 +70,8 @@ func (t *Table) ApplyEdit(edit *intrav1.SchemaEdit) (*Table, error) {
 			c = named
 			continue
 		}
-		if old := c.getEntry(e.ID); e.ID <= 0 || old != nil && (old.Digest != e.Digest || !old.IsRetired()) { // INV-Y1
+		old := c.getEntry(e.ID)
+		if e.ID <= 0 || (old != nil && (old.Digest != e.Digest || !old.IsRetired())) { // INV-Y1
 			return nil, fmt.Errorf("the ID %d is in use: %w", e.ID, storage.ErrInvalid)
 		}
 		c.putEntry(e)
@@ -78,7 +79,7 @@ func (t *Table) ApplyEdit(edit *intrav1.SchemaEdit) (*Table, error) {
 	for _, p := range edit.GetSubjects() {
 		s := subjectFromProto(p)
 		for i, v := range s.Versions {
-			if e := c.getEntry(v.ID); e == nil || e.IsRetired() || i > 0 && v.Number <= s.Versions[i-1].Number {
+			if e := c.getEntry(v.ID); e == nil || e.IsRetired() || (i > 0 && v.Number <= s.Versions[i-1].Number) {
 				return nil, fmt.Errorf("version %d of subject %.200q: %w", v.Number, s.Name, storage.ErrInvalid)
 			}
 		}

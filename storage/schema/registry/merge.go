@@ -26,7 +26,7 @@ type Merged struct {
 func (t *Table) Knows(other *Table) bool {
 	for e := range other.Entries() {
 		if own := t.getEntry(e.ID); own == nil || own.Digest != e.Digest ||
-			!own.IsRetired() && own.lacksGUIDOf(e) {
+			(!own.IsRetired() && own.lacksGUIDOf(e)) {
 			return false
 		}
 	}
@@ -84,7 +84,7 @@ func (m *merger) addEntry(e *Entry) bool {
 	case e.IsRetired() && own == nil:
 		m.into.putEntry(e)
 	case e.IsRetired():
-	case broken >= 0 || own != nil && own.IsRetired():
+	case broken >= 0 || (own != nil && own.IsRetired()):
 		m.out.Retired = append(m.out.Retired, e.ID)
 	case own == nil:
 		m.into.putEntry(e)
@@ -100,7 +100,7 @@ func (m *merger) addSubject(from *Subject) {
 	s := *m.into.FindSubject(from.Name)
 	versions := slices.DeleteFunc(slices.Clone(from.Versions), func(v Version) bool { return !m.usable[v.ID] })
 	if len(s.Versions) == 0 {
-		if len(versions) > 0 || len(from.Versions) == 0 && s.isEmpty() {
+		if len(versions) > 0 || (len(from.Versions) == 0 && s.isEmpty()) {
 			m.into.putSubject(&Subject{s.Name, cmp.Or(s.Owner, from.Owner), s.or(from.Settings), versions})
 			m.out.Subjects++
 		}

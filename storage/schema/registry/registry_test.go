@@ -322,8 +322,8 @@ func (s *simulation) apply(r *Registration) *Table {
 	level, added := s.FindSettings(r.Subject).Compatibility, s.compile(next, v.ID)
 	for _, old := range slices.Backward(s.FindSubject(r.Subject).ListLive()) {
 		earlier := s.compile(next, old.ID)
-		if level&Backward != 0 && added.CheckReads(earlier, new(schema.Budget)) != nil ||
-			level&Forward != 0 && earlier.CheckReads(added, new(schema.Budget)) != nil {
+		if (level&Backward != 0 && added.CheckReads(earlier, new(schema.Budget)) != nil) ||
+			(level&Forward != 0 && earlier.CheckReads(added, new(schema.Budget)) != nil) {
 			s.t.Fatalf("at level %04b, %+v of %s is incompatible with %+v", level, v, r.Subject, old)
 		}
 		if level&Transitive == 0 {

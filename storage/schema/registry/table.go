@@ -158,7 +158,7 @@ func (t *Table) getEntry(id schema.ID) *Entry {
 // checkRoom refuses the growth from t to next, if it leaves too little for other users.
 func (t *Table) checkRoom(next *Table, owner uint64) (*Table, error) {
 	free := MaxBytes - next.bytes
-	if next.bytes > t.bytes && (free < 0 || owner != 0 && next.owners[owner] > shareFactor*free) {
+	if next.bytes > t.bytes && (free < 0 || (owner != 0 && next.owners[owner] > shareFactor*free)) {
 		return nil, errNoRoom
 	}
 	return next, nil

@@ -149,7 +149,7 @@ func (n *inode) usedBytes() uint64 {
 
 // isAllocated reports whether page i has space on the device.
 func (n *inode) isAllocated(i int64) bool {
-	return n.vol.page(i) != nil || i < int64(len(n.marks)) && n.marks[i].reserved
+	return n.vol.page(i) != nil || (i < int64(len(n.marks)) && n.marks[i].reserved)
 }
 
 // Sync implements vfs.File.

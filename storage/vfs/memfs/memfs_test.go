@@ -48,7 +48,7 @@ func contentOf(t testing.TB, f *FS, name string) []byte {
 	size, err := h.Size()
 	must(t, err)
 	b := make([]byte, size)
-	if n, err := h.ReadAt(b, 0); int64(n) != size || err != nil && err != io.EOF {
+	if n, err := h.ReadAt(b, 0); int64(n) != size || (err != nil && err != io.EOF) {
 		t.Fatalf("read %s: %d of %d, %v", name, n, size, err)
 	}
 	return b

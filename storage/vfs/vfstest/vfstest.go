@@ -287,7 +287,7 @@ func testDirectSeesBuffered(t *testing.T, f vfs.FS) {
 	requireOK(t, err)
 	write(t, w, []byte("buffered"), 100)
 	got := vfs.AlignedBuffer(vfs.BlockSize)
-	if n, err := h.ReadAt(got, 0); n != len(got) || err != nil && err != io.EOF {
+	if n, err := h.ReadAt(got, 0); n != len(got) || (err != nil && err != io.EOF) {
 		t.Fatalf("read: %d, %v", n, err)
 	}
 	if !bytes.Equal(got[100:108], []byte("buffered")) {

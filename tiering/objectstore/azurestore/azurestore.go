@@ -64,7 +64,7 @@ func (c Config) Validate() error {
 	}
 	if c.Endpoint != "" {
 		u, err := url.Parse(c.Endpoint)
-		if err != nil || !endpointURL.MatchString(c.Endpoint) || isAzure(u) && len(u.Path) > 1 {
+		if err != nil || !endpointURL.MatchString(c.Endpoint) || (isAzure(u) && len(u.Path) > 1) {
 			faults = append(faults, "endpoint: want https://host, or http://host:port/ACCOUNT for an emulator, "+
 				"without a container or credentials")
 		}

@@ -33,7 +33,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 			return objectstore.Page{}, mapError(ctx, "list", prefix, err)
 		}
 		more := deref(out.NextMarker) != ""
-		if out.Segment == nil || more && *out.NextMarker == deref(opts.Marker) {
+		if out.Segment == nil || (more && *out.NextMarker == deref(opts.Marker)) {
 			return objectstore.Page{}, badResponse("list", prefix, "the listing is malformed or does not advance")
 		}
 		for _, item := range out.Segment.BlobItems {

@@ -79,7 +79,7 @@ func Parse(raw string) (Target, error) {
 		return t, fmt.Errorf("bucket url: %w: it can't be read as a URL; if there are credentials in it, "+
 			"set %s instead", objectstore.ErrInvalid, credentialVariables(raw))
 	}
-	if u.User != nil || u.Port() != "" && strings.Contains(u.Path, "@") {
+	if u.User != nil || (u.Port() != "" && strings.Contains(u.Path, "@")) {
 		// A / in the secret makes the user info parse as host and port.
 		return t, fmt.Errorf("bucket url: %w: credentials in the URL: it is logged and shown; "+
 			"set %s instead", objectstore.ErrInvalid, credentialVariables(raw))
@@ -236,7 +236,7 @@ func (t *Target) parseS3(u *url.URL, o *options) {
 	}
 	if e, err := url.Parse(t.S3.Endpoint); err == nil && u.Host != "" &&
 		(strings.Trim(e.Path, "/") == u.Host ||
-			strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com")) {
+			(strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com"))) {
 		o.addErrorf("endpoint: remove the bucket name %s from it", u.Host)
 	}
 	o.checkBucketName(u.Host)
@@ -440,7 +440,7 @@ func (o Opener) openDriver(ctx context.Context, t Target) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	usesMD5 := t.Azure != nil || t.S3 != nil && t.S3.Checksums == s3store.MD5
+	usesMD5 := t.Azure != nil || (t.S3 != nil && t.S3.Checksums == s3store.MD5)
 	return &Bucket{Retry: retry.Wrap(driver, retry.Config{}), usesMD5: usesMD5}, nil
 }
 
@@ -477,7 +477,7 @@ func newMoveDetector(path string) func() bool {
 	}
 	return func() bool {
 		now, err := os.Stat(path)
-		return errors.Is(err, os.ErrNotExist) || err == nil && !os.SameFile(first, now)
+		return errors.Is(err, os.ErrNotExist) || (err == nil && !os.SameFile(first, now))
 	}
 }
 

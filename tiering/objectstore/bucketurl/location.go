@@ -9,7 +9,7 @@ import (
 func SameLocation(a, b string) bool {
 	x, errX := Parse(a)
 	y, errY := Parse(b)
-	return errX == nil && errY == nil && x.Contains(y) && y.Contains(x) || a == b && a != ""
+	return (errX == nil && errY == nil && x.Contains(y) && y.Contains(x)) || (a == b && a != "")
 }
 
 // Contains reports whether other is t or is located within it. Options such as region,

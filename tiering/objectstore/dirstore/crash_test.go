@@ -340,7 +340,7 @@ func TestIOFaultsLeaveNoTornObjects(t *testing.T) {
 			}
 			var typed *objectstore.Error
 			if err != nil && (!errors.As(err, &typed) ||
-				!errors.Is(err, faultfs.ErrInjected) && !errors.Is(err, objectstore.ErrUnavailable)) {
+				(!errors.Is(err, faultfs.ErrInjected) && !errors.Is(err, objectstore.ErrUnavailable))) {
 				t.Fatalf("effect %d of operation %d: %v", effect, n, err)
 			}
 			for _, f := range []vfs.FS{mem, mem.CrashClone(nil)} {
@@ -511,7 +511,7 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 		refuses := true
 		refuse := func(op faultfs.Op) *faultfs.Fault {
 			if !refuses || op.Kind.Reads() || op.Kind == faultfs.Close || op.Kind == faultfs.SyncDir ||
-				op.Kind == faultfs.Mkdir && !strings.HasPrefix(op.Name, ".malachi/tmp/") {
+				(op.Kind == faultfs.Mkdir && !strings.HasPrefix(op.Name, ".malachi/tmp/")) {
 				return nil // what is there may be made again, and synced
 			}
 			return &faultfs.Fault{Err: why}

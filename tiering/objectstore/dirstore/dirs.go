@@ -56,7 +56,7 @@ func (s *Store) syncObject(key string, justWritten bool) error {
 	defer lock.Release()
 	witness := s.witnesses.Peek(dir)
 	lock.Release()
-	if witness == "" || witness == key && justWritten || !s.exists(witness) {
+	if witness == "" || (witness == key && justWritten) || !s.exists(witness) {
 		if err := s.syncParents(dir); err != nil {
 			return err
 		}

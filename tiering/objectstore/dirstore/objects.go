@@ -257,7 +257,7 @@ func (w *walk) listDir(ctx context.Context, base string) error {
 		return context.Cause(ctx)
 	}
 	entries, err := w.s.fs.List(path.Clean(base))
-	if vfs.IsNotExist(err) || base != "" && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.ENOTDIR)) {
+	if vfs.IsNotExist(err) || (base != "" && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.ENOTDIR))) {
 		return nil // removed, inaccessible or a file; listings are best effort
 	}
 	if err != nil {
@@ -272,7 +272,7 @@ func (w *walk) listDir(ctx context.Context, base string) error {
 		if e.Dir {
 			name += "/"
 			below := strings.HasPrefix(name, w.prefix) || strings.HasPrefix(w.prefix, name)
-			if !below || name < w.after && !strings.HasPrefix(w.after, name) { // all of it is before after
+			if !below || (name < w.after && !strings.HasPrefix(w.after, name)) { // all of it is before after
 				continue
 			}
 			if err := w.listDir(ctx, name); err != nil || w.page.More {

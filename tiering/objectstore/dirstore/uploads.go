@@ -297,7 +297,7 @@ func (u *upload) concatParts(ctx context.Context, parts []objectstore.Part) (tmp
 	}()
 	for i, p := range parts {
 		known, ok := parsePart(p.Tag)
-		if !ok || known.Number != p.Number || i < len(parts)-1 && known.Size < objectstore.MinPart {
+		if !ok || known.Number != p.Number || (i < len(parts)-1 && known.Size < objectstore.MinPart) {
 			return "", 0, fmt.Errorf("%w: part %d is not as PutPart returned it, "+
 				"or smaller than %d bytes and not the last", objectstore.ErrInvalid, p.Number, objectstore.MinPart)
 		}

@@ -69,7 +69,7 @@ func (c Config) endpoint() string {
 
 func (c Config) checkEndpoint() error {
 	u, err := url.Parse(c.endpoint())
-	if err != nil || u.Host == "" || c.endpoint() != "http://"+u.Host && c.endpoint() != "https://"+u.Host {
+	if err != nil || u.Host == "" || (c.endpoint() != "http://"+u.Host && c.endpoint() != "https://"+u.Host) {
 		return errors.New("endpoint: want http://host:port or https://host:port, without a path or credentials")
 	}
 	google := u.Scheme == "https" && strings.HasSuffix(u.Hostname(), ".googleapis.com")

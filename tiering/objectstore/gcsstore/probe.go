@@ -57,7 +57,7 @@ func convertDeleteRule(name string, c *gcs.BucketLifecycleRuleCondition) (rules 
 	if c.CustomTimeBefore != "" || c.DaysSinceCustomTime > 0 { // Malachi sets no custom time
 		return nil
 	}
-	noncurrent := c.IsLive != nil && !*c.IsLive || c.NumNewerVersions > 0 || c.DaysSinceNoncurrentTime > 0 ||
+	noncurrent := (c.IsLive != nil && !*c.IsLive) || c.NumNewerVersions > 0 || c.DaysSinceNoncurrentTime > 0 ||
 		c.NoncurrentTimeBefore != ""
 	// A deleted object has no newer version, and a fixed date does not cover later objects.
 	all := c.NumNewerVersions == 0 && c.NoncurrentTimeBefore == "" && c.CreatedBefore == "" &&

@@ -153,7 +153,7 @@ func classifyTokenError(err error) error {
 	_, noAccount := errors.AsType[metadata.NotDefinedError](err)
 	e, ok := errors.AsType[*auth.Error](err)
 	if noAccount ||
-		ok && e.Response != nil && e.Response.StatusCode < http.StatusInternalServerError && !e.Temporary() {
+		(ok && e.Response != nil && e.Response.StatusCode < http.StatusInternalServerError && !e.Temporary()) {
 		return objectstore.ErrDenied
 	}
 	return objectstore.ErrUnavailable

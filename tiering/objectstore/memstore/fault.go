@@ -128,7 +128,8 @@ func (s *Store) Reveal() {
 // matchFault returns the fault for a request, if any. Called with mu held.
 func (s *Store) matchFault(op Op, key string) *activeFault {
 	for _, f := range s.faults {
-		if f.Op != Any && f.Op != op || !strings.HasPrefix(key, f.Prefix) || f.Times > 0 && f.hits == f.Skip+f.Times {
+		if (f.Op != Any && f.Op != op) || !strings.HasPrefix(key, f.Prefix) ||
+			(f.Times > 0 && f.hits == f.Skip+f.Times) {
 			continue
 		}
 		f.hits++

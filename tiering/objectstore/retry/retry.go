@@ -145,7 +145,7 @@ func (b *Bucket) doWithRetry(ctx context.Context, c call, attempt func(ctx conte
 			return withAttempts(err, c.failed)
 		}
 		// A 409 says that another request is being carried out, not this one.
-		c.unknown = c.unknown || objectstore.Unknown(err) && statusOf(err) != 409
+		c.unknown = c.unknown || (objectstore.Unknown(err) && statusOf(err) != 409)
 		if cause := pause.For(ctx, pauses.Next()); cause != nil {
 			return withAttempts(objectstore.Fail(c.op, c.key, kindOf(err), fmt.Errorf("%w; %w", err, cause)), c.failed)
 		}
@@ -195,7 +195,7 @@ func (c *call) shouldRetry(err error) bool {
 		return false
 	}
 	// A checksum error from the store, not from the content, means corruption in transit.
-	c.retriedOnce = e.Code == objectstore.CodeExpiredToken || errors.Is(err, objectstore.ErrCorrupt) && e.Status != 0
+	c.retriedOnce = e.Code == objectstore.CodeExpiredToken || (errors.Is(err, objectstore.ErrCorrupt) && e.Status != 0)
 	return c.retriedOnce
 }
 

@@ -31,7 +31,7 @@ type Rule struct {
 func SummarizeRules(rules []Rule, prefix string) (sum objectstore.Rules) {
 	for _, r := range rules {
 		covers := strings.HasPrefix(prefix, r.Prefix)
-		if r.Status != "Enabled" || r.Tagged || !covers && !strings.HasPrefix(r.Prefix, prefix) {
+		if r.Status != "Enabled" || r.Tagged || (!covers && !strings.HasPrefix(r.Prefix, prefix)) {
 			continue
 		}
 		name := cmp.Or(r.ID, "without a name")
@@ -41,7 +41,7 @@ func SummarizeRules(rules []Rule, prefix string) (sum objectstore.Rules) {
 		if slices.ContainsFunc(r.Classes, isArchive) {
 			sum.Archive = append(sum.Archive, name)
 		}
-		sum.ExpiresNoncurrent = sum.ExpiresNoncurrent || covers && !r.Sized && r.ExpiresNoncurrent
+		sum.ExpiresNoncurrent = sum.ExpiresNoncurrent || (covers && !r.Sized && r.ExpiresNoncurrent)
 	}
 	return sum
 }

@@ -74,7 +74,7 @@ func TestContentRange(t *testing.T) {
 		"bytes -9223372036854775808-29/1000": objectstore.ErrInvalid,
 	} {
 		size, n, err := s3code.ContentRange("o", r, said)
-		if !errors.Is(err, want) || err == nil && (size != 100 || n != 20) {
+		if !errors.Is(err, want) || (err == nil && (size != 100 || n != 20)) {
 			t.Errorf("%q: %d of %d, %v; want %v", said, n, size, err, want)
 		}
 	}

@@ -72,7 +72,7 @@ func (c Config) Validate() error {
 	}
 	if c.Endpoint != "" {
 		u, err := url.Parse(c.Endpoint)
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil {
+		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.User != nil {
 			errs = append(errs, fmt.Errorf("endpoint: want http://host:port or https://host:port, without credentials"))
 		}
 	}
@@ -199,7 +199,7 @@ type limitingClient struct{ s3.HTTPClient }
 func (b limitingClient) Do(req *http.Request) (*http.Response, error) {
 	req.Header.Set("Accept-Encoding", "identity")
 	resp, err := s3code.Send(req, b.HTTPClient.Do)
-	if err == nil && req.URL.Query().Get("x-id") != "GetObject" || err == nil && resp.StatusCode >= 300 {
+	if (err == nil && req.URL.Query().Get("x-id") != "GetObject") || (err == nil && resp.StatusCode >= 300) {
 		s3code.LimitBody(resp)
 	}
 	return resp, err

@@ -118,7 +118,7 @@ func addValidationRows(ctx context.Context, s *session.Session, t *v1.Topic, row
 	policy := resp.GetPolicy().GetEffective()
 	var parts []string
 	add := func(part, name string, inherited bool) {
-		if own := t.GetOverrides()[name]; own == "true" || own == "" && inherited {
+		if own := t.GetOverrides()[name]; own == "true" || (own == "" && inherited) {
 			parts = append(parts, fmt.Sprintf("%ss with the subject %s-%[1]s", part, t.GetName()))
 		}
 	}

@@ -68,7 +68,7 @@ list may be incomplete.`,
 			}
 		}
 		resp.Ranges = slices.DeleteFunc(resp.GetRanges(), func(r *v1.Range) bool {
-			return !*all && r.GetState() == v1.Range_SEALED || *blocked && r.GetBlockedBy() == ""
+			return (!*all && r.GetState() == v1.Range_SEALED) || (*blocked && r.GetBlockedBy() == "")
 		})
 		return terminal.Show(std.Out, out.Value, resp, rangeTable(resp.GetRanges()...))
 	}

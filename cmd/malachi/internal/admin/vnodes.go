@@ -175,7 +175,7 @@ func askAgain[Req, Resp any](
 		resp, err = session.Ask(ctx, s, op, method, req)
 		e, ok := errors.AsType[*client.Error](err)
 		if !ok || ctx.Err() != nil ||
-			!e.OutcomeUnknown && (e.Code != connect.CodeUnavailable || e.Reason == v1.Reason_REASON_UNSPECIFIED) {
+			(!e.OutcomeUnknown && (e.Code != connect.CodeUnavailable || e.Reason == v1.Reason_REASON_UNSPECIFIED)) {
 			break
 		}
 	}

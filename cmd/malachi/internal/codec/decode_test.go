@@ -63,7 +63,7 @@ func TestSubjectsCanContainAnAtSign(t *testing.T) {
 		"a": "a 0", "a@2": "a 2", "a@latest": "a 0", "a@b": "a@b 0", "a@1@2": "a@1 2", "a@0": "", "a@": "", "@1": "",
 	} {
 		subject, version, err := ParseSubject(text)
-		if got := fmt.Sprint(subject, " ", version); (err != nil) != (want == "") || err == nil && got != want {
+		if got := fmt.Sprint(subject, " ", version); (err != nil) != (want == "") || (err == nil && got != want) {
 			t.Errorf("%s: %s, %v", text, got, err)
 		}
 	}

@@ -17,7 +17,7 @@ func describeConnectFailure(server string, err *client.Error) string {
 			"or run malachi logout if you logged in to another cluster there (%s)", server, err.Message)
 	}
 	op, ok := errors.AsType[*net.OpError](err)
-	if !ok || op.Op != "dial" && op.Op != "proxyconnect" {
+	if !ok || (op.Op != "dial" && op.Op != "proxyconnect") {
 		return ""
 	}
 	var format string

@@ -195,7 +195,7 @@ func parseText(b *binding, text string) any {
 	if b.kind == shape.Bytes {
 		data, err := base64.StdEncoding.DecodeString(text)
 		text = string(data)
-		if err != nil || b.column.Kind == shape.String && !utf8.Valid(data) {
+		if err != nil || (b.column.Kind == shape.String && !utf8.Valid(data)) {
 			return nil
 		}
 	}

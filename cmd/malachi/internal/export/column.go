@@ -108,8 +108,8 @@ func (b *binder) resolve(c *column, t *shape.Type) (*shape.Type, []*shape.Type) 
 
 // takes reports whether a column can hold the values of a type, if it is not a list or a map.
 func (c *column) takes(t *shape.Type) bool {
-	isPair := func(a, b shape.Kind) bool { return c.Kind == a && t.Kind == b || c.Kind == b && t.Kind == a }
-	return c.Kind == t.Kind && c.Scale == t.Scale ||
+	isPair := func(a, b shape.Kind) bool { return (c.Kind == a && t.Kind == b) || (c.Kind == b && t.Kind == a) }
+	return (c.Kind == t.Kind && c.Scale == t.Scale) ||
 		isPair(
 			shape.Integer,
 			shape.Double,

@@ -194,7 +194,7 @@ func (e *exporter) addGap(g gap) {
 // flush commits the buffer, which must hold exactly the records between the last commit and cursor.
 func (e *exporter) flush(ctx context.Context, cursor string) error {
 	e.flushedAt = e.now()
-	if err := e.typed.failure(); err != nil || e.buffered == 0 && cursor == e.log.last.Cursor {
+	if err := e.typed.failure(); err != nil || (e.buffered == 0 && cursor == e.log.last.Cursor) {
 		return err
 	}
 	write := writeRows

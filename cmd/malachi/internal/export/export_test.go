@@ -94,7 +94,7 @@ func TestResumesInsideABatch(t *testing.T) {
 		e.maxBuffer = 7 * rowOverhead
 		e.consume = func(cfg client.ConsumeConfig) (consumer, error) { return c.Consume("t", cfg) }
 		err := runExport(ctx, e)
-		if done = err == nil; !done && !errors.Is(err, objectstore.ErrDenied) || run > len(records) {
+		if done = err == nil; (!done && !errors.Is(err, objectstore.ErrDenied)) || run > len(records) {
 			t.Fatalf("run %d: %v", run, err)
 		}
 		bucket.Heal()

@@ -24,7 +24,7 @@ type patientStore struct {
 func (s patientStore) repeat(request func() error) error {
 	for pauses := (pause.Backoff{First: retryDelay, Most: maxOutagePause}); ; {
 		err := request()
-		if !errors.Is(err, objectstore.ErrUnavailable) && !errors.Is(err, objectstore.ErrThrottled) ||
+		if (!errors.Is(err, objectstore.ErrUnavailable) && !errors.Is(err, objectstore.ErrThrottled)) ||
 			errors.Is(err, objectstore.ErrSyncFailed) {
 			return err
 		}

@@ -27,7 +27,7 @@ func Nearest(word string, candidates []string) (best string, found bool) {
 	limit := max(2, len(word)/3)
 	for _, c := range candidates {
 		d := editDistance(strings.ToLower(word), strings.ToLower(c))
-		if d < max(len(word), len(c)) && (d < limit || d == limit && (!found || len(c) > len(best))) {
+		if d < max(len(word), len(c)) && (d < limit || (d == limit && (!found || len(c) > len(best)))) {
 			best = c
 			found = true
 			limit = d

@@ -104,7 +104,7 @@ func (l *Login) discoverEndpoints(ctx context.Context, issuer string) (string, e
 
 func requireTLS(endpoints ...string) error {
 	for _, endpoint := range endpoints {
-		if u, err := url.Parse(endpoint); err != nil || u.Scheme != "https" && !transport.IsLoopback(u.Hostname()) {
+		if u, err := url.Parse(endpoint); err != nil || (u.Scheme != "https" && !transport.IsLoopback(u.Hostname())) {
 			return fmt.Errorf("the issuer's URL %.200q is not https, so tokens would be sent unencrypted", endpoint)
 		}
 	}

@@ -75,7 +75,7 @@ func readCursors(path string) (map[string]string, error) {
 			continue
 		}
 		// Do not overwrite an unrelated file.
-		if len(words) != 2 || len(words[1]) < shortestCursor && !isOffset(words[1]) {
+		if len(words) != 2 || (len(words[1]) < shortestCursor && !isOffset(words[1])) {
 			return nil, exit.Usage("--cursor-file %s holds %.40q: want a topic, a space and a cursor, "+
 				"as this option writes them", path, line)
 		}
@@ -99,7 +99,7 @@ func (c *cursorFile) explainBadCursor(topic string, err error) error {
 		return err
 	}
 	if e, ok := errors.AsType[*client.Error](err); !ok ||
-		e.Reason != v1.Reason_INVALID_CURSOR && e.Reason != v1.Reason_BEYOND_END {
+		(e.Reason != v1.Reason_INVALID_CURSOR && e.Reason != v1.Reason_BEYOND_END) {
 		return err
 	}
 	return exit.Advise(err, fmt.Sprintf("the cursor is from %s: to start over, remove the line for %s, or the file",

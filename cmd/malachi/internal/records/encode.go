@@ -220,7 +220,7 @@ func removeHeader(r *client.Record, name string) {
 // the line is not a decoded record, and an error if that JSON would be stored without a schema.
 func (e *schemaEncoder) removeDecoded(line []byte) ([]byte, error) {
 	var members map[string]json.RawMessage
-	if json.Unmarshal(line, &members) != nil || members["keySchema"] == nil && members["valueSchema"] == nil {
+	if json.Unmarshal(line, &members) != nil || (members["keySchema"] == nil && members["valueSchema"] == nil) {
 		return nil, nil
 	}
 	e.noteSources(members["keySchema"], members["valueSchema"])

@@ -378,7 +378,7 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		if err == nil {
 			r, err = j.input.parseLine(line)
 		}
-		if err == nil || j.input.schemas.encodesValues() && isLineError(err) { // it can be a document's fragment
+		if err == nil || (j.input.schemas.encodesValues() && isLineError(err)) { // it can be a document's fragment
 			err = cmp.Or(j.checkWarning(), err)
 		}
 		if err == nil {
@@ -514,7 +514,7 @@ func (j *job) fail(line int, err error) {
 		j.unknown++
 	}
 	refusal, _ := errors.AsType[*client.Error](err)
-	if other := refusal != nil && refusal.OtherRecord; j.first == nil || j.isFirstValid && !other {
+	if other := refusal != nil && refusal.OtherRecord; j.first == nil || (j.isFirstValid && !other) {
 		j.first = fmt.Errorf("line %d: %w", line, j.explainRefusal(refusal, err))
 		j.isFirstValid = other
 	}

@@ -184,10 +184,10 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 		return false, nil
 	}
 	r.record = record
-	if failure != nil || r.keep != nil && !r.keep(&r.record) {
+	if failure != nil || (r.keep != nil && !r.keep(&r.record)) {
 		return false, cmp.Or(failure, r.decoder.Err())
 	}
-	if err := r.decoder.Decode(&r.record); err != nil || r.grep != nil && !r.grep.Match(r.record.Value) {
+	if err := r.decoder.Decode(&r.record); err != nil || (r.grep != nil && !r.grep.Match(r.record.Value)) {
 		return false, err
 	}
 	if r.line, err = r.format(r.line[:0], r.topic, &r.record); err != nil {
@@ -227,7 +227,7 @@ func explainReadError(ctx context.Context, s *session.Session, op string, err er
 // reportCursor prints and saves the cursor after the last written record.
 func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several bool, failure error) error {
 	// After a failed lookup of a schema, the cursor is past a record that was not written.
-	if r.consumer.Cursor() == "" || r.n == 0 && failure != nil && ctx.Err() == nil || r.decoder.Err() != nil {
+	if r.consumer.Cursor() == "" || (r.n == 0 && failure != nil && ctx.Err() == nil) || r.decoder.Err() != nil {
 		return nil
 	}
 	at := serverCursor(ctx, r.session.Client, r.topic, r.consumer)

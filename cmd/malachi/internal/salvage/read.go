@@ -221,7 +221,7 @@ type erasures struct {
 func newErasures() *erasures { return &erasures{keys: map[string]bool{}} }
 
 func (e *erasures) observe(r *batch.Record) {
-	if _, erased := e.keys[string(r.Key)]; r.Erase || erased && r.Key != nil {
+	if _, erased := e.keys[string(r.Key)]; r.Erase || (erased && r.Key != nil) {
 		e.keys[string(r.Key)] = !r.Tombstone
 	} else if mayBeEraseMarker(r) {
 		e.possible++

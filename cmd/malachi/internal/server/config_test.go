@@ -21,7 +21,7 @@ func snake(name string) string {
 	runes := []rune(name)
 	for i, r := range runes {
 		if unicode.IsUpper(r) && i > 0 &&
-			(unicode.IsLower(runes[i-1]) || i+1 < len(runes) && unicode.IsLower(runes[i+1])) {
+			(unicode.IsLower(runes[i-1]) || (i+1 < len(runes) && unicode.IsLower(runes[i+1]))) {
 			b.WriteByte('_')
 		}
 		b.WriteRune(unicode.ToLower(r))
@@ -226,7 +226,7 @@ func TestBadConfigurationIsRefused(t *testing.T) {
 					t.Errorf("%q is missing in: %s", w, text)
 				}
 			}
-			if n := strings.Count(text, "\n"); len(c.want) > 1 && n != len(c.want) || len(c.want) == 1 && n > 0 {
+			if n := strings.Count(text, "\n"); (len(c.want) > 1 && n != len(c.want)) || (len(c.want) == 1 && n > 0) {
 				t.Errorf("want %d faults, got: %s", len(c.want), text)
 			}
 		})

@@ -87,7 +87,7 @@ func parseProfile(cmd *cobra.Command) (clusterProfile, error) {
 		return clusterProfile{}, exit.Usage("name the brokers with --server")
 	}
 	p := clusterProfile{flag("server"), flag("tls-ca"), flag("key-file"), flag("allow-plaintext") == "true"}
-	if info, err := os.Stat(p.KeyFile); err == nil && !info.Mode().IsRegular() || p.KeyFile == "/dev/stdin" {
+	if info, err := os.Stat(p.KeyFile); (err == nil && !info.Mode().IsRegular()) || p.KeyFile == "/dev/stdin" {
 		return p, exit.Usage("--key-file %s: a profile stores only the path, so save the key in a regular file",
 			p.KeyFile)
 	}

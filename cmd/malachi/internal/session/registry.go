@@ -35,7 +35,7 @@ func (d registryDoer) Do(req *http.Request) (res *http.Response, err error) {
 		seconds, _ := strconv.Atoi(res.Header.Get("Retry-After"))
 		delay := max(time.Duration(seconds)*time.Second, 4*startupPollInterval)
 		isRepeatable := res.StatusCode == http.StatusTooManyRequests ||
-			res.StatusCode == http.StatusServiceUnavailable && req.Method != http.MethodDelete
+			(res.StatusCode == http.StatusServiceUnavailable && req.Method != http.MethodDelete)
 		if !isRepeatable || time.Since(began)+delay > CallTimeout {
 			return res, nil
 		}

@@ -71,7 +71,7 @@ func resolveTarget(cmd *cobra.Command) (at target, err error) {
 	}
 	at.servers, at.source = FlagOrEnv(cmd, "server", "MALACHI_SERVER")
 	at.ca, _ = FlagOrEnv(cmd, "tls-ca", CAVariable)
-	if name := flag("profile"); name != "" || at.source != "--server" && strings.TrimSpace(at.servers) == "" {
+	if name := flag("profile"); name != "" || (at.source != "--server" && strings.TrimSpace(at.servers) == "") {
 		all, err := readProfiles()
 		if err != nil {
 			return target{}, err
@@ -336,7 +336,7 @@ func sortReachableFirst(ctx context.Context, cfg client.Config) []string {
 
 // reportServerChange prints a failover or the return of a broker.
 func (s *Session) reportServerChange(c client.ServerChange) {
-	if s.Tell == nil || c.Err != nil && c.Next == "" { // without a failover, the command reports the error
+	if s.Tell == nil || (c.Err != nil && c.Next == "") { // without a failover, the command reports the error
 		return
 	}
 	if c.Err == nil {

@@ -28,7 +28,7 @@ func TestParseServer(t *testing.T) {
 		"h:0":             "",
 	} {
 		got, err := ParseServer("--server", in, "http")
-		if got != want || (err == nil) != (want != "") || err != nil && exit.Code(err) != exit.WrongUsage {
+		if got != want || (err == nil) != (want != "") || (err != nil && exit.Code(err) != exit.WrongUsage) {
 			t.Errorf("%q: got %q, %v; want %q", in, got, err, want)
 		}
 	}

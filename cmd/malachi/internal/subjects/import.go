@@ -186,7 +186,7 @@ type difference struct{ error }
 // noteConflict records an error that concerns only one version or subject, and returns any other.
 func (im *importer) noteConflict(v schemaclient.Version, err error) error {
 	if e, ok := errors.AsType[*schemaclient.Error](err); !errors.As(err, new(difference)) &&
-		(!ok || classify(e) != storage.ErrConflict && classify(e) != storage.ErrInvalid) {
+		(!ok || (classify(e) != storage.ErrConflict && classify(e) != storage.ErrInvalid)) {
 		return err
 	}
 	im.Conflicts = append(im.Conflicts, conflict{v.Subject, v.Number, v.ID, err.Error()})

@@ -70,8 +70,8 @@ func findMissing(
 		h, last, hasDiverged := &history{name: s.Name}, int32(0), false
 		for _, own := range here.versions {
 			last = own.Number
-			hasDiverged = hasDiverged || !own.isDeleted &&
-				!slices.ContainsFunc(s.Versions, func(v registry.Version) bool { return int32(v.ID) == own.ID })
+			hasDiverged = hasDiverged || (!own.isDeleted &&
+				!slices.ContainsFunc(s.Versions, func(v registry.Version) bool { return int32(v.ID) == own.ID }))
 		}
 		for _, v := range s.Versions {
 			name := versionName{s.Name, v.Number}

@@ -50,7 +50,7 @@ func addSourceFlags(cmd *cobra.Command) *source {
 // open validates the flags, and removes any credentials from address.
 func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 	u, err := url.Parse(strings.TrimSpace(s.address))
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery+u.Fragment != "" {
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery+u.Fragment != "" {
 		return nil, exit.Usage("--from: want the URL of a registry, such as https://registry.example.com:8081")
 	}
 	s.user, u.User = u.User, nil
@@ -62,7 +62,7 @@ func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 			return nil, exit.Usage("--from-credentials: %w", err)
 		}
 	}
-	if s.credentialsFile != "" || s.user == nil && text != "" {
+	if s.credentialsFile != "" || (s.user == nil && text != "") {
 		name, password, found := strings.Cut(strings.TrimSpace(text), ":")
 		s.user = url.UserPassword(name, password)
 		if !found || strings.Contains(name+password, "\n") {
@@ -189,7 +189,7 @@ func (h *history) find(number int32) *stored {
 		return nil
 	}
 	for i, v := range slices.Backward(h.versions) {
-		if v.Number == number || number == schemaclient.Latest && !v.isDeleted {
+		if v.Number == number || (number == schemaclient.Latest && !v.isDeleted) {
 			return &h.versions[i]
 		}
 	}

@@ -17,8 +17,8 @@ func TestPasswordFilesAreReadAsPeopleSaveThem(t *testing.T) {
 		"": "", "\n": "", "user\npä\n": "", "p\xe4": "", "p\x00": "", "mlk_pä": "", strings.Repeat("p", 1<<20): "",
 	} {
 		got, err := readPassword(t.Context(), terminal.Streams{In: strings.NewReader(saved)}, "-")
-		if (err != nil) != (want == "") || err == nil && got != want ||
-			err != nil && strings.Contains(err.Error(), "pä") {
+		if (err != nil) != (want == "") || (err == nil && got != want) ||
+			(err != nil && strings.Contains(err.Error(), "pä")) {
 			t.Errorf("%.20q: got %.20q, %v", saved, got, err)
 		}
 	}

@@ -110,7 +110,7 @@ func updateUser(
 		}
 		u.Acls = nil // PutUser ignores them, and they can be many
 		resp, err := putUser(ctx, s, "update user", &v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
-		if !errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists) || conflicts == maxConflicts {
+		if (!errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists)) || conflicts == maxConflicts {
 			return resp, err
 		}
 		// A conflict can also mean that the state forbids the change, which a retry cannot fix.

@@ -128,7 +128,7 @@ func TestSimulation(t *testing.T) {
 			switch n, set := w.rng.IntN(40), &w.sets[w.rng.IntN(2)]; {
 			case step > 50_000:
 				t.Fatalf("seed %d: a request waits forever", seed)
-			case w.Len() == 0 || n < 6 && step < 500:
+			case w.Len() == 0 || (n < 6 && step < 500):
 				w.beginRequest()
 			case n == 6:
 				set.seal()

@@ -51,7 +51,7 @@ func ListUnexplained(t *testing.T, s *memstore.Store) (out []string) {
 		// The store may have spoilt one that was not counted.
 		m, _, err := manifest.NewestReadable(t.Context(), s, ClusterID, n.Segment.Range.Topic)
 		if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) ||
-			err == nil && m.Range(n.Segment.Range) == nil {
+			(err == nil && m.Range(n.Segment.Range) == nil) {
 			out = append(out, o.Key)
 			err = nil
 		}
