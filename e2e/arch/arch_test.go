@@ -1,4 +1,4 @@
-// Package arch enforces the repository's rules for imports, comments, pages and checks.
+// Package arch enforces the repository's rules for imports, conditions, comments, pages and checks.
 package arch
 
 import (
