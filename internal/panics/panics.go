@@ -18,7 +18,8 @@ func ListCritical() []string {
 	return []string{
 		"storage/journal", "storage/rangelog", "storage/rangelog/reader", "storage/vfs", "storage/vfs/openfiles",
 		"services/replica", "services/replica/wire",
-		"services/controlplane/raft", "services/controlplane/rafttransport", "services/controlplane/diskreserve",
+		"services/controlplane/raft", "services/controlplane/raft/rafttransport",
+		"services/controlplane/raft/diskreserve",
 	}
 }
 

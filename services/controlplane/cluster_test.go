@@ -32,7 +32,7 @@ import (
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/redundancy"

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/placement"

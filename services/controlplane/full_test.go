@@ -13,7 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testwait"
-	"github.com/malachilog/malachi/services/controlplane/diskreserve"
+	"github.com/malachilog/malachi/services/controlplane/raft/diskreserve"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -4,7 +4,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 )

@@ -7,7 +7,7 @@ import (
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/tools"
 
-	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 )
 

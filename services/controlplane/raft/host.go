@@ -16,8 +16,8 @@ import (
 	"github.com/lni/dragonboat/v4/config"
 	sm "github.com/lni/dragonboat/v4/statemachine"
 
-	"github.com/malachilog/malachi/services/controlplane/diskreserve"
-	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/raft/diskreserve"
+	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
