@@ -3,8 +3,6 @@ package controlplane
 import (
 	"context"
 
-	sm "github.com/lni/dragonboat/v4/statemachine"
-
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
@@ -22,7 +20,7 @@ func (c recoveryNode) Apply(ctx context.Context, cmd root.Command) error {
 	return c.applyRoot(ctx, cmd)
 }
 
-func (c recoveryNode) MachineOf(shard uint64) sm.CreateConcurrentStateMachineFunc {
+func (c recoveryNode) MachineOf(shard uint64) raft.MachineFactory {
 	return c.machineOf(shard)
 }
 

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	sm "github.com/lni/dragonboat/v4/statemachine"
-
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -25,7 +23,7 @@ type rootReplica struct {
 	since   atomic.Int64  // when leader changed last, in Unix nanoseconds
 }
 
-func (r *rootReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
+func (r *rootReplica) create() raft.AdaptedMachine {
 	return r.Adapt(rootApplier{root.New(r.c.deps.Level), r}, r.c.stop, r.c.checkRunning)
 }
 
@@ -68,7 +66,7 @@ type vnodeReplica struct {
 	leader  atomic.Uint64 // replica id; 0: none is known
 }
 
-func (r *vnodeReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
+func (r *vnodeReplica) create() raft.AdaptedMachine {
 	return r.Adapt(&vnodeApplier{Machine: metadata.New(r.c.deps.Level), r: r}, r.c.stop, r.c.checkRunning)
 }
 
@@ -79,14 +77,14 @@ type rootApplier struct {
 	r *rootReplica
 }
 
-func (m rootApplier) Apply(cmd []byte) (sm.Result, error) {
+func (m rootApplier) Apply(cmd []byte) (raft.Result, error) {
 	before := m.State()
 	res, err := m.Machine.Apply(cmd)
 	m.r.saveFeatureLevel(before, m.State())
 	if err != nil {
-		return sm.Result{}, err
+		return raft.Result{}, err
 	}
-	return sm.Result{Value: uint64(res.Outcome), Data: res.Encode()}, nil
+	return raft.Result{Value: uint64(res.Outcome), Data: res.Encode()}, nil
 }
 
 func (m rootApplier) Restore(in io.Reader) error {
@@ -118,10 +116,10 @@ type vnodeApplier struct {
 	memberships    bool // those of Kafka groups may have changed
 }
 
-func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
+func (m *vnodeApplier) Apply(cmd []byte) (raft.Result, error) {
 	res, err := m.Machine.Apply(cmd)
 	if err != nil {
-		return sm.Result{}, err
+		return raft.Result{}, err
 	}
 	switch {
 	case res.Outcome != metadata.OutcomeOK || res.Already || res.Unwatched:
@@ -137,7 +135,7 @@ func (m *vnodeApplier) Apply(cmd []byte) (sm.Result, error) {
 	for _, id := range res.ChangedGroups() {
 		m.groups, m.groupTopics = append(m.groups, id.Key()), append(m.groupTopics, id.Topic)
 	}
-	return sm.Result{Value: uint64(res.Outcome), Data: res.Encode()}, nil
+	return raft.Result{Value: uint64(res.Outcome), Data: res.Encode()}, nil
 }
 
 func (m *vnodeApplier) NotifyApplied() {

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"time"
 
-	sm "github.com/lni/dragonboat/v4/statemachine"
-
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -251,7 +249,7 @@ func (c *Core) registeredAddress(b storage.BrokerID) (string, bool) {
 func (c *Core) cachedVnode(vnode uint32) *metadata.View { return c.replicaOf(vnode).view.Load() }
 
 // machineOf returns the state machine factory of a group.
-func (c *Core) machineOf(shard uint64) sm.CreateConcurrentStateMachineFunc {
+func (c *Core) machineOf(shard uint64) raft.MachineFactory {
 	if shard == raft.RootShard {
 		return c.root.create
 	}

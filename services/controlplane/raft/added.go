@@ -8,7 +8,6 @@ import (
 
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/config"
-	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -16,7 +15,7 @@ import (
 // StartAdded is Start for a group that was added after the bootstrap. The numbers file records the
 // replica before it exists, which tells a group that never ran here from a lost replica. mayFound
 // must be set on one broker only, and only while the group holds no state.
-func (h *Host) StartAdded(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
+func (h *Host) StartAdded(shard uint64, mayFound, alone bool, machine MachineFactory) error {
 	if _, recorded := h.Numbers.Override(shard); !recorded {
 		if h.HasReplica(shard) {
 			return fmt.Errorf("%s has a replica that its %s file does not list: %w",
@@ -37,7 +36,7 @@ func (h *Host) HasReplica(shard uint64) bool {
 
 // Refound replaces the local replica of a group, if any, with the only member of an empty group.
 // Only a cluster recovery may do that, when no other replica is left.
-func (h *Host) Refound(ctx context.Context, shard uint64, machine sm.CreateConcurrentStateMachineFunc) error {
+func (h *Host) Refound(ctx context.Context, shard uint64, machine MachineFactory) error {
 	old := h.Numbers.Replica(shard)
 	if err := h.Leave(ctx, shard, old); err != nil {
 		return err
@@ -77,12 +76,12 @@ func (h *Host) IsDeleted(shard uint64) bool {
 // startReplica refuses a deleted group. Callers may work from an older list of groups, and a
 // replica that started again would block its deletion forever.
 func (h *Host) startReplica(
-	members map[uint64]dragonboat.Target, join bool, machine sm.CreateConcurrentStateMachineFunc, cfg config.Config,
+	members map[uint64]dragonboat.Target, join bool, machine MachineFactory, cfg config.Config,
 ) error {
 	h.starting.Lock()
 	defer h.starting.Unlock()
 	if h.IsDeleted(cfg.ShardID) {
 		return fmt.Errorf("group %s was deleted: %w", GroupName(cfg.ShardID), storage.ErrConflict)
 	}
-	return h.nh.StartConcurrentReplica(members, join, machine, cfg)
+	return h.nh.StartConcurrentReplica(members, join, machine.createForLibrary, cfg)
 }

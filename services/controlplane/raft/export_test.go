@@ -64,7 +64,7 @@ func TestExportWaitsForAReplicaThatStartsFromItsSnapshot(t *testing.T) {
 	held := make(heldMachine)
 	release := sync.OnceFunc(func() { close(held) })
 	defer release()
-	create := func(_, _ uint64) sm.IConcurrentStateMachine { return held }
+	create := func() AdaptedMachine { return AdaptedMachine{held} }
 	check(h.Start(RootShard, true, true, create))
 	_, err = h.Read(ctx, RootShard)
 	check(err)

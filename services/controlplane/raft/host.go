@@ -14,7 +14,6 @@ import (
 
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/config"
-	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/services/controlplane/raft/diskreserve"
 	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
@@ -254,7 +253,7 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 // Start starts the local replica of a group. A missing replica is created only if mayFound is set
 // or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty
 // replica would forget its vote and state.
-func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
+func (h *Host) Start(shard uint64, mayFound, alone bool, machine MachineFactory) error {
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
 	joined, joining := h.Numbers.JoinState(shard)
@@ -279,7 +278,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 }
 
 // Restart restarts a replica that is the only voter of its group.
-func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcurrentStateMachineFunc) error {
+func (h *Host) Restart(ctx context.Context, shard uint64, machine MachineFactory) error {
 	if err := h.nh.StopReplica(shard, h.Numbers.Replica(shard).ID()); err != nil &&
 		!errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)

@@ -51,7 +51,7 @@ func (d *StandIns) Start(ctx context.Context, shard uint64, r voters.Replica) er
 	if err := h.Numbers.Put(map[uint64]Numbered{shard: {Number: r.Number, Joining: true}}); err != nil {
 		return err
 	}
-	return h.Start(shard, false, false, func(uint64, uint64) sm.IConcurrentStateMachine { return emptyMachine{} })
+	return h.Start(shard, false, false, func() AdaptedMachine { return AdaptedMachine{emptyMachine{}} })
 }
 
 // Close stops all stand-ins and deletes their files.

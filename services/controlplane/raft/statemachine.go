@@ -14,7 +14,7 @@ import (
 // Machine is a pure state machine whose states, of type S, are immutable.
 type Machine[S any] interface {
 	// Apply applies one command. An error means that the machine has stopped before it.
-	Apply(cmd []byte) (sm.Result, error)
+	Apply(cmd []byte) (Result, error)
 	State() *S
 	Restore(io.Reader) error
 	Stopped() error
@@ -27,6 +27,28 @@ type Machine[S any] interface {
 	// of them.
 	NotifyApplied()
 	NotifyAll()
+}
+
+// Result is the result of an applied command.
+type Result struct {
+	// Value is the code of the outcome.
+	Value uint64
+	// Data is what Host.Propose returns.
+	Data []byte
+}
+
+// AdaptedMachine is a Machine in the form that the Raft library runs. Slot.Adapt creates it. It is
+// opaque, so that other packages do not depend on the library's types.
+type AdaptedMachine struct{ library sm.IConcurrentStateMachine }
+
+// MachineFactory creates the state machine of a group. It is called each time that a local replica
+// of the group starts.
+type MachineFactory func() AdaptedMachine
+
+// createForLibrary calls the factory. It ignores the group and the replica that the library names,
+// because each group has its own factory.
+func (create MachineFactory) createForLibrary(_, _ uint64) sm.IConcurrentStateMachine {
+	return create().library
 }
 
 // Slot is the state that the successive local replicas of one group share.
@@ -48,8 +70,10 @@ type Slot[S any] struct {
 //
 // A replica that replaces an earlier one starts empty. Its states are not published until a
 // linearizable read proves that it has caught up, so cached reads never go back in time.
-func (s *Slot[S]) Adapt(m Machine[S], stop func(error), failed func() error) sm.IConcurrentStateMachine {
-	return &adapter[S]{slot: s, machine: m, stop: stop, failed: failed, state: m.State(), visible: !s.used.Swap(true)}
+func (s *Slot[S]) Adapt(m Machine[S], stop func(error), failed func() error) AdaptedMachine {
+	return AdaptedMachine{&adapter[S]{
+		slot: s, machine: m, stop: stop, failed: failed, state: m.State(), visible: !s.used.Swap(true),
+	}}
 }
 
 // adapter is called from one goroutine at a time, except for Lookup and SaveSnapshot.
@@ -73,7 +97,7 @@ func (a *adapter[S]) Update(entries []sm.Entry) ([]sm.Entry, error) {
 			a.stop(err)
 			break
 		}
-		entries[i].Result = res
+		entries[i].Result = sm.Result{Value: res.Value, Data: res.Data}
 		applied = e.Index
 	}
 	a.setState(a.machine.State())

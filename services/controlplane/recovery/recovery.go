@@ -21,8 +21,6 @@ import (
 	"slices"
 	"time"
 
-	sm "github.com/lni/dragonboat/v4/statemachine"
-
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -52,7 +50,7 @@ type Node interface {
 	Start(shard uint64) error
 	Replicas() []raft.LocalReplica
 	// MachineOf returns the state machine factory of a group.
-	MachineOf(shard uint64) sm.CreateConcurrentStateMachineFunc
+	MachineOf(shard uint64) raft.MachineFactory
 	// Vnodes is empty until the root group has replayed its log.
 	Vnodes() []uint32
 	CachedState() *root.State
