@@ -91,7 +91,6 @@ var shared = []string{
 
 func violations(all []pkg) (out []string) {
 	only := map[string][]string{ // library prefix -> the one tree that may import it
-		"github.com/lni/dragonboat":             {"services/controlplane"},
 		"github.com/hashicorp/memberlist":       {"services/membership", "e2e/sim/memnet"},
 		"github.com/hashicorp/terraform-plugin": {"terraform/provider"},
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
@@ -201,7 +200,6 @@ func TestImportCheckReportsEachViolation(t *testing.T) {
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/kafka/records"}},
 		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/admin"}},
-		{ImportPath: module + "/services/fetch", Imports: []string{"github.com/lni/dragonboat/v4"}},
 		{ImportPath: module + "/storage/frontier", Imports: []string{"time"}},
 		{ImportPath: module + "/client", Imports: []string{module + "/services/broker"}},
 		{ImportPath: module + "/services/broker", Imports: []string{"github.com/hashicorp/memberlist"}},
