@@ -26,16 +26,18 @@ func (b *Broker) startGate() {
 		Supervisor: b.supervisor,
 		Logger:     b.log,
 		State: func() *access.State {
-			if !b.usersLoaded.Load() {
+			cp, loaded := b.backEdges.users.Lookup()
+			if !loaded {
 				return &starting
 			}
-			return &b.cp.CachedState().Access
+			return &cp.CachedState().Access
 		},
 		Refresh: func(ctx context.Context) error {
-			if !b.usersLoaded.Load() {
+			cp, loaded := b.backEdges.users.Lookup()
+			if !loaded {
 				return storage.ErrUnavailable
 			}
-			_, err := b.cp.ReadState(ctx)
+			_, err := cp.ReadState(ctx)
 			return err
 		},
 	}
@@ -52,15 +54,15 @@ func (b *Broker) startGate() {
 		RequestBytes: b.memory.Requests, ResponseBytes: cmp.Or(b.cfg.ResponseBytes, b.memory.Responses),
 		AdmitLargest: b.cfg.ResponseBytes == 0,
 	}, admission.Deps{
-		Zones: &b.zones,
-		Gate:  b.gate, Closing: b.closing, WhileHealthy: func() context.Context { return b.health.WhileHealthy() },
+		Gate: b.gate, Closing: b.closing,
+		Zones: zonesEdge{&b.backEdges.zones}, WhileHealthy: b.backEdges.whileHealthy,
 	})
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
 }
 
 // wireAccess creates the AccessService. The control plane must have read the root group.
 func (b *Broker) wireAccess() {
-	b.usersLoaded.Store(true)
+	b.backEdges.users.Bind(b.cp)
 	switch host, _, _ := net.SplitHostPort(b.cfg.API); {
 	case b.cp.CachedState().Access.Mode() == access.Enforce:
 	case len(b.cfg.AdminKeys) > 0:

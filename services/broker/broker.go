@@ -4,6 +4,9 @@
 // Open completes startup but accepts no client requests. Run owns the service goroutines, shuts
 // down gracefully when its context ends, and returns after they have. All durable state is in the
 // data directory and the Raft directory, from which Open recovers after a crash at any point.
+//
+// Open constructs the services in dependency order, and passes each its collaborators. The calls
+// that go against that order are listed in backedges.go.
 package broker
 
 import (
@@ -46,8 +49,6 @@ import (
 	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair"
-	"github.com/malachilog/malachi/services/repair/heal"
-	"github.com/malachilog/malachi/services/repair/salvage"
 	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/conditional"
@@ -61,7 +62,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/users"
-	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
@@ -88,10 +88,7 @@ type Broker struct {
 	store        *rangelog.Store
 	cp           *controlplane.ControlPlane
 	replicas     *replica.Service
-	copies       *heal.Copies
-	keeper       *salvage.Keeper
 	router       *router.Router
-	zones        zones.Map
 	coord        *coordinator.Coordinator
 	repair       *repair.Service
 	decommission *decommission.Service
@@ -100,7 +97,6 @@ type Broker struct {
 	tier         *tier.Service
 	keyIndex     *keys.Service
 	schemas      *schemas.Service
-	pacer        *yield.Pacer
 	repairRate   *yield.Limiter
 	conditional  *conditional.Service
 	node         *bootstrap.Node
@@ -110,7 +106,6 @@ type Broker struct {
 	history      *redundancy.History
 	meta         membership.Meta // what this broker gossips about itself
 	health       *monitor
-	services     rpc.Services
 	pages        *fetch.Service
 	groups       *groups.Service
 	former       *former.Loader
@@ -129,6 +124,7 @@ type Broker struct {
 	net          network
 	frontend     frontend
 
+	backEdges  backEdges
 	supervisor *jobs.Supervisor
 
 	// Goroutines that start before Run: the listeners and gossip.
@@ -143,7 +139,6 @@ type Broker struct {
 	restart     chan struct{} // closed by requestRestart
 	restartOnce sync.Once
 	ready       atomic.Bool
-	usersLoaded atomic.Bool // the control plane has read the root group
 	raftFull    atomic.Bool // the disk of the Raft log is full
 }
 
@@ -197,7 +192,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}
 	b.net.cfg = b.cfg
 	b.net.sockets = deps.Network
-	if err := b.net.open(b.transportDeps()); err != nil {
+	if err := b.net.open(b.transportDeps(), &b.backEdges.members); err != nil {
 		// First, so that a port conflict does not increment the boot counter.
 		return nil, err
 	}
@@ -208,7 +203,8 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}
 	b.startGate()
 	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{
-		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Guard: rpc.Guard(b.admission), Logger: b.log,
+		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Broker: b.backEdges.opsView.Get,
+		Guard: rpc.Guard(b.admission), Logger: b.log,
 	})
 	b.startFrontend()
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {
@@ -218,14 +214,18 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	if err := b.openDataDir(); err != nil {
 		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, b.explainDiskFull(err))
 	}
-	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.wireServices} {
+	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane} {
 		if err := step(ctx); err != nil {
 			return nil, b.explainDiskFull(err)
 		}
 	}
+	api, err := b.wireServices()
+	if err != nil {
+		return nil, b.explainDiskFull(err)
+	}
+	b.backEdges.opsView.Bind(b.newOpsView())
 	b.net.servePeerServices(b)
-	b.attachOps()
-	b.serveAPI()
+	b.serveAPI(api)
 	return b, nil
 }
 

@@ -129,7 +129,7 @@ func (b *Broker) startFrontend() {
 func (b *Broker) identifyCluster(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if b.frontend.opened.Load() {
-			w.Header().Set(codec.ClusterHeader, b.cp.CachedState().Cluster.String())
+			w.Header().Set(codec.ClusterHeader, b.backEdges.cachedState().Cluster.String())
 		}
 		next.ServeHTTP(w, r)
 	})
@@ -155,8 +155,8 @@ func (b *Broker) checkStarted() error {
 }
 
 // serveAPI installs the services on the API port. Requests wait until Run has started.
-func (b *Broker) serveAPI() {
-	services := rpc.Handler(b.services, rpc.Deps{
+func (b *Broker) serveAPI(api rpc.Services) {
+	services := rpc.Handler(api, rpc.Deps{
 		Cluster:   b.cp.Status().Cluster.String(),
 		Logger:    b.log,
 		Observe:   b.telemetry.Call,

@@ -35,7 +35,7 @@ func (b *Broker) newMonitor() *monitor {
 		DiskDelay: func() time.Duration { return max(m.data.Delay(), m.raft.Delay()) },
 
 		SegmentsBehind: b.countSegmentsBehind,
-		Space:          func() *space.Report { return b.space.Report() },
+		Space:          func() *space.Report { return b.backEdges.space.Get().Report() },
 	})
 	return m
 }
@@ -52,7 +52,7 @@ func (b *Broker) monitorHealth(ctx context.Context) {
 
 // listPeers returns the other registered brokers.
 func (b *Broker) listPeers() (peers []storage.BrokerID) {
-	for _, r := range b.cp.CachedState().Brokers {
+	for _, r := range b.backEdges.cachedState().Brokers {
 		if r.ID != b.self && r.Boot > 0 {
 			peers = append(peers, r.ID)
 		}
@@ -68,7 +68,9 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
 
 // isDegraded reports a verdict that all brokers reach alike, unlike isImpaired.
-func (b *Broker) isDegraded(id storage.BrokerID) bool { return b.health.Reason(id) != "" }
+func (b *Broker) isDegraded(id storage.BrokerID) bool {
+	return b.backEdges.health.Get().Reason(id) != ""
+}
 
 // isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes
 // around a broken link.
@@ -85,25 +87,26 @@ func (b *Broker) isImpaired(id storage.BrokerID) bool {
 // countSegmentsBehind counts the open segments served here that are under-replicated only because a
 // follower is behind. The others are counted from the metadata.
 func (b *Broker) countSegmentsBehind() (n int) {
+	cp := b.backEdges.controlPlane.Get()
 	var offline []storage.BrokerID
-	for _, r := range b.cp.CachedState().Brokers {
+	for _, r := range cp.CachedState().Brokers {
 		if b.offlineFor(r.ID) > 0 {
 			offline = append(offline, r.ID)
 		}
 	}
-	behind := b.replicas.Behind(offline...)
+	behind := b.backEdges.replicas.Get().Behind(offline...)
 	if len(behind) == 0 {
 		return 0
 	}
 	brokers := placement.ByID(b.listPlacementBrokers())
 	for id := range behind {
-		t, ok := b.cp.CachedTopicByUID(id.Range.Topic)
+		t, ok := cp.CachedTopicByUID(id.Range.Topic)
 		if !ok {
 			continue
 		}
 		if seg := t.Segment(id); seg != nil && seg.State == metadata.SegmentOpen {
 			available, _ := placement.CountAvailable(seg.Replicas, brokers)
-			if policy, _ := b.cp.CachedPolicyOf(t); available >= policy.ReplicationFactor {
+			if policy, _ := cp.CachedPolicyOf(t); available >= policy.ReplicationFactor {
 				n++
 			}
 		}
@@ -112,7 +115,7 @@ func (b *Broker) countSegmentsBehind() (n int) {
 }
 
 func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (report health.Report, err error) {
-	defer func() { b.space.Observe(id, report.Space, err) }()
+	defer func() { b.backEdges.space.Get().Observe(id, report.Space, err) }()
 	c, err := b.net.peers.Client(id)
 	if err != nil {
 		return health.Report{}, err

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/rpc"
@@ -30,13 +29,6 @@ func quietLog(l *slog.Logger) *log.Logger { return slog.NewLogLogger(l.Handler()
 
 func (b *Broker) transportDeps() transport.Deps {
 	return transport.Deps{Logger: b.log, Dial: b.deps.Network.Dial}
-}
-
-func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
-	if b.members == nil {
-		return "", false
-	}
-	return b.members.RPCAddress(id)
 }
 
 // bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and
@@ -57,12 +49,13 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	if n.usesMutualTLS() {
 		cfg.MutualTLS = &b.cfg.TLS
 	}
-	n.peers = rpc.NewPeers(b.rpcAddress, n.peerTransport())
+	n.peers = rpc.NewPeers(b.backEdges.rpcAddress, n.peerTransport())
+	n.peers.Count = zonesEdge{&b.backEdges.zones}.countPeer
 	b.startEarlyJob("dns-check", n.dialer.Run)
 	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
 		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.advertisedAddresses,
 		Network: b.deps.Network, Buckets: b.deps.Buckets,
-		KnownPeers: func() []string { return b.members.RPCAddresses() },
+		KnownPeers: b.backEdges.listRPCAddresses,
 		State: func() (string, uint64, uint64) {
 			s := b.storageState()
 			return s.Name, s.DiskFree, s.DiskTotal
@@ -104,9 +97,10 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	if err != nil {
 		return portError("gossip", n.gossip, fmt.Errorf("gossip: %w", err))
 	}
-	n.members.Store(b.members)
+	b.backEdges.members.Bind(b.members)
 	b.presence = b.newPresence()
 	b.health = b.newMonitor()
+	b.backEdges.health.Bind(b.health)
 	b.history = b.newHistory()
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
@@ -188,7 +182,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		KeepOmitted: b.keepOmitted,
 		SaveLevel:   b.saveFeatureLevel,
 		Impaired:    b.health.Impaired,
-		FenceTopic:  func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
+		FenceTopic:  b.backEdges.fenceTopic,
 	}
 	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source
@@ -204,6 +198,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	b.backEdges.controlPlane.Bind(b.cp)
 	b.startEarlyJob("presence-probes", b.presence.Run)
 	b.startEarlyJob("storage-state-gossip", b.gossipStorageState)
 	b.node.StartAdmitting(b.cp)

@@ -9,7 +9,6 @@ import (
 
 	native "github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/broker/connlimit"
-	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/kafka/admin"
 	"github.com/malachilog/malachi/services/kafka/groups"
@@ -17,8 +16,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// wireKafka creates the Kafka listener's server, if it is configured. The public API must exist.
-func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
+// wireKafka creates the Kafka listener's server, if it is configured. It translates Kafka's admin
+// calls into calls of adminAPI.
+func (b *Broker) wireKafka(appender *produce.Service, adminAPI *native.Service) {
 	if b.net.kafka == nil {
 		return
 	}
@@ -28,10 +28,11 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	}, kafka.Deps{
 		SetIdle:    connlimit.SetIdle,
 		Supervisor: b.supervisor,
-		Admission:  b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
-		Fetch: pages, Replicas: b.router, Gate: b.gate, Transactions: b.transactions,
+		Admission:  b.admission, ControlPlane: b.cp, Produce: appender, Admin: adminAPI,
+		Fetch: b.pages, Replicas: b.router, Gate: b.gate, Transactions: b.transactions,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})
+	b.backEdges.kafka.Bind(b.kafka)
 	admin.RegisterPasswords(b.kafka, b.users)
 	b.kafkaGroups = groups.New(groups.Config{Self: b.self, SessionTimeout: b.cfg.KafkaSessionTimeout}, groups.Deps{
 		Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log,
@@ -40,7 +41,7 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	admin.Register(
 		admin.Config{Self: b.self, AutoCreate: b.cfg.KafkaAutoCreate, IgnoreGuarantees: b.cfg.KafkaIgnoreGuarantees},
 		admin.Deps{
-			Server: b.kafka, ControlPlane: b.cp, Native: b.services.Admin, Access: b.users,
+			Server: b.kafka, ControlPlane: b.cp, Native: adminAPI, Access: b.users,
 			MeasureRanges: b.stats.MeasureRanges,
 		},
 	)
@@ -49,10 +50,10 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 // viewKafka lets the native API show what Kafka clients see. The listener is wired after that API.
 func (b *Broker) viewKafka() native.Kafka {
 	findLeader := func(topic storage.TopicUID, partition int32) (storage.BrokerID, string) {
-		if b.kafka == nil {
+		if b.net.kafka == nil {
 			return 0, ""
 		}
-		nodes := b.kafka.Nodes()
+		nodes := b.backEdges.kafka.Get().Nodes()
 		leader := nodes.Leader(topic, partition)
 		node, found := nodes.Find(leader)
 		if !found {

@@ -16,6 +16,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/backedge"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/broker/memory"
@@ -44,26 +45,25 @@ type network struct {
 	keys    *transport.KeyFile
 	// Plain TCP listeners.
 	api, ops, rpc net.Listener
-	kafka         net.Listener                          // nil if it is off
-	named         map[string]net.Listener               // the further Kafka listeners
-	raft, gossip  string                                // addresses for libraries that listen for themselves
-	dialer        *transport.Dialer                     // for Raft and RPC
-	members       atomic.Pointer[membership.Membership] // for the dialer; nil until gossip starts
+	kafka         net.Listener            // nil if it is off
+	named         map[string]net.Listener // the further Kafka listeners
+	raft, gossip  string                  // addresses for libraries that listen for themselves
+	dialer        *transport.Dialer       // for Raft and RPC
 	peers         *rpc.Peers
 	peerServer    *http.Server
 	peerHandler   atomic.Pointer[http.Handler]
 }
 
 // open loads the TLS files and binds the ports.
-func (n *network) open(deps transport.Deps) (err error) {
+func (n *network) open(deps transport.Deps, members *backedge.Ref[membership.Membership]) (err error) {
 	n.dialer = &transport.Dialer{
 		Logger: deps.Logger, Connect: n.sockets.Dial, Lookup: n.sockets.LookupIP,
 		Confirmed: func(host string, ip net.IP) bool {
-			m := n.members.Load()
-			return m != nil && m.IsAt(host, ip)
+			m, bound := members.Lookup()
+			return bound && m.IsAt(host, ip)
 		},
 		Changed: func() <-chan struct{} {
-			if m := n.members.Load(); m != nil {
+			if m, bound := members.Lookup(); bound {
 				return m.Changed()
 			}
 			return nil

@@ -17,7 +17,7 @@ func (b *Broker) newPresence() *membership.Presence {
 	return membership.NewPresence(membership.PresenceDeps{
 		Self: b.self, Logger: b.log, Missed: b.members.Absent, Probe: b.node.ProbeBroker,
 		Registered: func() (out []storage.BrokerID) {
-			st := b.cp.CachedState()
+			st := b.backEdges.cachedState()
 			for _, r := range st.Brokers {
 				if r.Boot == 0 {
 					continue // admitted, but never started
@@ -81,7 +81,7 @@ func (b *Broker) gossipFault() string {
 func (b *Broker) newHistory() *redundancy.History {
 	return redundancy.NewHistory(b.cfg.ReplaceAfter, redundancy.HistoryDeps{
 		Brokers: b.listPlacementBrokers, Absent: b.offlineFor, Now: time.Now,
-		State: func() *root.State { return b.cp.CachedState() },
+		State: b.backEdges.cachedState,
 	})
 }
 
@@ -93,7 +93,7 @@ func (b *Broker) surveyor() redundancy.Surveyor {
 func (b *Broker) listPlacementBrokers() []placement.Broker {
 	skewed := b.members.Skewed(maxSkew)
 	var out []placement.Broker
-	for _, r := range b.cp.CachedState().Brokers {
+	for _, r := range b.backEdges.cachedState().Brokers {
 		if r.Boot == 0 {
 			continue // admitted, but never started
 		}

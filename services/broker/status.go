@@ -58,7 +58,7 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 		AdviseSalvage: b.salvageDir().Advise, ExamineResources: b.examineResources,
 		ExamineForStop: b.examineForStop, DescribeStopWait: b.describeStopWait,
 		DiskReserve: b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
-		FirstToExpire: func() string { return b.net.source.FirstToExpire() },
+		FirstToExpire: b.net.source.FirstToExpire, // without TLS, the source is nil and this is not called
 		Transactions: func() *transaction.Table {
 			if b.cp.CheckContact(transaction.StagingTopic) != nil { // its commits would only seem stuck
 				return nil
@@ -77,9 +77,9 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	}
 }
 
-// attachOps gives the operations port access to the services, once all of them exist.
-func (b *Broker) attachOps() {
-	b.ops.Attach(ops.Broker{
+// newOpsView returns the services that the operations port reports on. All of them must exist.
+func (b *Broker) newOpsView() *ops.Broker {
+	return &ops.Broker{
 		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.RaftPath(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
 		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
@@ -89,7 +89,7 @@ func (b *Broker) attachOps() {
 			short := b.repair.CountUnderReplicated(false)
 			return short.Segments + short.Open + b.health.SegmentsBehind()
 		},
-	})
+	}
 }
 
 // consoleURL returns the advertised base URL of the web console, or "" if it is disabled.
@@ -155,7 +155,7 @@ func (b *Broker) describeWaits(r root.Broker) []string {
 
 func (b *Broker) storageState() admin.State {
 	monitored := b.frontend.opened.Load()
-	if monitored && b.health.DiskHung() { // before anything touches the disk
+	if monitored && b.backEdges.health.Get().DiskHung() { // before anything touches the disk
 		return admin.State{Name: stateHung}
 	}
 	s := admin.State{Name: stateServing}
@@ -165,7 +165,7 @@ func (b *Broker) storageState() admin.State {
 		s.Name = stateFailed
 	case b.checkDiskFull(), b.raftFull.Load():
 		s.Name = stateFull
-	case monitored && b.health.Reason(b.self) != "":
+	case monitored && b.isDegraded(b.self):
 		s.Name = stateDegraded
 	}
 	return s

@@ -10,6 +10,9 @@ import (
 	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/repair/salvage"
+	"github.com/malachilog/malachi/services/repair/yield"
+	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/backup"
@@ -26,8 +29,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// newTier creates the tiered storage service. It uses the other services only once it runs.
-func (b *Broker) newTier() *tier.Service {
+// newTier creates the tiered storage service. Most of the data path reads from its buckets, so it
+// is constructed early, and has many back edges.
+func (b *Broker) newTier(keeper *salvage.Keeper, pacer *yield.Pacer) *tier.Service {
+	disk := tierDisk{Store: b.store, replicas: b.replicas, keeper: keeper, backEdges: &b.backEdges}
 	return tier.New(tier.Config{
 		Self:             b.self,
 		Cluster:          b.cp.CachedState().Cluster,
@@ -41,9 +46,9 @@ func (b *Broker) newTier() *tier.Service {
 		Reads:            coldread.Config{CacheBytes: b.memory.BucketCache, InFlightBytes: b.memory.BucketReads},
 		MaxVerifying:     b.memory.VerifiedUploads,
 	}, tier.Deps{
-		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
+		ControlPlane: b.cp, Disk: disk, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Open: b.openBucket, Examine: examineBucket, Observe: b.telemetry.Requested,
-		SpareRate: func() float64 { return b.repairRate.SpareRate() },
+		SpareRate: b.repairRate.SpareRate,
 		Gone:      b.isAbsent, Unfit: func(id storage.BrokerID) bool { return b.isDegraded(id) || b.isReadOnly(id) },
 		SeeObject: func(
 			ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
@@ -54,17 +59,24 @@ func (b *Broker) newTier() *tier.Service {
 			}
 			return r.SeeObject(ctx, seg, attempt, replace)
 		},
-		Close: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
-		Seek: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time) (storage.Offset, error) {
-			return b.pages.SeekRange(ctx, t, r, at)
-		},
-		ReadServedEnds: func(ctx context.Context, open []*metadata.Segment) backup.Ends {
-			ends := b.router.ReadServedEnds(ctx, open)
-			return func(id storage.SegmentID) (storage.End, error) { return ends[id].Committed, ends[id].Err }
-		},
 		ReadTransactions: b.cp.ReadTransactions,
-		Committed: func(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
-			return b.router.Committed(ctx, seg)
+
+		Close:          func(id storage.SegmentID) { b.backEdges.requestSeal(id, replication.ReasonFlush) },
+		Seek:           b.backEdges.seekRange,
+		ReadServedEnds: b.backEdges.readServedEnds,
+		Committed:      b.backEdges.readCommittedEnd,
+
+		Compaction: compact.Broker{
+			Store: b.store, Rest: pacer.Rest,
+			ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: b.salvageDir().CheckAbsent,
+			Peer: func(id storage.BrokerID) (compact.Peer, error) {
+				peer, err := b.net.peers.Client(id)
+				return intrav1connect.NewCompactionServiceClient(peer), err
+			},
+
+			Appender:       appenderEdge{&b.backEdges.appender},
+			FinishReplicas: b.backEdges.finishReplicas,
+			DrainStaging:   b.backEdges.drainStaging,
 		},
 	})
 }
@@ -76,27 +88,16 @@ func (b *Broker) openBucket(ctx context.Context, url string, create bool) (bucke
 	return b.deps.Buckets.OpenExisting(ctx, url)
 }
 
-func (b *Broker) newKeyIndex() *keys.Service {
+func (b *Broker) newKeyIndex(pacer *yield.Pacer) *keys.Service {
 	return keys.New(keys.Deps{
 		Topics: b.tier.Topics, Buckets: b.tier.Buckets, ControlPlane: b.cp, Read: b.router.Read,
-		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Rest: b.pacer.Rest, Logger: b.log,
+		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Rest: pacer.Rest, Logger: b.log,
 		CacheBytes: b.memory.KeyCache, MaxEntries: b.memory.KeyEntries,
 		Peer: func(id storage.BrokerID) (keys.Peer, error) {
 			peer, err := b.net.peers.Client(id)
 			return intrav1connect.NewKeyIndexServiceClient(peer), err
 		},
 	})
-}
-
-func (b *Broker) connectCompaction(appender compact.Appender) {
-	b.tier.Compact.Broker = compact.Broker{
-		Appender: appender, Store: b.store, FinishReplicas: b.repair.Upkeep.Finish, Rest: b.pacer.Rest,
-		DrainStaging: b.transactions.Drain, ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: b.salvageDir().CheckAbsent,
-		Peer: func(id storage.BrokerID) (compact.Peer, error) {
-			peer, err := b.net.peers.Client(id)
-			return intrav1connect.NewCompactionServiceClient(peer), err
-		},
-	}
 }
 
 // expireGroupsEvery is the interval at which idle consumer groups are checked.
@@ -142,21 +143,25 @@ func tiersOf(p root.Policy) tiering.Policy {
 // tierDisk adapts the local store to tier.Disk.
 type tierDisk struct {
 	*rangelog.Store
-	b *Broker
+	replicas  *replica.Service
+	keeper    *salvage.Keeper
+	backEdges *backEdges
 }
 
 // Check verifies the local replica of a segment.
-func (c tierDisk) Check(seg *metadata.Segment) error { return c.b.copies.CheckCopy(seg, nil) }
+func (c tierDisk) Check(seg *metadata.Segment) error {
+	return c.backEdges.copies.Get().CheckCopy(seg, nil)
+}
 
 // Damaged implements tier.Disk.
-func (c tierDisk) Damaged(id storage.SegmentID) { c.b.repair.Upkeep.Damaged(id) }
+func (c tierDisk) Damaged(id storage.SegmentID) { c.backEdges.upkeep.Get().Damaged(id) }
 
 // Drop implements tier.Disk.
 func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
-	if err := c.b.keeper.Protect(id); err != nil {
+	if err := c.keeper.Protect(id); err != nil {
 		return err
 	}
-	return c.b.replicas.Drop(ctx, id)
+	return c.replicas.Drop(ctx, id)
 }
 
 // Appended implements tier.Disk.
@@ -171,17 +176,15 @@ func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
 func (b *Broker) newClockGuard() *clock.Guard {
 	return clock.NewGuard(clock.Config{CountDowntime: b.cfg.CountDowntime}, clock.Deps{
 		Dir: b.dir, Logger: b.log,
-		Brokers: func() int { return len(b.cp.CachedState().Brokers) },
+		Brokers: func() int { return len(b.backEdges.cachedState().Brokers) },
 		Skews: func() (skews []time.Duration) {
-			for _, m := range b.members.Members() {
+			for _, m := range b.backEdges.members.Get().Members() {
 				if !m.Self && m.SkewKnown {
 					skews = append(skews, m.Skew)
 				}
 			}
 			return skews
 		},
-		ShiftTimes: func(ctx context.Context, until storage.Time, by time.Duration) error {
-			return b.tier.Retention.CorrectClockJump(ctx, until, by)
-		},
+		ShiftTimes: b.backEdges.correctClockJump,
 	})
 }

@@ -29,52 +29,78 @@ import (
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/keyindex"
-	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
-// wireServices creates the services and connects them.
-func (b *Broker) wireServices(context.Context) error {
-	b.zones = zones.Map{
+// wireServices constructs the services that need the control plane, and returns the handlers of
+// the public API.
+func (b *Broker) wireServices() (rpc.Services, error) {
+	zoneMap := &zones.Map{
 		Own: b.cfg.Attributes[zones.Attribute], State: b.cp.CachedState, Impaired: b.isImpaired, API: b.apiURLOf,
 		Observe: b.telemetry.Transferred,
 	}
-	b.net.peers.Count = b.zones.CountPeer
+	b.backEdges.zones.Bind(zoneMap)
 	b.wireAccess()
-	b.wireDataPath()
-	b.wireAPI()
-	return b.registerGauges()
+	b.wireDataPath(zoneMap)
+	api := b.wireAPI(zoneMap)
+	return api, b.registerGauges()
 }
 
-// wireDataPath creates the services that store, replicate, repair and route segments.
-func (b *Broker) wireDataPath() {
-	b.tier = b.newTier()
-	b.replicas = replica.New(replica.Config{
+// wireDataPath constructs the services that store, replicate, repair and route segments, in
+// dependency order. docs/architecture.md draws the calls between replica, router and coordinator.
+func (b *Broker) wireDataPath(zoneMap *zones.Map) {
+	appended := func() uint64 { return b.store.Stats().Appended }
+	pacer := yield.NewPacer(appended)
+	b.repairRate = yield.NewLimiter(b.cfg.EffectiveRepairRate(), appended)
+
+	b.replicas = b.newReplicas()
+	b.backEdges.replicas.Bind(b.replicas)
+
+	keeper := &salvage.Keeper{Dir: b.salvageDir(), ControlPlane: b.cp, Store: b.store, Drop: b.replicas.Drop}
+	b.tier = b.newTier(keeper, pacer)
+	b.backEdges.tier.Bind(b.tier)
+
+	copies := b.newCopies()
+	b.backEdges.copies.Bind(copies)
+
+	b.coord = b.newCoordinator()
+	b.backEdges.coordinator.Bind(b.coord)
+
+	b.repair = b.newRepair(copies, keeper, pacer)
+	b.backEdges.upkeep.Bind(b.repair.Upkeep)
+
+	b.conditional = conditional.New(conditional.Deps{Primaries: b.replicas, Narrow: b.backEdges.narrowQuery})
+	b.router = b.newRouter(zoneMap)
+	b.backEdges.router.Bind(b.router)
+
+	b.keyIndex = b.newKeyIndex(pacer)
+	b.backEdges.keyIndex.Bind(b.keyIndex)
+
+	b.space = b.newDiskSpace()
+	b.backEdges.space.Bind(b.space)
+}
+
+func (b *Broker) newReplicas() *replica.Service {
+	return replica.New(replica.Config{
 		Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry,
 		MaxKept: b.memory.Lagging, MaxReceived: b.memory.Received, MaxInflightAll: b.memory.Uncommitted,
 	}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
-		RequestSeal:        func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
 		Restart:            b.requestRestart,
 		Committed:          b.telemetry.Committed,
-		Written:            func(id storage.SegmentID) { b.keyIndex.NotifyWritten(id) },
 		SegmentMaxBytes:    b.segmentMaxBytes,
 		Topic:              b.cp.Await,
-		ReadFolded:         b.tier.Buckets.Page,
 		IsFirstOfPartition: b.cp.IsFirstOfPartition,
-		ReadClosed: func(
-			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
-		) ([]reader.Batch, storage.End, error) {
-			return b.router.Read(ctx, seg, from, maxBytes, alloc)
-		},
+
+		RequestSeal: b.backEdges.requestSeal,
+		Written:     b.backEdges.notifyWritten,
+		ReadFolded:  b.backEdges.readFolded,
+		ReadClosed:  b.backEdges.readSegment,
 	})
-	b.keeper = &salvage.Keeper{Dir: b.salvageDir(), ControlPlane: b.cp, Store: b.store, Drop: b.replicas.Drop}
-	appended := func() uint64 { return b.store.Stats().Appended }
-	b.pacer = yield.NewPacer(appended)
-	b.repairRate = yield.NewLimiter(b.cfg.EffectiveRepairRate(), appended)
-	b.copies = heal.New(heal.Deps{
+}
+
+func (b *Broker) newCopies() *heal.Copies {
+	return heal.New(heal.Deps{
 		Self:     b.self,
 		Store:    b.store,
 		Objects:  b.tier.Buckets,
@@ -85,7 +111,10 @@ func (b *Broker) wireDataPath() {
 		Pieces:   b.memory.RepairPieces,
 		Peer:     func(id storage.BrokerID) (heal.Peer, error) { return b.replicas.Puller(id), nil },
 	})
-	b.coord = coordinator.New(coordinator.Config{
+}
+
+func (b *Broker) newCoordinator() *coordinator.Coordinator {
+	return coordinator.New(coordinator.Config{
 		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
 	}, coordinator.Deps{
 		ControlPlane:       b.cp,
@@ -99,21 +128,24 @@ func (b *Broker) wireDataPath() {
 		AgreedTime:         b.clock.AgreedTime,
 		BeforeTopicRemoval: b.tier.Manifests.WriteTombstone,
 	})
-	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
+}
+
+func (b *Broker) newRepair(copies *heal.Copies, keeper *salvage.Keeper, pacer *yield.Pacer) *repair.Service {
+	return repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp,
 		Coordinator:  b.coord,
 		Brokers:      b.history.Brokers,
 		Absent:       b.offlineFor,
 		Peers:        b.net.peers,
-		Copies:       b.copies,
+		Copies:       copies,
 		Local:        b.replicas,
 		Store:        b.store,
 		Logger:       b.log,
 		FindFolded:   b.tier.Buckets.Segment,
 		Unfold:       b.tier.Fold.Unfold,
 		CheckObject:  b.tier.Audit.CheckEvictable,
-		Pacer:        b.pacer,
-		Keeper:       b.keeper,
+		Pacer:        pacer,
+		Keeper:       keeper,
 		Replicas: func(id storage.BrokerID) repair.Replicas {
 			if id == b.self {
 				return replica.Background{Service: b.replicas}
@@ -121,26 +153,21 @@ func (b *Broker) wireDataPath() {
 			return b.replicaClientOf(id)
 		},
 	})
-	b.conditional = conditional.New(conditional.Deps{
-		Primaries: b.replicas,
-		Narrow: func(ctx context.Context, id storage.RangeID, q *keyindex.Query) bool {
-			return b.keyIndex.Narrow(ctx, id, q)
-		},
-	})
-	b.router = router.New(router.Config{Self: b.self, Boot: b.boot, ReadBytes: b.memory.PeerReads}, router.Deps{
+}
+
+func (b *Broker) newRouter(zoneMap *zones.Map) *router.Router {
+	return router.New(router.Config{Self: b.self, Boot: b.boot, ReadBytes: b.memory.PeerReads}, router.Deps{
 		Local:       b.replicas,
 		Store:       b.store,
 		Peers:       b.net.peers,
 		AppendIf:    b.conditional.Append,
 		Cold:        b.tier.Buckets,
 		Impaired:    b.isImpaired,
-		Near:        b.zones.IsNear,
+		Near:        zoneMap.IsNear,
 		Damaged:     b.repair.Upkeep.Damaged,
 		RequestSeal: b.coord.RequestSeal,
 		Supervisor:  b.supervisor,
 	})
-	b.keyIndex = b.newKeyIndex()
-	b.space = b.newDiskSpace()
 }
 
 // segmentMaxBytes returns the size at which a topic's segments are sealed.
@@ -159,8 +186,9 @@ func (b *Broker) isCopied(id storage.RangeID) bool {
 	return ok && t.Range(id) != nil && t.Range(id).Partition.Copied
 }
 
-// wireAPI creates the services behind the public API.
-func (b *Broker) wireAPI() {
+// wireAPI constructs the services behind the public API in dependency order, and returns their
+// handlers.
+func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	traceWrite, traceRead := b.telemetry.Traces()
 	b.schemas = b.newSchemas()
 	pages := fetch.New(fetch.Deps{
@@ -182,12 +210,11 @@ func (b *Broker) wireAPI() {
 		Trace:           traceRead,
 	})
 	b.pages = pages
+	b.backEdges.pages.Bind(pages)
 	b.groups = groups.New(groups.Deps{
 		Records: b.cp, Fetch: pages, Logger: b.log,
 		Level: func() storage.Level { return b.cp.CachedState().Level },
-		Await: func(ctx context.Context, selects transaction.Barrier) error {
-			return b.transactions.Coordinator.Await(ctx, selects)
-		},
+		Await: b.backEdges.awaitTransactions,
 	})
 	b.decommission = decommission.New(decommission.Deps{
 		Self: b.self, ControlPlane: b.cp, Brokers: b.history.Brokers, Forget: b.members.Forget, Logger: b.log,
@@ -210,7 +237,7 @@ func (b *Broker) wireAPI() {
 		ReadLast:    pages.ReadLast,
 		Scan:        pages.ScanRange,
 		Logger:      b.log,
-		ZoneOf:      b.zones.Of,
+		ZoneOf:      zoneMap.Of,
 		API:         b.apiURLOf,
 		Servers:     b.listAPIURLs,
 		Level:       func() storage.Level { return b.cp.CachedState().Level },
@@ -230,7 +257,9 @@ func (b *Broker) wireAPI() {
 		Schemas:           b.schemas,
 		ObserveValidation: b.telemetry.Validated,
 	})
+	b.backEdges.appender.Bind(appender)
 	b.transactions = b.newTransactions(appender)
+	b.backEdges.transactions.Bind(b.transactions)
 	adminAPI := admin.New(admin.Deps{
 		ControlPlane: b.cp,
 		Cluster:      b.cp,
@@ -260,7 +289,7 @@ func (b *Broker) wireAPI() {
 		ControlPlane: b.cp, Coordinator: view, GuardLayout: b.transactions.GuardLayout,
 		Append: appender.AppendCopies, ReadEnds: pages.ReadEnds,
 	})
-	b.services = rpc.Services{
+	api := rpc.Services{
 		Produce:     appender,
 		Bundle:      appender,
 		Conditional: appender,
@@ -274,9 +303,8 @@ func (b *Broker) wireAPI() {
 		Admin:       adminAPI,
 		Routes:      rest.Routes(rest.Deps{Store: b.cp, Schemas: b.schemas, Logger: b.log}),
 	}
-	b.connectCompaction(appender)
-	b.wireKafka(appender, pages)
-	b.services = ingest.Mount(fetch.MountKeyRoute(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
+	b.wireKafka(appender, adminAPI)
+	return ingest.Mount(fetch.MountKeyRoute(api, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
 func (b *Broker) registerGauges() error {

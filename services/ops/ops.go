@@ -26,11 +26,13 @@ type Config struct {
 	Profiling bool
 }
 
-// Deps are the collaborators that exist from the beginning of startup.
+// Deps are a Server's collaborators. All but Broker must work from the beginning of startup.
 type Deps struct {
 	Metrics http.Handler
 	// Starting returns the current startup step as an error, or nil once startup is complete.
 	Starting func() error
+	// Broker returns the state of the broker. It is called only after Starting has returned nil.
+	Broker func() *Broker
 	// Guard applies the access rule of a pattern to a handler.
 	Guard  func(pattern string, next http.Handler) http.Handler
 	Logger *slog.Logger
@@ -83,16 +85,12 @@ type Broker struct {
 
 // Server handles the operations port. It is safe for concurrent use.
 type Server struct {
-	cfg    Config
-	deps   Deps
-	broker Broker // read only after Starting has returned nil
+	cfg  Config
+	deps Deps
 }
 
 // New returns a server. It does no I/O.
 func New(cfg Config, deps Deps) *Server { return &Server{cfg: cfg, deps: deps} }
-
-// Attach supplies the state of the broker. Call it once, before Deps.Starting first returns nil.
-func (s *Server) Attach(b Broker) { s.broker = b }
 
 // Handler serves the operations port.
 func (s *Server) Handler() http.Handler {

@@ -25,7 +25,7 @@ type health struct {
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	h := health{Summary: "Healthy"}
 	if s.deps.Starting() == nil {
-		h.Problems, h.Console = s.listProblems(), s.broker.Console
+		h.Problems, h.Console = s.listProblems(), s.deps.Broker().Console
 	}
 	if err := s.ReadyForReads(); err != nil {
 		h.Summary = "Not ready: " + err.Error()
@@ -48,12 +48,13 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 
 // listProblems describes what is wrong with the cluster, as far as this broker knows.
 func (s *Server) listProblems() (problems []string) {
-	brokers := s.broker.ControlPlane.CachedState().Brokers
+	broker := s.deps.Broker()
+	brokers := broker.ControlPlane.CachedState().Brokers
 	var offline, degraded int
 	for _, b := range brokers {
-		if s.broker.Presence.Absent(b.ID) > 0 {
+		if broker.Presence.Absent(b.ID) > 0 {
 			offline++
-		} else if s.broker.Health.Reason(b.ID) != "" {
+		} else if broker.Health.Reason(b.ID) != "" {
 			degraded++
 		}
 	}
@@ -64,9 +65,9 @@ func (s *Server) listProblems() (problems []string) {
 	}
 	add(offline, "Offline brokers: %d of %d", len(brokers))
 	add(degraded, "Degraded brokers: %d of %d", len(brokers))
-	add(s.broker.UnderReplicated(), "Under-replicated segments: %d")
-	add(s.broker.Survey().Improvable().Total(), "Raft groups and segments that are regaining their redundancy: %d")
-	if !s.broker.Health.DiskHung() { // the warnings touch the disk
+	add(broker.UnderReplicated(), "Under-replicated segments: %d")
+	add(broker.Survey().Improvable().Total(), "Raft groups and segments that are regaining their redundancy: %d")
+	if !broker.Health.DiskHung() { // the warnings touch the disk
 		problems = append(problems, strings.FieldsFunc(s.describeWarnings(), func(c rune) bool { return c == '\n' })...)
 	}
 	return problems

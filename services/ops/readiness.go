@@ -14,33 +14,34 @@ func (s *Server) Ready() error {
 	if err := s.deps.Starting(); err != nil {
 		return err
 	}
-	if s.broker.Health.DiskHung() { // before anything touches the disk
+	broker := s.deps.Broker()
+	if broker.Health.DiskHung() { // before anything touches the disk
 		return errors.New("a disk of this broker does not complete writes")
 	}
-	if reason := s.broker.Health.Reason(s.broker.ID); reason != "" {
+	if reason := broker.Health.Reason(broker.ID); reason != "" {
 		return errors.New("this broker is degraded: " + reason)
 	}
-	st := s.broker.ControlPlane.Status()
+	st := broker.ControlPlane.Status()
 	switch {
-	case !s.broker.Running():
+	case !broker.Running():
 		return errors.New("starting or draining")
 	case st.Err != nil:
 		return fmt.Errorf("control plane: %w", st.Err)
-	case s.broker.GossipFault() != "" && s.broker.Presence.Blind():
-		return errors.New(s.broker.GossipFault())
+	case broker.GossipFault() != "" && broker.Presence.Blind():
+		return errors.New(broker.GossipFault())
 	case !st.Ready:
 		return errors.New("no metadata group has a leader that this broker can reach")
-	case s.broker.Store.Failed() != nil:
+	case broker.Store.Failed() != nil:
 		return errors.New("storage has failed")
-	case !s.broker.Settled():
+	case !broker.Settled():
 		return errors.New("verifying replicas after the restart")
 	case s.checkDiskFull():
-		free, _ := s.broker.DiskSpace()
+		free, _ := broker.DiskSpace()
 		return fmt.Errorf("%w: only %d bytes are free, too close to the reserve: writes are rejected, reads continue",
 			storage.ErrDiskFull, free)
-	case s.broker.RaftFull():
+	case broker.RaftFull():
 		return fmt.Errorf("%w: no space for the Raft log in %s: this broker cannot create topics or become a primary "+
-			"until space is freed", storage.ErrDiskFull, s.broker.RaftDir)
+			"until space is freed", storage.ErrDiskFull, broker.RaftDir)
 	}
 	return nil
 }
@@ -53,7 +54,7 @@ func (s *Server) ReadyForReads() error {
 	if err := s.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull) {
 		return err
 	}
-	if why := s.broker.Slot.Waits(); why != "" {
+	if why := s.deps.Broker().Slot.Waits(); why != "" {
 		return errors.New(why)
 	}
 	return nil
@@ -61,11 +62,12 @@ func (s *Server) ReadyForReads() error {
 
 // describeWarnings returns the problems of a ready broker, one per line.
 func (s *Server) describeWarnings() string {
-	out := strings.Trim(s.broker.GossipFault()+"\n"+s.broker.Slot.Warning(), "\n")
+	broker := s.deps.Broker()
+	out := strings.Trim(broker.GossipFault()+"\n"+broker.Slot.Warning(), "\n")
 	if err := s.Ready(); errors.Is(err, storage.ErrDiskFull) {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}
-	if st := s.broker.ControlPlane.Status(); st.Leaderless > 0 {
+	if st := broker.ControlPlane.Status(); st.Leaderless > 0 {
 		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can "+
 			"reach: their topics are unavailable here; see `malachi cluster status`", out, st.Leaderless,
 			len(st.Vnodes)), "\n")
@@ -77,7 +79,7 @@ func (s *Server) checkStartup() error {
 	if err := s.deps.Starting(); err != nil {
 		return err
 	}
-	if s.broker.ControlPlane.Status().Boot == 0 {
+	if s.deps.Broker().ControlPlane.Status().Boot == 0 {
 		return errors.New("not registered with the cluster yet")
 	}
 	return nil
@@ -85,6 +87,7 @@ func (s *Server) checkStartup() error {
 
 // checkDiskFull measures the free space now, and reports whether the data disk is full.
 func (s *Server) checkDiskFull() bool {
-	s.broker.Store.CheckSpace()
-	return s.broker.Store.DiskFull()
+	store := s.deps.Broker().Store
+	store.CheckSpace()
+	return store.DiskFull()
 }

@@ -32,6 +32,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/backedge"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -152,6 +153,8 @@ type Deps struct {
 	Open func(ctx context.Context, url string, create bool) (buckets.Opened, error)
 	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
+	// Compaction is compact.Deps.Broker.
+	Compaction compact.Broker
 	// SpareRate is upload.Deps.SpareRate.
 	SpareRate func() float64
 	// Observe, if not nil, is called for every bucket request.
@@ -187,6 +190,15 @@ type Service struct {
 func New(cfg Config, deps Deps) *Service {
 	cfg = cfg.withDefaults()
 	cp, log := deps.ControlPlane, deps.Logger
+	// The jobs are constructed in dependency order, with two back edges. Both are bound before New
+	// returns, and no constructor calls them.
+	var (
+		// The audit reads through the buckets, which report the faults of cold reads to the audit.
+		auditEdge backedge.Ref[audit.Service]
+		// A written manifest lets the sweep delete expired objects, and the sweep has a manifest
+		// written before it deletes replaced objects.
+		manifestsEdge backedge.Ref[manifests.Service]
+	)
 	s := &Service{cfg: cfg, deps: deps, log: log}
 	s.Topics = &topics.View{
 		ControlPlane:   cp,
@@ -203,16 +215,16 @@ func New(cfg Config, deps Deps) *Service {
 	s.Buckets = buckets.New(cfg.Cluster, buckets.Deps{
 		Topics: s.Topics, ControlPlane: cp, Open: deps.Open, Examine: deps.Examine, Observe: deps.Observe, Logger: log,
 		Reads:           cfg.Reads,
-		OnCorruptFooter: func(o coldread.Object) { s.Audit.ScheduleRewrite(o) },
+		OnCorruptFooter: func(o coldread.Object) { auditEdge.Get().ScheduleRewrite(o) },
 		OnReadError: func(ctx context.Context, seg *metadata.Segment, err error) {
-			s.Audit.HandleReadError(ctx, seg, err)
+			auditEdge.Get().HandleReadError(ctx, seg, err)
 		},
 	})
 	s.Fold = fold.New(cfg.Fold, fold.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Logger: log})
 	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log,
 		WriteManifest: func(ctx context.Context, url string, t *metadata.Topic) error {
-			return s.Manifests.WriteBeforeDelete(ctx, url, t)
+			return manifestsEdge.Get().WriteBeforeDelete(ctx, url, t)
 		},
 	})
 	s.Manifests = manifests.New(manifests.Config{
@@ -220,6 +232,7 @@ func New(cfg Config, deps Deps) *Service {
 	}, manifests.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, OnSynced: s.Sweep.RemoveDeleted, Logger: log,
 	})
+	manifestsEdge.Bind(s.Manifests)
 	s.Backup = backup.New(cfg.Backup, backup.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, ReadServedEnds: deps.ReadServedEnds,
 		ReadTransactions: deps.ReadTransactions, RequestSeal: deps.Close, Logger: log,
@@ -244,6 +257,12 @@ func New(cfg Config, deps Deps) *Service {
 		SeeObject:    deps.SeeObject,
 		Logger:       log,
 	})
+	auditEdge.Bind(s.Audit)
+	s.Compact = compact.New(cfg.Compact, compact.Deps{
+		Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Sweep: s.Sweep, Upload: s.Upload,
+		ControlPlane: cp, Roll: s.Roll, Seal: s.sealAndWait, WriteManifest: s.Manifests.WriteTrim,
+		SeeObject: deps.SeeObject, Broker: deps.Compaction, Logger: log,
+	})
 	s.Retention = retention.New(retention.Deps{
 		Topics:         s.Topics,
 		ControlPlane:   cp,
@@ -252,15 +271,8 @@ func New(cfg Config, deps Deps) *Service {
 		CheckEvictable: s.Audit.CheckEvictable,
 		BytesToFree:    deps.Disk.Room,
 		FreeBytes:      deps.Disk.FreeBytes,
+		SaveProducers:  s.Compact.SaveProducers,
 		Logger:         log,
-		SaveProducers: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error {
-			return s.Compact.SaveProducers(ctx, t, r, start)
-		},
-	})
-	s.Compact = compact.New(cfg.Compact, compact.Deps{
-		Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Sweep: s.Sweep, Upload: s.Upload,
-		ControlPlane: cp, Roll: s.Roll, Seal: s.sealAndWait, WriteManifest: s.Manifests.WriteTrim,
-		SeeObject: deps.SeeObject, Logger: log,
 	})
 	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}
 	s.Restore = restore.New(restore.Deps{

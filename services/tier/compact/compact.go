@@ -89,7 +89,7 @@ type Store interface {
 	ScrubJournal(context.Context) error
 }
 
-// Broker holds the collaborators that are created after tiered storage.
+// Broker holds the collaborators that are not part of tiered storage.
 type Broker struct {
 	Appender
 	Store Store
@@ -114,6 +114,7 @@ type Deps struct {
 	Sweep        *sweep.Service
 	Upload       *upload.Service
 	ControlPlane ControlPlane
+	Broker       Broker
 	// Roll seals a topic's non-empty open segments, and Seal seals the given ones.
 	Roll func(ctx context.Context, topic string) (int, error)
 	Seal func(context.Context, *metadata.Topic, []storage.SegmentID) error
@@ -133,7 +134,6 @@ type Counters struct {
 
 // Service performs this broker's share of compaction and erasure.
 type Service struct {
-	Broker   Broker // must be set before the service is used
 	Counters Counters
 
 	cfg    Config

@@ -109,13 +109,13 @@ func (s *Service) appendMarkers(
 	var marked []int32 // the partitions that get a tombstone; nil for all ranges
 	if t.Partitions.Count > 1 {
 		if err := runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
-			r, o, err := s.Broker.Checkpoint(ctx, t, ranges[i])
+			r, o, err := s.deps.Broker.Checkpoint(ctx, t, ranges[i])
 			endAt(i, r, o, compaction.MarkerNone)
 			return err
 		}); err != nil {
 			return nil, err
 		}
-		switch holders, err := s.Broker.FindHolders(ctx, t, key); {
+		switch holders, err := s.deps.Broker.FindHolders(ctx, t, key); {
 		case errors.Is(err, storage.ErrTooLarge): // an erased row must not stay in a consumer's table
 			s.deps.Logger.WarnContext(ctx, "the search for an erased key is incomplete, so every partition gets a "+
 				"tombstone; set key_index in the topic's policy", "topic", t.Name)
@@ -133,7 +133,7 @@ func (s *Service) appendMarkers(
 		if marked != nil && !slices.Contains(marked, ranges[i].Partition.Number) {
 			return nil
 		}
-		r, o, err := s.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
+		r, o, err := s.deps.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
 		endAt(i, r, o, compaction.MarkerExpiring)
 		return err
 	})
@@ -243,7 +243,7 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 	// The coordinator repeats this call for as long as any other broker is offline.
 	id := identifyPurge(t)
 	if scrubbed, _ := s.scrubbed.Load(t.UID); scrubbed != id {
-		if err := s.Broker.Store.ScrubJournal(ctx); err != nil {
+		if err := s.deps.Broker.Store.ScrubJournal(ctx); err != nil {
 			return nil, err
 		}
 		s.deps.Buckets.DropCache()
@@ -282,7 +282,7 @@ func (s *Service) scrubRaftLogs(ctx context.Context, t *metadata.Topic) error {
 			covered[identifyPurge(other)] = true
 		}
 	}
-	if err := s.Broker.ScrubRaftLogs(ctx); err != nil {
+	if err := s.deps.Broker.ScrubRaftLogs(ctx); err != nil {
 		return err
 	}
 	s.raftScrubbed = covered
@@ -317,8 +317,8 @@ func (s *Service) purgeStaging(ctx context.Context, t *metadata.Topic) error {
 // purgeReplicas deletes the obsolete replicas, and fails while a file could keep or regain their
 // records.
 func (s *Service) purgeReplicas(ctx context.Context, t *metadata.Topic) error {
-	s.Broker.FinishReplicas(ctx)
-	for _, id := range s.Broker.Store.Busy() {
+	s.deps.Broker.FinishReplicas(ctx)
+	for _, id := range s.deps.Broker.Store.Busy() {
 		if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: id}); why != "" && id.Range.Topic == t.UID {
 			return fmt.Errorf("it is still copying segment %s: %w", id, storage.ErrUnavailable)
 		}
@@ -326,7 +326,7 @@ func (s *Service) purgeReplicas(ctx context.Context, t *metadata.Topic) error {
 	if !s.deps.Sweep.SweepLocal(ctx) {
 		return fmt.Errorf("it cannot delete a replica: see its log: %w", storage.ErrUnavailable)
 	}
-	for _, id := range s.Broker.Store.Live() { // one that missed a seal can hold records past the end
+	for _, id := range s.deps.Broker.Store.Live() { // one that missed a seal can hold records past the end
 		if seg := t.Segment(id); seg != nil && seg.State != metadata.SegmentOpen {
 			return fmt.Errorf("its replica of segment %s is not sealed yet: %w", id, storage.ErrUnavailable)
 		}

@@ -58,7 +58,7 @@ func TestErasureWithAnIncompleteSearchMarksEveryPartition(t *testing.T) {
 		f.Policy.Compaction = false // so that only the erasure can remove the value
 		holder := f.putAwayFromHome("k", "secret")
 		f.put(holder, "other", "kept")
-		f.service().Broker.Appender = failingSearch{f.World, storage.ErrTooLarge}
+		f.Brokers[BrokerA].Compaction.Appender = failingSearch{f.World, storage.ErrTooLarge}
 		_, err := f.service().Erase(t.Context(), f.topic(), []byte("k"))
 		f.must(err)
 		f.awaitRequests()
@@ -72,7 +72,7 @@ func TestErasureWithAnIncompleteSearchMarksEveryPartition(t *testing.T) {
 func TestErasureWithAFailedSearchDeletesNothing(t *testing.T) {
 	bubble(t, func(t *testing.T, f *fixture) {
 		f.putAwayFromHome("k", "kept")
-		f.service().Broker.Appender = failingSearch{f.World, storage.ErrUnavailable}
+		f.Brokers[BrokerA].Compaction.Appender = failingSearch{f.World, storage.ErrUnavailable}
 		_, err := f.service().Erase(t.Context(), f.topic(), []byte("k"))
 		if n := len(f.topic().Compaction.Erasures); !errors.Is(err, storage.ErrUnavailable) || n > 0 {
 			t.Errorf("%d erasures have started: %v", n, err)

@@ -350,7 +350,7 @@ func TestErasureStartsInAllPartitionsTogether(t *testing.T) {
 		f.StartAll()
 		Pass(time.Second)
 		slow := &slowAppender{f.World, 63}
-		f.service().Broker.Appender = slow
+		f.Brokers[BrokerA].Compaction.Appender = slow
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		_, err := f.service().Erase(ctx, f.topic(), []byte("k"))

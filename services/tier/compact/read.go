@@ -27,7 +27,7 @@ const (
 // yield is called for each record.
 func (p *pass) yield(ctx context.Context) {
 	if time.Since(p.rested) >= stepTime {
-		p.Broker.Rest(ctx, p.rested)
+		p.deps.Broker.Rest(ctx, p.rested)
 		p.rested = time.Now()
 	}
 }

@@ -94,7 +94,7 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 			ctx, cancel := context.WithTimeout(ctx, rollTimeout)
 			defer cancel()
 			if !r.Partition.Copied { // a mirror has no producers, and no offset to spare
-				if _, _, err := s.Broker.Checkpoint(ctx, t, r); err != nil {
+				if _, _, err := s.deps.Broker.Checkpoint(ctx, t, r); err != nil {
 					return err
 				}
 			}
@@ -118,7 +118,7 @@ func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metad
 	kept := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(start) })
 	heirs := t.FindHeirs(r, r.Closed[kept:])
 	return runEach(ctx, len(heirs), func(ctx context.Context, i int) error {
-		_, _, err := s.Broker.Checkpoint(ctx, t, heirs[i])
+		_, _, err := s.deps.Broker.Checkpoint(ctx, t, heirs[i])
 		return err
 	})
 }
@@ -157,7 +157,7 @@ func (s *Service) findPeer(id storage.BrokerID) (Peer, error) {
 	if id == s.topics.Self {
 		return s, nil
 	}
-	return s.Broker.Peer(id)
+	return s.deps.Broker.Peer(id)
 }
 
 func uidOf(req *intrav1.CompactedTopic) (uid storage.TopicUID) {

@@ -25,7 +25,7 @@ func (s *Service) checkSalvage(ctx context.Context, t *metadata.Topic) error {
 		return err
 	}
 	for _, uid := range uids {
-		if err := s.Broker.CheckSalvage(&metadata.Topic{UID: uid, Name: t.Name}); err != nil {
+		if err := s.deps.Broker.CheckSalvage(&metadata.Topic{UID: uid, Name: t.Name}); err != nil {
 			return err
 		}
 	}
@@ -40,7 +40,7 @@ func (s *Service) drainAllUIDs(ctx context.Context, t *metadata.Topic) (func(con
 	}
 	awaits := make([]func(context.Context) error, len(uids))
 	for i, uid := range uids {
-		if awaits[i], err = s.Broker.DrainStaging(ctx, uid); err != nil {
+		if awaits[i], err = s.deps.Broker.DrainStaging(ctx, uid); err != nil {
 			return nil, err
 		}
 	}

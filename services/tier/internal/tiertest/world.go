@@ -93,6 +93,9 @@ type World struct {
 	Hang               func(url, op string) // called by what does not end while a mount's server is away
 }
 
+// ReplaceableAppender lets a test replace the appender of a running service.
+type ReplaceableAppender struct{ compact.Appender }
+
 // Broker is one with its disk.
 type Broker struct {
 	*World
@@ -111,6 +114,9 @@ type Broker struct {
 	Stale     *metadata.View // see cached
 	// Narrow, if not nil, is the key index of Fetcher.
 	Narrow func(context.Context, storage.RangeID, *keyindex.Query) bool
+
+	// Compaction appends the markers and checkpoints of Service.
+	Compaction *ReplaceableAppender
 
 	Service *tier.Service
 	stop    context.CancelFunc
@@ -143,6 +149,7 @@ func NewWorld(t testing.TB) *World {
 
 // Start runs a broker's service until kill, at the latest the test's end.
 func (b *Broker) Start() {
+	appender := &ReplaceableAppender{b}
 	service := tier.New(tier.Config{
 		Self:       b.ID,
 		Cluster:    b.Cluster,
@@ -186,18 +193,18 @@ func (b *Broker) Start() {
 			}, func(op string) { b.Hang(url, op) }}, nil
 		},
 		Examine: b.Examine, Logger: cmp.Or(b.Log, slog.New(slog.DiscardHandler)),
-	})
-	service.Compact.Broker = compact.Broker{
-		Appender: b, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
-		Rest: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
-		CheckSalvage: func(*metadata.Topic) (err error) {
-			b.Do(func() { err = b.SalvageErr })
-			return err
+		Compaction: compact.Broker{
+			Appender: appender, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
+			Rest: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
+			CheckSalvage: func(*metadata.Topic) (err error) {
+				b.Do(func() { err = b.SalvageErr })
+				return err
+			},
 		},
-	}
+	})
 	ctx, stop := context.WithCancel(context.Background())
 	b.stop, b.done = stop, make(chan struct{})
-	b.Do(func() { b.Service = service })
+	b.Do(func() { b.Service, b.Compaction = service, appender })
 	go func() { service.Run(ctx); close(b.done) }()
 }
 
